@@ -8,11 +8,12 @@ use std::io;
 use std::path::Path;
 
 use control::object::{quarantine::list, query};
-use objects::quarantine;
+use objects::quarantine::{self, Quarantine};
 use state::{Key, State};
 
 /// Maximum number of quarantined objects that the status names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 20;
+const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
 
 /// Reads the latest lines of the crash log in a data directory. The result is empty if there is no log. Blocks.
 ///
@@ -43,22 +44,90 @@ pub(crate) async fn crash_log_for_peer(data_dir: &Path) -> String {
 /// Describes the quarantined objects that exist in `state`, one message each.
 pub(crate) fn problems(state: &State) -> Vec<String> {
     let keys = list(state);
-    let mut problems = Vec::from_iter(keys.iter().take(MAX_NAMED_OBJECTS).map(|key| describe(state, key)));
+    let quarantine = quarantine::snapshot();
+    let mut problems = Vec::from_iter(keys.iter().take(MAX_NAMED_OBJECTS).map(|key| describe(state, key, &quarantine)));
     if keys.len() > MAX_NAMED_OBJECTS {
         problems.push(format!("{} more objects are quarantined", keys.len() - MAX_NAMED_OBJECTS));
     }
     problems
 }
 
-fn describe(state: &State, key: &Key) -> String {
-    let mut command = format!("kubectl delete {}", Key { namespace: String::new(), ..key.clone() });
+fn describe(state: &State, key: &Key, quarantine: &Quarantine) -> String {
+    let delete = kubectl("delete", key);
+    let controller = controller_of(state, key);
+    let covers_all = |controller: &Key| {
+        let uid = state.get(controller).map(|record| record.header.uid.clone());
+        uid.is_some_and(|uid| quarantine.controllers.contains(&(uid, key.namespace.clone())))
+    };
+
+    // Deleting such objects first would take the application down, because their replacements never start.
+    if let Some(controller) = controller
+        && covers_all(controller)
+    {
+        let remedy = match controller_of(state, controller) {
+            Some(owner) if query::is_builtin(owner, "deployments") => {
+                format!("correct {owner} or run `{}`", kubectl("rollout restart", owner))
+            }
+            _ => "replace that controller".to_owned(),
+        };
+        return format!(
+            "{key} is quarantined like every present and future object of {controller}, because two of them have \
+             crashed hactl: {remedy}, and only then run `{delete}`; read {GUIDE} first"
+        );
+    }
+
+    let origin = controller.map(|controller| format!(" (created by {controller})")).unwrap_or_default();
+    format!(
+        "{key}{origin} is quarantined, because processing it has crashed hactl: `{delete}` removes it at once; read \
+         {GUIDE} first"
+    )
+}
+
+fn controller_of<'a>(state: &'a State, key: &Key) -> Option<&'a Key> {
+    state.by_uid(query::controller_of(state.get(key)?)?)
+}
+
+/// Returns the kubectl command that applies `verb` to one object.
+fn kubectl(verb: &str, key: &Key) -> String {
+    let mut command = format!("kubectl {verb} {}", Key { namespace: String::new(), ..key.clone() });
     if !key.namespace.is_empty() {
         command += &format!(" -n {}", key.namespace);
     }
-    let controller = state.get(key).and_then(|record| state.by_uid(query::controller_of(record)?));
-    let origin = controller.map(|controller| format!(" (created by {controller})")).unwrap_or_default();
-    format!(
-        "{key}{origin} is quarantined, because processing it has crashed hactl: `{command}` removes it at once; read \
-         docs/troubleshooting.md#an-object-is-quarantined first"
-    )
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use control::object::record;
+    use objects::kinds::builtin::{DEPLOYMENT, NAMESPACE, POD, REPLICA_SET};
+    use serde_json::json;
+    use state::{Command, RaftEntryId, StoreTransactionOp};
+
+    use super::*;
+
+    #[test]
+    fn pods_whose_replacements_would_not_start_are_not_to_be_deleted_first() {
+        let owned_by = |uid| json!([{"uid": uid, "controller": true}]);
+        let objects = [
+            (&*NAMESPACE, json!({"name": "a", "uid": "a"})),
+            (&*DEPLOYMENT, json!({"namespace": "a", "name": "web", "uid": "d"})),
+            (&*REPLICA_SET, json!({"namespace": "a", "name": "web-1", "uid": "r", "ownerReferences": owned_by("d")})),
+            (&*POD, json!({"namespace": "a", "name": "web-1-x", "uid": "p", "ownerReferences": owned_by("r")})),
+        ];
+        let mut state = State::default();
+        for (index, (kind, metadata)) in (1..).zip(objects) {
+            let put = record::put(kind, &json!({"metadata": metadata})).expect("a record");
+            let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
+            state.apply(RaftEntryId { term: 1, index }, &command);
+        }
+        let pod = Key::new("", "pods", "a", "web-1-x");
+        let mut quarantine = Quarantine { objects: ["p".to_owned()].into(), controllers: [].into() };
+
+        let alone = describe(&state, &pod, &quarantine);
+        assert!(alone.contains("`kubectl delete pods/web-1-x -n a` removes it at once"), "{alone}");
+
+        quarantine.controllers.insert(("r".into(), "a".into()));
+        let with_all = describe(&state, &pod, &quarantine);
+        assert!(with_all.contains("`kubectl rollout restart deployments.apps/web -n a`, and only then"), "{with_all}");
+    }
 }
