@@ -139,6 +139,19 @@ tests:
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: HactlObjectQuarantined
+    interval: 1m
+    input_series:
+      - series: 'hactl_store_quarantined_objects{job="apiserver",instance="a"}'
+        values: 0+0x59 1+0x59
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlObjectQuarantined",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlObjectQuarantined",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: HactlSlowDisk
     interval: 1m
     input_series:

@@ -79,6 +79,16 @@ groups:
           description: '{{ $labels.instance }} has stopped serving, and must be replaced.'
           runbook_url: docs/troubleshooting.md#hactlmasterquarantined
 
+      - alert: HactlObjectQuarantined
+        expr: |
+          max(hactl_store_quarantined_objects{job="apiserver"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: An object has crashed hactl and is no longer processed.
+          description: 'Quarantined objects: {{ $value }}.'
+          runbook_url: docs/troubleshooting.md#hactlobjectquarantined
+
   - name: hactl-storage
     rules:
       - alert: HactlSlowDisk

@@ -215,6 +215,7 @@ pub const ALL: &[MetricDescription] = &[
     describe("hactl_store_revision", Gauge, "", "The revision this master has applied"),
     describe("hactl_store_compacted_revision", Gauge, "", "Revision up to which history is compacted"),
     describe("hactl_store_objects", Gauge, "", "Objects in the store"),
+    describe("hactl_store_quarantined_objects", Gauge, "", "Objects that are not processed because they crashed hactl"),
     describe("hactl_store_bytes", Gauge, "", "Total size of all current objects"),
     describe("hactl_store_history_bytes", Gauge, "", "Total size of old object versions"),
     describe("hactl_apply_seconds", Seconds, "", "Time to apply the commands of one log entry"),
