@@ -63,6 +63,7 @@ impl RotateRecoveryKeyArgs {
             return Err(handle_set_failure(file.map(PathBuf::as_path), error));
         }
         println!("From now on snapshots are encrypted to a new recovery key; older ones still need the previous key.");
+        println!("No snapshot has the new key yet. Save one now: hactl cluster snapshot save FILE");
         match (&self.output, local, temp_file) {
             (Some(file), None, _) => println!("recovery key: {}", file.display()),
             (None, Some(file), Some(temp_file)) => {

@@ -253,8 +253,10 @@ impl SnapshotVerifyArgs {
         println!("checksums   {} and the whole file: valid", pluralize(sums.chunks, "chunk"));
         if is_authenticated {
             println!("origin      authenticated with the recovery key");
-        } else {
+        } else if has_key {
             println!("origin      not authenticated; the file could be forged");
+        } else {
+            println!("origin      not checked; without the recovery key a forged file looks the same");
         }
         if has_key {
             println!("content     decrypted; every row is valid and the recomputed state hash matches");
@@ -413,6 +415,7 @@ impl SnapshotRestoreArgs {
             "epoch {} (was {}), revision {} (was {})",
             new_epoch.epoch, saved.epoch, new_epoch.revision, saved.revision
         );
+        println!("new snapshots use this snapshot's recovery key; if you had replaced that key, rotate it again");
         if issuers_differ {
             println!("this machine is its only master (id {})", new_epoch.member_id);
         } else {
