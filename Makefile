@@ -112,6 +112,9 @@ test-upgrade: test-programs
 	$(ROOT) $(CHAOS) run --scenario upgrade --target systemd --hactl $(or $(OLD),$(BINARY),$(STRIPPED)) \
 		$(if $(NEW),--upgrade-to $(NEW))
 
+# Debian unstable changes daily, so `make test` does not use its Docker.
+test-stability test-upgrade: export HACTL_NEWER_DOCKER = 1
+
 test-hosts: rocksdb
 	$(LONG_E2E) hosts::
 

@@ -29,9 +29,13 @@ pub const RECOVERY_KEY: &str = "/root/recovery.key";
 const LAB_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab");
 const IMAGE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab-image");
 const PROGRAM: &str = "/usr/local/bin/hactl";
-/// Each machine's flavour and the major versions of Docker that it may have.
-const FLAVOURS: [(&str, std::ops::RangeInclusive<u32>); 3] =
-    [("newer", 28..=u32::MAX), ("stable", 26..=26), ("newer", 28..=u32::MAX)];
+
+/// Returns a machine's flavour and the major versions of Docker that it may have. If `HACTL_NEWER_DOCKER` is set, all
+/// machines but the second have the Docker of Debian unstable.
+fn flavour(machine: &str) -> (&'static str, std::ops::RangeInclusive<u32>) {
+    let is_newer = std::env::var_os("HACTL_NEWER_DOCKER").is_some() && machine != MACHINES[1];
+    if is_newer { ("newer", 28..=u32::MAX) } else { ("stable", 26..=26) }
+}
 
 /// Builds the lab's images if they are not cached, then moves this process into an empty network namespace, which
 /// [`ChaosClusterDriver::up`] connects to the lab. Call it before any thread is started: existing threads would stay
@@ -42,7 +46,7 @@ const FLAVOURS: [(&str, std::ops::RangeInclusive<u32>); 3] =
 pub fn prepare_process() -> Result<()> {
     // SAFETY: geteuid(2) cannot fail.
     ensure!(unsafe { libc::geteuid() } == 0, "the target systemd starts containers: run it as root");
-    let built = std::process::Command::new(IMAGE_SCRIPT).stdout(Stdio::null()).status();
+    let built = std::process::Command::new(IMAGE_SCRIPT).arg(flavour(MACHINES[0]).0).stdout(Stdio::null()).status();
     ensure!(built.with_context(|| format!("cannot run {IMAGE_SCRIPT}"))?.success(), "cannot build the lab's images");
     // SAFETY: unshare(2) takes no pointers.
     if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
@@ -90,7 +94,7 @@ impl SystemdChaosClusterDriver {
     /// # Errors
     /// When systemd does not finish booting.
     pub async fn power_on(&self, machine: &str) -> Result<()> {
-        self.lab("on", &[number(machine)]).await.map(drop)
+        self.lab("on", &[number(machine), flavour(machine).0]).await.map(drop)
     }
 
     /// Unplugs the machine's network cable, or plugs it in again.
@@ -157,7 +161,8 @@ impl SystemdChaosClusterDriver {
 
     /// Boots a new machine and checks that it has the expected Docker version and cgroup setup.
     async fn boot(&self, index: usize) -> Result<()> {
-        let (machine, (flavour, majors)) = (MACHINES[index], &FLAVOURS[index]);
+        let machine = MACHINES[index];
+        let (flavour, majors) = flavour(machine);
         self.lab("on", &[number(machine), flavour]).await?;
         let format = "{{.ServerVersion}}, cgroup v{{.CgroupVersion}}, driver {{.CgroupDriver}}";
         let engine = self.shell(machine, &format!("docker info --format '{format}'")).await?;
