@@ -28,6 +28,18 @@ pub fn run(program: &str, arguments: &[&str]) -> String {
     text(&output.stdout).trim().to_owned()
 }
 
+/// Installs the packages of lock files, given by their paths below `tests`, into the folder `name` of the build cache,
+/// unless it has them. Returns that folder, whose `bin` holds the programs.
+pub fn install_packages(name: &str, locks: &[&str]) -> PathBuf {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+
+    let mut command = Command::new("sh");
+    command.current_dir(tests).arg("support/install-packages").arg(&dir).args(locks);
+    assert!(command.status().expect("run sh").success(), "cannot install {locks:?}");
+    dir
+}
+
 pub struct LocalTestCluster {
     dir: tempfile::TempDir,
     /// Environment variables for every hactl process of the cluster.

@@ -2,10 +2,10 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::{LocalTestCluster, eventually, text};
+use crate::support::{LocalTestCluster, eventually, install_packages, text};
 
 fn names(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir).map(|entries| entries.flatten().collect::<Vec<_>>()).unwrap_or_default();
@@ -75,7 +75,7 @@ fn a_failed_automatic_snapshot_is_shown_in_the_status() {
     });
 }
 
-/// An independent S3 server (moto), which is installed beside the tests if the machine has none.
+/// An independent S3 server: the moto of the fake clouds.
 struct MotoS3Server {
     server: Child,
     address: String,
@@ -88,31 +88,11 @@ impl Drop for MotoS3Server {
     }
 }
 
-fn moto() -> PathBuf {
-    let found = std::env::var_os("PATH")
-        .and_then(|path| std::env::split_paths(&path).map(|dir| dir.join("moto_server")).find(|file| file.exists()));
-    if let Some(found) = found {
-        return found;
-    }
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("moto");
-    let program = directory.join("bin/moto_server");
-    if !program.exists() {
-        let run = |program: &Path, arguments: &[&str]| {
-            let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-            let output =
-                output.unwrap_or_else(|error| panic!("{}: {error}; install python3 with venv", program.display()));
-            assert!(output.status.success(), "{}: {}", program.display(), text(&output.stderr));
-        };
-        run(Path::new("python3"), &["-m", "venv", directory.to_str().expect("a path")]);
-        run(&directory.join("bin/pip"), &["install", "--quiet", "moto[server]>=5,<6"]);
-    }
-    program
-}
-
 impl MotoS3Server {
     fn start() -> Self {
+        let packages = install_packages("clouds", &["clouds/server/requirements.txt"]);
         let port = TcpListener::bind("127.0.0.1:0").and_then(|taken| taken.local_addr()).expect("a port").port();
-        let server = Command::new(moto())
+        let server = Command::new(packages.join("bin/moto_server"))
             .args(["-H", "127.0.0.1", "-p", &port.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
