@@ -23,7 +23,7 @@ fn root() -> &'static Path {
 }
 
 /// Returns the repository's files below `dir`, relative to the root, without build output and fuzzing inputs.
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     const SKIPPED: &[&str] = &["target", "dist", "node_modules", "corpus"];
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root().join(dir)).expect("a folder") {

@@ -1,8 +1,13 @@
-//! Checks rules about the source code: the order of crate dependencies, module documentation, file length and forbidden
-//! markers.
+//! Checks rules about the source code: the order of crate dependencies, module documentation, file length, forbidden
+//! markers and locked test packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+use regex::Regex;
+use serde_json::Value;
+
+use crate::documentation::files;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -162,6 +167,72 @@ fn the_source_has_no_markers_of_unfinished_work() {
                 "{} holds {mark}: do it, or say in words what does not work",
                 path.display()
             );
+        }
+    }
+}
+
+/// Returns the lines of a repository's file that are neither empty nor comments.
+fn code_lines(path: &Path) -> Vec<String> {
+    let bytes = std::fs::read(root().join(path)).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let text = String::from_utf8_lossy(&bytes);
+    let is_code = |line: &&str| !line.is_empty() && !line.starts_with('#') && !line.starts_with("//");
+    text.lines().map(str::trim).filter(is_code).map(str::to_owned).collect()
+}
+
+#[test]
+fn python_packages_are_locked() {
+    let exact = Regex::new(r"^([a-z0-9-]+)(?:\[.+\])?(==[0-9a-z.]+)(?: ;.+)?$").expect("a regular expression");
+    let pins = |path: &Path| {
+        let mut pins = BTreeSet::new();
+        for line in code_lines(path) {
+            assert!(exact.is_match(&line), "{}: {line} is not lower-case-name==version", path.display());
+            pins.insert(exact.replace(&line, "${1}${2}").into_owned());
+        }
+        pins
+    };
+
+    for path in files(Path::new("tests")) {
+        if path.ends_with("requirements.in") || path.to_string_lossy().ends_with("requirements.txt") {
+            let locked = pins(&path.with_extension("txt"));
+            assert!(pins(&path).is_subset(&locked), "{}: run tests/support/update-locks", path.display());
+        }
+    }
+}
+
+#[test]
+fn npm_packages_are_locked() {
+    let read = |path: &Path| serde_json::from_str::<Value>(&code_lines(path).concat()).expect("JSON");
+    for path in files(Path::new("tests")).into_iter().filter(|path| path.ends_with("package.json")) {
+        let lock = read(&path.with_file_name("package-lock.json"));
+        let advice = format!("{}: run tests/support/update-locks", path.display());
+        assert_eq!(read(&path)["dependencies"], lock["packages"][""]["dependencies"], "{advice}");
+
+        for (name, package) in lock["packages"].as_object().expect("packages") {
+            assert!(name.is_empty() || package["integrity"].is_string(), "{name} has no checksum; {advice}");
+            assert!(package["resolved"].is_null(), "{name} names a registry; {advice}");
+        }
+    }
+}
+
+#[test]
+fn tests_install_packages_only_from_locks() {
+    const ALLOWED: &[&str] = &[
+        "tests/it/source.rs",
+        "tests/support/install-packages",
+        "tests/support/update-locks",
+        // `make test` does not run these.
+        "tests/e2e/operators/build-image",
+        "tests/e2e/peers/install",
+    ];
+    let installer = Regex::new(r"\b(pip3?|npm|npx|micromamba)\b").expect("a regular expression");
+
+    for path in ["tests", "chaos"].into_iter().flat_map(|dir| files(Path::new(dir))) {
+        let is_program = path.extension().is_none_or(|kind| ["rs", "py", "js", "sh"].iter().any(|code| kind == *code));
+        if !is_program || ALLOWED.iter().any(|allowed| path == Path::new(allowed)) {
+            continue;
+        }
+        for line in code_lines(&path) {
+            assert!(!installer.is_match(&line), "{}: {line}: use tests/support/install-packages", path.display());
         }
     }
 }
