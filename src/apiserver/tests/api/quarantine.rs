@@ -125,3 +125,20 @@ async fn admission_rejects_writes_until_a_quarantined_input_is_deleted() {
         assert_eq!(api.pod("p").await.status, 201, "{resource}");
     }
 }
+
+#[tokio::test]
+async fn deleting_a_quarantined_namespace_does_not_turn_pod_security_off() {
+    let api = TestApiServer::new().await;
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    api.patch(NAMESPACE, "merge-patch+json", json!({"metadata": {"labels": labels}})).await;
+    api.pod("p").await;
+    let path = format!("{PODS}/p/ephemeralcontainers");
+    let container = json!({"name": "debug", "image": "i", "securityContext": {"privileged": true}});
+    let patch = json!({"spec": {"ephemeralContainers": [container]}});
+    assert_rejected(&api.patch(&path, "merge-patch+json", patch.clone()).await, "violates PodSecurity");
+
+    quarantine(&api, "namespaces", "default").await;
+    assert_eq!(api.delete(NAMESPACE, Value::Null).await.status, 200);
+
+    assert_rejected(&api.patch(&path, "merge-patch+json", patch).await, "not found");
+}

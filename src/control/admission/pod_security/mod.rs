@@ -59,7 +59,12 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
     if !is_significant_change(request) {
         return Ok(());
     }
-    let enforced = policy_for_namespace(meta::namespace(request.object), state).0.enforce;
+    // A pod can outlive a Namespace that was removed by force, whose standard is then unknown.
+    let namespace = meta::namespace(request.object);
+    if state.get(&Key::namespace(namespace)).is_none() {
+        return Err(AdmissionError::NamespaceNotFound(namespace.to_owned()));
+    }
+    let enforced = policy_for_namespace(namespace, state).0.enforce;
     if enforced.level == PodSecurityLevel::Privileged {
         return Ok(());
     }
