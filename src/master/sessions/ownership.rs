@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use control::node::node_health;
 use control::object::header::{NodeHeader, PodHeader};
-use control::object::{event, json, record, write};
+use control::object::{event, json, quarantine, record, write};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
@@ -210,7 +210,8 @@ impl NodeSessionManager {
     /// must be confirmed by a read index.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` for a malformed claim, `UNAVAILABLE` if a takeover could not be written.
+    /// `INVALID_ARGUMENT` for a malformed claim, `UNAVAILABLE` if a takeover could not be written or the Node is
+    /// quarantined, so that its machine is unknown.
     pub(super) async fn admit(
         &self,
         state: &State,
@@ -223,6 +224,7 @@ impl NodeSessionManager {
         }
         let (key, machine) = (Key::node(name), format!("{}@{}", claim.id, claim.address));
         let current = state.get(&key).ok_or_else(|| Status::unavailable(format!("node {name} does not exist yet")))?;
+        quarantine::check(state, &key).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut node = record::parse(current);
         let holder = json::entry(&node, ANNOTATIONS, MACHINE).map(str::to_owned);
         if holder.as_ref() == Some(&machine) {
