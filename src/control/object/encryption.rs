@@ -100,7 +100,7 @@ pub fn encrypt_put(put: PutObjectOp, encryptor: &dyn SecretEncryptor) -> Result<
         return Ok(put);
     }
     let kind = &*SECRET;
-    let record = Record {
+    let mut record = Record {
         header: put.header,
         body: put.body,
         split: put.split,
@@ -108,6 +108,8 @@ pub fn encrypt_put(put: PutObjectOp, encryptor: &dyn SecretEncryptor) -> Result<
         created: 0,
         revision: 0,
     };
+    // This version is not stored yet, so a crash on it must not quarantine the one that is.
+    record.header.uid.clear();
     let object = encrypt_object(&record::parse(&record), encryptor)?;
     let fresh = record::put(kind, &object)?;
     Ok(PutObjectOp { managed_fields: record.managed_fields, ..fresh })
