@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::object::encryption;
+use control::object::{encryption, quarantine};
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use state::{Command, Precondition, State, StoreTransactionOp};
@@ -62,7 +62,8 @@ pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReport
     Ok(())
 }
 
-/// Re-encrypts every Secret that is not encrypted with the active key, and returns their number.
+/// Re-encrypts every Secret that is not encrypted with the active key, and returns their number. A quarantined one
+/// keeps its key, which therefore stays until that Secret is deleted.
 async fn reencrypt_secrets(shared: &MasterContext) -> Result<usize, Status> {
     let mut count = 0;
     let Some(active) = shared.keys.active() else { return Ok(0) };
@@ -72,6 +73,7 @@ async fn reencrypt_secrets(shared: &MasterContext) -> Result<usize, Status> {
         let remaining: Vec<_> = state
             .list("", "secrets", None)
             .filter(|(_, record)| encryption::key_id(record) != Some(active.as_str()))
+            .filter(|(_, record)| !quarantine::contains(record))
             .map(|(key, record)| (key.clone(), record.clone()))
             .collect();
         drop(state);
