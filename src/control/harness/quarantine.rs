@@ -1,5 +1,6 @@
 //! Tests that the controllers and the scheduler neither change a quarantined object nor harm others because of it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
@@ -28,6 +29,7 @@ fn restart_with_quarantine(world: &mut ControllerTestHarness, key: &Key) {
     let suspect = quarantine::suspect_at(&world.state, key);
     objects::quarantine::load(&String::from_utf8_lossy(suspect.line()).repeat(2));
     assert_eq!(Vec::from_iter(&quarantine::list(&world.state)), [key]);
+    world.settings.kind_registry = Arc::default();
     world.become_leader();
 }
 
@@ -71,4 +73,26 @@ fn a_quarantined_pod_does_not_delay_the_failover_of_its_node() {
     world.advance(Duration::from_secs(600));
 
     assert_eq!(world.state.on_node("b").count(), 4);
+}
+
+#[test]
+fn a_deleted_namespace_leaves_no_object_of_a_quarantined_definition() {
+    let mut world = cluster(1);
+    let version =
+        json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let names = json!({"plural": "widgets", "kind": "Widget"});
+    let spec = json!({"group": "quarantine.io", "scope": "Namespaced", "names": names, "versions": [version]});
+    let (group, resource) = objects::crd::RESOURCE;
+    let definition =
+        world.create(group, resource, json!({"metadata": {"name": "widgets.quarantine.io"}, "spec": spec}));
+    let namespace = world.create("", "namespaces", json!({"metadata": {"name": "a"}}));
+    world.settle();
+    let widget = world.create("quarantine.io", "widgets", json!({"metadata": {"namespace": "a", "name": "w"}}));
+
+    restart_with_quarantine(&mut world, &definition);
+    assert!(world.cx().kinds.by_resource("quarantine.io", "widgets").is_none());
+    world.delete(&namespace);
+    world.settle();
+
+    assert_eq!([&namespace, &widget].map(|key| world.state.get(key)), [None, None]);
 }

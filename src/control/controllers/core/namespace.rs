@@ -71,6 +71,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             }
         }
     }
+    if remains.by_resource.is_empty() && objects::quarantine::is_active() && state.namespace_object_count(&key.name) > 0
+    {
+        remove_unserved_objects(state, &key.name, &mut plan);
+        return Ok(plan);
+    }
+
     let mut namespace = record::read::<Namespace>(current)?;
     let status = namespace.edit().status.get_or_insert_default();
     status.phase = Some("Terminating".into());
@@ -83,6 +89,17 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         plan.update_status(key, current, &namespace, cx);
     }
     Ok(plan)
+}
+
+/// Removes the objects that a quarantined CustomResourceDefinition no longer serves. Otherwise the next namespace with
+/// this name would inherit them.
+fn remove_unserved_objects(state: &State, namespace: &str, plan: &mut ReconcilePlan) {
+    for (key, object) in state.iter().filter(|(key, _)| key.namespace == namespace) {
+        if plan.writes.is_full() {
+            return;
+        }
+        plan.writes.extend([write::remove_key(key.clone()).if_unchanged(key, object)]);
+    }
 }
 
 /// Removes the `kubernetes` finalizer, and removes the Namespace if no other finalizer remains.
