@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use objects::quarantine::{self, Quarantined, Suspect};
 use objects::{FieldError, Kind};
-use serde_json::{Value, json};
+use serde_json::json;
 use state::{Key, Record, State};
 
 use crate::object::header::ObjectHeader;
@@ -67,7 +67,7 @@ pub fn list(state: &State) -> BTreeSet<Key> {
     objects.chain(dependents).cloned().collect()
 }
 
-/// Returns a record with only the identity, labels and creation time of a quarantined one. It can be parsed.
+/// Returns a record with only the identity and creation time of a quarantined one. It can be parsed.
 ///
 /// # Errors
 /// Fails if the header lacks the object's name.
@@ -79,7 +79,6 @@ pub fn placeholder(kind: &Kind, record: &Record) -> Result<Record, FieldError> {
         "namespace": kind.namespaced.then(|| header.namespace()),
         "uid": record.header.uid,
         "creationTimestamp": created,
-        "labels": Value::from_iter(record.header.labels.iter()),
         "annotations": {PLACEHOLDER_ANNOTATION: "true"},
     }});
     if kind.resource() == ("", "pods") {

@@ -37,7 +37,8 @@ fn assert_rejected(response: &TestApiResponse, text: &str) {
 #[tokio::test]
 async fn an_object_is_copied_or_replaced_by_a_placeholder_but_never_left_out() {
     let api = TestApiServer::new().await;
-    api.config_map("fatal", json!({"key": "poison"})).await;
+    let metadata = json!({"name": "fatal", "labels": {"a": "poison"}});
+    create(&api, MAPS, json!({"metadata": metadata, "data": {"key": "poison"}})).await;
     api.config_map("harmless", json!({})).await;
     quarantine(&api, "configmaps", "fatal").await;
 
