@@ -206,6 +206,12 @@ async fn try_delete(
         if options.is_eviction {
             return Err(StatusError::internal(error));
         }
+        if options.policy == Some(DeletionPropagation::Orphan) && state.owned_by(&record.header.uid).next().is_some() {
+            return Err(StatusError::bad_request(format!(
+                "propagationPolicy: {key} is quarantined, so its dependents cannot be orphaned; remove their \
+                 ownerReferences first"
+            )));
+        }
         let removed = Box::pin(delete_quarantined::remove(call, key, state, record, options.dry_run)).await?;
         return Ok(removed.map(|object| ApiDeleteResult::Removed { object }));
     }

@@ -143,3 +143,18 @@ async fn deleting_a_quarantined_namespace_does_not_turn_pod_security_off() {
 
     assert_rejected(&api.patch(&path, "merge-patch+json", patch).await, "not found");
 }
+
+#[tokio::test]
+async fn a_deletion_that_should_keep_the_dependents_is_rejected() {
+    let api = TestApiServer::new().await;
+    api.config_map("owner", json!({})).await;
+    quarantine(&api, "configmaps", "owner").await;
+    let state = api.replica.local_state();
+    let uid = &state.get(&state::Key::new("", "configmaps", "default", "owner")).expect("stored").header.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid});
+    create(&api, MAPS, json!({"metadata": {"name": "dependent", "ownerReferences": [owner]}})).await;
+
+    let response = api.delete(&format!("{MAPS}/owner"), json!({"propagationPolicy": "Orphan"})).await;
+
+    assert_rejected(&response, "cannot be orphaned");
+}
