@@ -1,4 +1,4 @@
-//! Controls the simulated machines of `tests/lab`. The test's thread runs in the router's network namespace, and opens
+//! Controls the simulated machines of `tests/network-lab`. The test's thread runs in the router's network namespace, and opens
 //! sockets inside machines and pods.
 
 use std::fs::File;
@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns};
 use crate::fixtures::pods::{KubectlRunner, READY};
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually, run};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/network-lab");
 /// Time after which a connection or packet counts as dropped. It can be short, because the kernel responds by itself
 /// even on a busy machine.
 pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
