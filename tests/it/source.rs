@@ -82,6 +82,8 @@ fn crate_dependencies_follow_the_layering() {
     manifests.insert("hactl", root().join("Cargo.toml"));
     manifests.insert("chaos", root().join("chaos/Cargo.toml"));
     let ours: BTreeSet<&str> = MAY_IMPORT.iter().map(|(name, _)| *name).collect();
+    let lab = dependencies(&root().join("tests/lab/Cargo.toml"));
+    assert!(!lab.iter().any(|import| ours.contains(import.as_str())), "the lab knows hactl only as a program");
     for (name, manifest) in &manifests {
         let dependencies = dependencies(manifest);
         if let Some((_, allowed)) = MAY_IMPORT.iter().find(|(known, _)| known == name) {

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use tokio::process::Command;
 
-const SOURCE: &str = include_str!("shim.c");
+const SOURCE: &str = include_str!("../../../tests/lab/shim.c");
 
-/// Name of the file in a data directory that sets the extra latency of each sync, in milliseconds.
-pub const SYNC_FILE: &str = "chaos-sync-ms";
-/// Name of the file in a data directory that sets the offset of the wall clock, in milliseconds.
-pub const CLOCK_FILE: &str = "chaos-clock-ms";
+/// Extension of the file beside a data directory that sets the extra latency of each sync, in milliseconds.
+pub const SYNC_FILE: &str = "sync-ms";
+/// Extension of the file beside a data directory that sets the offset of the wall clock, in milliseconds.
+pub const CLOCK_FILE: &str = "clock-ms";
 
 /// Compiles the preload library into `dir` and returns its path.
 pub async fn compile(dir: &Path) -> Result<PathBuf> {

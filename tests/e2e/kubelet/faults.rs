@@ -24,10 +24,7 @@ fn wait_for_containers(node: &TestMachine, pods: &[&str]) -> Vec<String> {
 fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     let (_tools, lan, scratch) = (TestToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
     let shim = scratch.path().join("shim.so").display().to_string();
-    run(
-        "cc",
-        &["-shared", "-fPIC", "-o", &shim, concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/run/targets/shim.c"), "-ldl"],
-    );
+    run("cc", &["-shared", "-fPIC", "-o", &shim, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/shim.c"), "-ldl"]);
     let mut master = TestMachine::host(&lan);
     master.init(&lan);
     let kubectl = KubectlRunner(master.kubeconfig());
@@ -83,11 +80,11 @@ fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     for hours in [-5, 5] {
         kubectl.create(&[plain("timed")]);
         kubectl.sh("timed", "true");
-        std::fs::write(node.data_dir().join("chaos-clock-ms"), (hours * 3_600_000).to_string()).expect("written");
+        std::fs::write(node.data_dir().with_extension("clock-ms"), (hours * 3_600_000).to_string()).expect("written");
         node.docker(&["kill", wait_for_containers(&node, &["timed", "web", "web"])[0].trim_start_matches("timed ")]);
         kubectl.wait_for("pod/timed", "{.status.containerStatuses[0]['restartCount','ready']}", "1 true");
         kubectl.run("delete pod timed", &[]);
-        std::fs::remove_file(node.data_dir().join("chaos-clock-ms")).expect("removed");
+        std::fs::remove_file(node.data_dir().with_extension("clock-ms")).expect("removed");
     }
     assert_eq!(wait_for_containers(&node, &["web", "web"]), morning);
 

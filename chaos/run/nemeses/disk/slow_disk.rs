@@ -22,7 +22,7 @@ impl Nemesis for SlowDiskNemesis {
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         let ms = context.random.between(SYNC_MS.0, SYNC_MS.1);
-        let file = shell_quote(&format!("{}/{SYNC_FILE}", context.target.data_dir(&victim)));
+        let file = shell_quote(&format!("{}.{SYNC_FILE}", context.target.data_dir(&victim)));
         context.target.shell(&victim, &format!("echo {ms} > {file}")).await?;
         let leads = leader.as_ref() == Some(&victim);
         Ok(Some(InjectedFaultDescription::new(format!("each sync of {victim} takes {ms} ms longer"), leads)))
@@ -30,7 +30,7 @@ impl Nemesis for SlowDiskNemesis {
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
         if let Some(victim) = &self.victim {
-            let file = shell_quote(&format!("{}/{SYNC_FILE}", context.target.data_dir(victim)));
+            let file = shell_quote(&format!("{}.{SYNC_FILE}", context.target.data_dir(victim)));
             context.target.shell(victim, &format!("rm -f {file}")).await?;
             context.release(victim);
         }

@@ -25,7 +25,7 @@ impl Nemesis for ClockSkewNemesis {
         let most = context.random.pick(&STEPS_MS).copied().unwrap_or(1_000);
         let ms = context.random.between(most / 2, most);
         let sign = if context.random.between(0, 2) == 0 { "-" } else { "" };
-        let file = shell_quote(&format!("{}/{CLOCK_FILE}", context.target.data_dir(&victim)));
+        let file = shell_quote(&format!("{}.{CLOCK_FILE}", context.target.data_dir(&victim)));
         context.target.shell(&victim, &format!("echo {sign}{ms} > {file}")).await?;
         let leads = leader.as_ref() == Some(&victim);
         Ok(Some(InjectedFaultDescription::new(format!("the clock of {victim} jumps by {sign}{ms} ms"), leads)))
@@ -33,7 +33,7 @@ impl Nemesis for ClockSkewNemesis {
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
         if let Some(victim) = &self.victim {
-            let file = shell_quote(&format!("{}/{CLOCK_FILE}", context.target.data_dir(victim)));
+            let file = shell_quote(&format!("{}.{CLOCK_FILE}", context.target.data_dir(victim)));
             context.target.shell(victim, &format!("rm -f {file}")).await?;
             context.release(victim);
         }

@@ -1,7 +1,7 @@
-/* Preloaded into hactl: slow syncs and a wrong clock, as files in the process's data dir say at each moment.
+/* Preloaded into hactl: slow syncs and a wrong clock, as files beside the process's data dir say at each moment.
  *
- * <data-dir>/chaos-sync-ms    milliseconds that each fsync and fdatasync takes longer
- * <data-dir>/chaos-clock-ms   milliseconds that the wall clock is wrong by; the monotonic clock stays right
+ * <data-dir>.sync-ms    milliseconds that each fsync and fdatasync takes longer
+ * <data-dir>.clock-ms   milliseconds that the wall clock is wrong by; the monotonic clock stays right
  *
  * A process without --data-dir in its command line is left alone. The machine's clock is never touched.
  */
@@ -42,7 +42,7 @@ __attribute__((constructor)) static void find(void) {
 static long number(const char *name) {
   char path[PATH_MAX + 32], text[32] = {0};
   if (!dir[0]) return 0;
-  snprintf(path, sizeof path, "%s/%s", dir, name);
+  snprintf(path, sizeof path, "%s.%s", dir, name);
   int fd = open(path, O_RDONLY | O_CLOEXEC);
   if (fd < 0) return 0;
   ssize_t len = read(fd, text, sizeof text - 1);
@@ -59,7 +59,7 @@ static long clock_ms(void) {
   long at = now.tv_sec * 1000L + now.tv_nsec / 1000000L;
   if (at - atomic_load(&looked) >= 50) {
     atomic_store(&looked, at);
-    atomic_store(&value, number("chaos-clock-ms"));
+    atomic_store(&value, number("clock-ms"));
   }
   return atomic_load(&value);
 }
@@ -94,7 +94,7 @@ time_t time(time_t *out) {
 }
 
 static void slow(void) {
-  long ms = number("chaos-sync-ms");
+  long ms = number("sync-ms");
   struct timespec pause = {ms / 1000, (ms % 1000) * 1000000L};
   if (ms > 0) nanosleep(&pause, NULL);
 }

@@ -1,0 +1,127 @@
+//! The faults of a machine. A new one is a variant of [`Fault`], an arm in `Machine::set_fault` and a check in
+//! `tests/faults.rs`. A fault that a machine does not support is an error, so that no test passes without its fault.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{Backend, Disk, Machine, ProcessSignal, shell_quote, systemd};
+
+/// Number of checks after which a machine removes the rules of [`drop_rules`] by itself.
+const WATCHDOG_CHECKS: u32 = 120;
+const WATCHDOG_INTERVAL: &str = "5s";
+
+/// Something that goes wrong on one machine until it is healed. [`Backend::Processes`] has no network faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// No packet enters or leaves, while the machine's interface stays up. It outlasts a power cycle.
+    Unplug,
+    /// The interface is down and has lost its routes. It outlasts a power cycle. Needs [`Backend::Namespaces`].
+    LinkDown,
+    /// The machine drops the packets that this address sends to it, for at most ten minutes. The other direction works,
+    /// and so does traffic that the machine only forwards to its pods.
+    CutFrom(Ipv4Addr),
+    /// All processes and containers end at once, and no peer gets a packet. Unsynced data is not lost. Healing boots the
+    /// machine. With [`Backend::Processes`] it is a [`Self::Crash`].
+    PowerOff,
+    /// hactl and the containers are killed, while the kernel and Docker keep running. Not for [`Backend::Systemd`].
+    Crash,
+    /// All processes and containers stop, while the kernel still responds. [`Backend::Processes`] stops only hactl.
+    Freeze,
+    /// Every write to the disk waits. Needs [`Disk::Loop`].
+    StallDisk,
+    /// The file system turns read-only after an error. As on a real machine, healing takes a power cycle with a file
+    /// system check. Needs [`Disk::Loop`].
+    ReadOnlyDisk,
+    /// Each sync of hactl takes this many milliseconds longer. Needs [`crate::Spec::shim`].
+    SlowDisk(u64),
+    /// hactl's wall clock is ahead by this many milliseconds, within 50 ms. The monotonic clock and other programs are
+    /// not affected. Needs [`crate::Spec::shim`].
+    ShiftClock(i64),
+}
+
+impl Machine {
+    /// Injects a fault, and returns when it is in effect.
+    ///
+    /// # Errors
+    /// When the machine does not support the fault, or a step fails.
+    pub fn inject(&self, fault: Fault) -> Result<()> {
+        self.set_fault(fault, true).with_context(|| format!("failed to inject {fault:?} on {}", self.name()))?;
+        self.state().faults.push(fault);
+        Ok(())
+    }
+
+    /// Ends a fault. Does not wait until the cluster has recovered.
+    ///
+    /// # Errors
+    /// When the machine does not support the fault, or a step fails.
+    pub fn heal(&self, fault: Fault) -> Result<()> {
+        self.set_fault(fault, false).with_context(|| format!("failed to heal {fault:?} on {}", self.name()))?;
+        self.state().faults.retain(|other| *other != fault);
+        Ok(())
+    }
+
+    fn supports(&self, fault: Fault) -> bool {
+        match fault {
+            Fault::Unplug | Fault::CutFrom(_) => self.host.backend != Backend::Processes,
+            Fault::LinkDown => self.host.backend == Backend::Namespaces,
+            Fault::Crash => self.host.backend != Backend::Systemd,
+            Fault::PowerOff | Fault::Freeze => true,
+            Fault::StallDisk | Fault::ReadOnlyDisk => self.spec.disk == Disk::Loop,
+            Fault::SlowDisk(_) | Fault::ShiftClock(_) => self.spec.shim,
+        }
+    }
+
+    fn set_fault(&self, fault: Fault, is_active: bool) -> Result<()> {
+        ensure!(self.supports(fault), "the machine's backend or spec does not support it");
+        ensure!(fault == Fault::PowerOff || self.state().is_on, "the machine is off");
+        let name = self.name();
+        match fault {
+            Fault::Unplug => self.set_plugged_in(!is_active),
+            Fault::LinkDown => self.set_link_up(!is_active),
+            Fault::CutFrom(sender) => {
+                let (inject, heal) = drop_rules(&format!("lab_cut_{:x}", sender.to_bits()), &[sender.to_string()]);
+                self.sh(if is_active { &inject } else { &heal }).map(drop)
+            }
+            Fault::PowerOff if is_active => self.power_off(),
+            Fault::Crash if is_active => self.crash(),
+            Fault::PowerOff | Fault::Crash => self.power_on(),
+            Fault::Freeze if self.host.backend == Backend::Processes => {
+                self.signal(if is_active { ProcessSignal::Stop } else { ProcessSignal::Continue })
+            }
+            Fault::Freeze => self.host.call(&["set_frozen", name, if is_active { "1" } else { "0" }]),
+            Fault::StallDisk => self.host.call(&[if is_active { "stall_disk" } else { "resume_disk" }, name]),
+            Fault::ReadOnlyDisk if is_active => self.host.call(&["fail_disk", name]),
+            Fault::ReadOnlyDisk => {
+                self.power_off()?;
+                self.host.call(&["repair_disk", name])?;
+                self.power_on()
+            }
+            Fault::SlowDisk(ms) => self.set_shim("sync-ms", if is_active { ms.try_into()? } else { 0 }),
+            Fault::ShiftClock(ms) => self.set_shim("clock-ms", if is_active { ms } else { 0 }),
+        }
+    }
+
+    /// Replaces a file that `shim.c` reads.
+    fn set_shim(&self, extension: &str, value: i64) -> Result<()> {
+        let data_dir = if self.host.backend == Backend::Systemd { systemd::DATA_DIR.into() } else { self.data_dir() };
+        let file = shell_quote(&format!("{}.{extension}", data_dir.display()));
+        self.sh(&format!("echo {value} >{file}.new; mv {file}.new {file}")).map(drop)
+    }
+}
+
+/// Returns the script that makes a machine drop packets from these addresses, and the script that undoes it. The rules
+/// remove themselves after ten minutes, because chaos runs also use them on real machines, and may lose access.
+pub fn drop_rules(table: &str, addresses: &[String]) -> (String, String) {
+    let undo = format!("nft delete table inet {table} 2>/dev/null || true");
+    let from = addresses.join(", ");
+    let rules = format!(
+        "table inet {table} {{ chain in {{ type filter hook input priority -10; ip saddr {{ {from} }} counter drop; }}; }}"
+    );
+    let still = format!("nft list table inet {table} >/dev/null 2>&1");
+    let watch = format!(
+        "looks=0; while [ $looks -lt {WATCHDOG_CHECKS} ] && {still}; do sleep {WATCHDOG_INTERVAL}; looks=$((looks + 1)); done; {undo}"
+    );
+    let guard = format!("(setsid sh -c {} >/dev/null 2>&1 </dev/null &)", shell_quote(&watch));
+    (format!("{undo}; nft {} && {guard}", shell_quote(&rules)), undo)
+}

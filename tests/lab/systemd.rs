@@ -1,0 +1,126 @@
+//! Debian machines with systemd, cgroup v2 and Docker, as containers on the host's kernel. They have no modules, no
+//! AppArmor and no loss of unsynced data, and no resource limits if the host uses cgroup v1.
+//!
+//! A machine's root is an overlay of its image, the lab's directory `files` and its own directory `upper`.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::run_within;
+use crate::network::on_host;
+use crate::{Lab, Machine, run, wait_for};
+
+pub(crate) const PROGRAM: &str = "/usr/local/bin/hactl";
+pub(crate) const DATA_DIR: &str = "/var/lib/hactl";
+const SHIM: &str = "/usr/local/lib/lab-shim.so";
+const IMAGE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../systemd-lab-image");
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(1800);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
+
+/// Returns the directory of the images that `tests/systemd-lab-image` describes, and builds `flavour` on first use.
+///
+/// # Errors
+/// When they cannot be built.
+pub fn images(flavour: &str) -> Result<PathBuf> {
+    let printed = run_within(on_host(Command::new(IMAGE_SCRIPT).arg(flavour)), IMAGE_TIMEOUT);
+    Ok(printed.context("failed to build the lab's images")?.into())
+}
+
+/// Returns the place of the absolute `path` in the layer `root`, and creates its parents for all users to read.
+fn prepare(root: &Path, path: &str) -> Result<PathBuf> {
+    let file = root.join(path.trim_start_matches('/'));
+    run(Command::new("sh").args(["-ec", r#"umask 022; mkdir -p "${0%/*}""#]).arg(&file))?;
+    Ok(file)
+}
+
+impl Lab {
+    /// Makes a file of the host appear at the path `to` on all systemd machines. Call it before the first is added.
+    ///
+    /// # Errors
+    /// When the file cannot be copied.
+    pub fn provide(&self, from: &Path, to: &str) -> Result<()> {
+        let from = from.canonicalize().with_context(|| format!("failed to find {}", from.display()))?;
+        let to = prepare(&self.dir().join("files"), to)?;
+        ensure!(!to.exists(), "{} was provided before", to.display());
+        // A link where possible, because unoptimized programs have hundreds of megabytes.
+        Ok(std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop))?)
+    }
+}
+
+impl Machine {
+    pub(crate) fn create_root(&self) -> Result<()> {
+        let image = images(self.spec.flavour)?.join(self.spec.flavour);
+        ensure!(image.is_dir(), "there is no flavour {}", self.spec.flavour);
+        std::os::unix::fs::symlink(image, self.dir().join("image"))?;
+
+        let script = r#"umask 022
+            mkdir -p ../files upper/etc/systemd/network work root var/docker var/containerd var/hactl
+            printf '[Match]\nName=eth0\n[Network]\nAddress=%s/24\nGateway=%s\nDNS=%s\n' "$0" "$1" "$1" \
+                >upper/etc/systemd/network/10-lab.network
+            # The machine cannot load modules. A kernel that has them built in needs none.
+            modprobe -qa overlay br_netfilter vxlan nf_tables || true"#;
+        let addresses = [self.address(), self.gateway()].map(|address| address.to_string());
+        run(Command::new("sh").args(["-ec", script]).args(addresses).current_dir(self.dir()))?;
+
+        if self.spec.shim {
+            let upper = self.dir().join("upper");
+            std::fs::copy(self.host.shim()?, prepare(&upper, SHIM)?)?;
+            let drop_in = prepare(&upper, "/etc/systemd/system/hactl.service.d/lab.conf")?;
+            std::fs::write(drop_in, format!("[Service]\nEnvironment=LD_PRELOAD={SHIM}\n"))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn boot_systemd(&self) -> Result<()> {
+        let mut command = self.in_cgroup("unshare")?;
+        command.args(["--mount", "--uts", "--ipc", "--cgroup", "--pid", "--kill-child"]);
+        command.env("LAB_SCRIPT", include_str!("boot.sh")).args([
+            "setsid",
+            "bash",
+            "-c",
+            r#"eval "$LAB_SCRIPT""#,
+            "boot",
+        ]);
+        self.spawn("console", command.arg(self.dir()).arg(self.name()))?;
+
+        let check = "systemctl is-system-running | grep -xE 'running|degraded' || { systemctl list-jobs; exit 1; }";
+        wait_for("systemd boots", BOOT_TIMEOUT, || self.sh(check).map(drop)).with_context(|| self.log_tail("console"))
+    }
+
+    pub(crate) fn in_container(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        // `unshare` exits together with process 1, whose ID may then be reused.
+        ensure!(self.daemon_pid("console").is_some(), "{} is off", self.name());
+        let init: u32 = std::fs::read_to_string(self.dir().join("pid"))?.trim().parse()?;
+
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &init.to_string(), "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"]);
+        command.args(["/usr/bin/env", "-i", "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"]);
+        command.arg(program);
+        Ok(command)
+    }
+
+    /// Gives a systemd machine of the flavour `stable` the Docker of `newer`, and restarts Docker.
+    ///
+    /// # Errors
+    /// When the files cannot be installed or Docker does not start.
+    pub fn upgrade_docker(&self) -> Result<()> {
+        // The flavours share all files as hard links, except those of Docker's packages.
+        let script = r#"find usr ! -type d -links 1 -print0 | tar --null -T - -c | "$@" -C / -x"#;
+        let unpack = self.in_container("tar")?;
+        let mut command = Command::new("bash");
+        command.args(["-o", "pipefail", "-c", script, "lab"]).arg(unpack.get_program()).args(unpack.get_args());
+        run(command.current_dir(images("newer")?.join("newer")))?;
+
+        self.sh("ldconfig; systemctl daemon-reload; systemctl restart containerd docker").map(drop)
+    }
+
+    /// Writes the journal to `NAME.log` in the lab's directory.
+    pub(crate) fn save_journal(&self) -> Result<()> {
+        let journal = self.sh("journalctl --output short-iso-precise")?;
+        Ok(std::fs::write(self.dir().with_extension("log"), journal)?)
+    }
+}
