@@ -54,7 +54,7 @@ fn await_api(lab: &NetworkTestLab, machine: &str, flags: &str) {
 #[test]
 fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     let settings = ["--pod-network", "vxlan", "--tls-san", "api.example", "--tls-san", "203.0.113.9"];
-    let lab = &NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &settings);
+    let lab = &NetworkTestLab::up(1, 2, &settings);
     lab.kubectl.apply(PODS);
     let [a, b, _] = ["a", "b", "host"].map(|name| lab.pod("default", name));
     let containers = lab.sh("w1", CONTAINERS);
@@ -92,11 +92,11 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     let left = cluster(lab, "w2", "leave");
     assert!(left.contains("left cluster"), "{left}");
     lab.sh("w2", &format!("cd {}; rm -rf w2/data; cp -a w1/data w2/; sed -i s,/w1/,/w2/, w2/data/hactl.json", lab.dir));
-    lab.act("start", "w2");
+    lab.start_hactl("w2");
     await_status(lab, "m1", "second machine (192.0.2.6) that claims to be node w1 (192.0.2.55)");
     lab.kubectl.wait_for_output("get events --field-selector reason=DuplicateNode", "192.0.2.6");
-    lab.act("kill", "w1");
-    lab.act("start", "w1");
+    lab.kill_hactl("w1");
+    lab.start_hactl("w1");
     eventually("the restarted original has a session", || lab.kubectl.try_run("logs a", &[]));
     assert_eq!(lab.sh("w2", CONTAINERS), "");
     let left = cluster(lab, "w2", "leave");
@@ -107,7 +107,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
 
 #[test]
 fn one_master_of_three_follows_its_address() {
-    let lab = &NetworkTestLab::up(&["WORKERS="], &["--tls-san", "api.example"]);
+    let lab = &NetworkTestLab::up(3, 0, &["--tls-san", "api.example"]);
     let endpoints = "{.subsets[*].addresses[*].ip}";
     await_status(lab, "m1", "Nothing is wrong");
     await_api(lab, "m3", "--tls-server-name api.example");
@@ -120,10 +120,10 @@ fn one_master_of_three_follows_its_address() {
     await_status(lab, "m3", "Nothing is wrong");
 
     // The leader comes back with another interface, which is not followed. The status names the command.
-    lab.act("kill", "m1");
+    lab.kill_hactl("m1");
     lab.sh("m1", "ip link set eth0 down; ip link set eth0 name eth1; ip link set eth1 up; ip address flush dev eth1");
     lab.sh("m1", "ip address add 192.0.2.22/24 dev eth1");
-    lab.act("start", "m1");
+    lab.start_hactl("m1");
     let command = "set-address --advertise 192.0.2.22";
     await_status(lab, "m1", command);
     cluster(lab, "m1", command);

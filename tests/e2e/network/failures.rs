@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use lab::{Fault, ProcessSignal};
+
 use super::PodNetworkTestFixture;
 use super::lab::{TestLabNetworkNamespace, http_get};
 use super::services::wait_for_backends;
@@ -23,7 +25,8 @@ pub fn traffic_survives_firewall_and_docker_reloads(
     }
     lab.kubectl.wait_for_output("describe node w1", "RulesRepaired");
     assert!(!lab.kubectl.run("describe node w2", &[]).contains("RulesRepaired"));
-    lab.act("engine", "w1");
+    lab.on("w1").signal_docker(ProcessSignal::Terminate).expect("Docker stops");
+    lab.on("w1").start_docker().expect("Docker starts");
     super::assert_bulk_transfer(a, c);
     super::assert_bulk_transfer(c, a);
     shell.wait_until_blocked(&format!("{}:8080", c.1));
@@ -46,15 +49,15 @@ pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router
         println!("{address} went from {old} to {new} in {:.2?}", since.elapsed());
         old
     };
-    let node = moves("192.0.2.10", &|node| drop(lab.sh("router", &format!("ip link set {node} nomaster"))));
+    let node = moves("192.0.2.10", &|node| lab.on(node).inject(Fault::Unplug).expect("unplugged"));
     eventually("a pod that lives answers", || http_get(router.connect("192.0.2.10:80"), "trio.example"));
     wait_for_backends(c, TRIO, if node == "w1" { "bc" } else { "ac" });
-    lab.sh("router", &format!("ip link set {node} master near"));
+    lab.on(&node).heal(Fault::Unplug).expect("plugged in");
     for from in [a, b, c] {
         wait_for_backends(from, TRIO, "abc");
     }
 
-    let master = moves("192.0.2.9", &|master| lab.act("kill", master));
+    let master = moves("192.0.2.9", &|master| lab.kill_hactl(master));
     wait_for_api(&lab.machine(&master), "192.0.2.9:6443");
     wait_for_api(c, "10.96.0.1");
     lab.kubectl.wait_for_output("get service trio", "10.96.0.20");
@@ -62,11 +65,11 @@ pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router
 
 pub fn traffic_flows_without_masters(fixture @ PodNetworkTestFixture { lab, a, c, shell, .. }: &PodNetworkTestFixture) {
     for machine in ["m1", "m2", "m3", "w1"] {
-        lab.act("kill", machine);
+        lab.kill_hactl(machine);
     }
     a.reach(TRIO);
     lab.sh("w1", "nft flush ruleset");
-    lab.act("start", "w1");
+    lab.start_hactl("w1");
     a.reach(TRIO);
     fixture.wait_for_resolution("trio.default", "10.96.0.20");
     shell.wait_until_blocked(&format!("{}:8080", c.1));

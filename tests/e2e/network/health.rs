@@ -36,7 +36,7 @@ fn failed_checks(lab: &NetworkTestLab, node: &str, check: &str) -> u32 {
 /// w1 and w2 share a link, and w3 is reached through the tunnel. No node runs a pod.
 #[test]
 fn nodes_report_a_broken_data_path_and_its_repair() {
-    let lab = &NetworkTestLab::up(&["MASTERS="], &[]);
+    let lab = &NetworkTestLab::up(1, 3, &[]);
     lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
 
     // Each fault is on another path, and none is in a node's own firewall, in which hactl would open its ports.
@@ -89,7 +89,7 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
 
     // The probe disappears with its process, and the other nodes do not blame the network for that.
     let before = failed_checks(lab, "w2", "pod-network");
-    lab.act("kill", "w3");
+    lab.kill_hactl("w3");
     eventually("w2 gives up on w3", || {
         let failures = failed_checks(lab, "w2", "pod-network") - before;
         if failures >= 6 || lab.kubectl.get("node/w3", crate::fixtures::pods::READY) == "Unknown" {

@@ -1,17 +1,24 @@
-//! Controls the simulated machines of `tests/network-lab`. The test's thread runs in the router's network namespace, and opens
-//! sockets inside machines and pods.
+//! The lab of the network tests. The test's thread runs in the router's network namespace, and opens sockets inside
+//! machines and pods. Each worker's Docker has its firewall.
+//!
+//! ```text
+//! m1 m2 m3  192.0.2.2-4 ─┬─ 192.0.2.1  router  198.51.100.1 ── w3 198.51.100.7
+//! w1 w2     192.0.2.5-6 ─┘                                     the API: 192.0.2.9, LoadBalancers: 192.0.2.10-20
+//! ```
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
+use lab::{Backend, Docker, Lab, Machine, ProcessSignal, Role, Spec, Topology};
 use nix::sched::{CloneFlags, setns};
 
 use crate::fixtures::pods::{KubectlRunner, READY};
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually, run};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/network-lab");
 /// Time after which a connection or packet counts as dropped. It can be short, because the kernel responds by itself
 /// even on a busy machine.
 pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
@@ -80,30 +87,52 @@ pub fn http_get(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Resu
 pub struct NetworkTestLab {
     pub dir: String,
     pub kubectl: KubectlRunner,
-    home: File,
+    lab: Lab,
 }
 
 impl NetworkTestLab {
-    pub fn up(variables: &[&str], settings: &[&str]) -> Self {
-        let dir = tempfile::Builder::new().prefix("lab").tempdir().expect("a directory").keep();
-        let home = File::open("/proc/thread-self/ns/net").expect("a namespace");
-        let lab = Self { dir: dir.display().to_string(), kubectl: KubectlRunner(dir.join("kubeconfig")), home };
-        run("env", &[variables, &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir], settings].concat());
-        setns(lab.machine("router").0, CloneFlags::CLONE_NEWNET).expect("entered");
-        lab
+    /// Starts a cluster of up to three masters and three workers. `settings` are arguments of `init`.
+    pub fn up(masters: u8, workers: u8, settings: &[&str]) -> Self {
+        let mut machines = Vec::from_iter((1..=masters).map(|n| Spec::new(&format!("m{n}"), 1 + n, Role::Master)));
+        for number in 1..=workers {
+            let mut worker = Spec::new(&format!("w{number}"), 4 + number, Role::Node);
+            worker.docker = Some(Docker { firewall: true, live_restore: true });
+            if number == 3 {
+                worker.address = [198, 51, 100, 7].into();
+            }
+            machines.push(worker);
+        }
+        let addresses = ["--virtual-ip", "192.0.2.9", "--load-balancer-pool", "192.0.2.10-20"];
+        machines[0].arguments = addresses.iter().chain(settings).map(ToString::to_string).collect();
+
+        let lab = Lab::new(Backend::Namespaces, HACTL).expect("a lab");
+        lab.start(&Topology { machines, ..Topology::default() }).expect("a cluster");
+
+        let dir = lab.dir().display().to_string();
+        let kubeconfig = format!("{dir}/kubeconfig");
+        run(HACTL, &["cluster", "kubeconfig", "--data-dir", &format!("{dir}/m1/data"), "-o", &kubeconfig]);
+        Self { dir, kubectl: KubectlRunner(kubeconfig.into()), lab }
     }
 
-    pub fn act(&self, verb: &str, machine: &str) {
-        self.act_with(HACTL, verb, machine);
+    /// Returns the handle for a machine's processes and faults.
+    pub fn on(&self, machine: &str) -> Arc<Machine> {
+        self.lab.machine(machine).expect("a machine")
     }
 
-    /// Like [`Self::act`], with another binary of hactl.
-    pub fn act_with(&self, program: &str, verb: &str, machine: &str) {
-        run("env", &[&format!("HACTL={program}"), SCRIPT, verb, &self.dir, machine]);
+    pub fn kill_hactl(&self, machine: &str) {
+        self.on(machine).signal(ProcessSignal::Kill).expect("hactl exits");
     }
 
+    pub fn start_hactl(&self, machine: &str) {
+        self.on(machine).start_hactl().expect("hactl starts");
+    }
+
+    /// Runs a script on a machine or on `router`, with the cluster's kubeconfig.
+    #[track_caller]
     pub fn sh(&self, machine: &str, script: &str) -> String {
-        run(SCRIPT, &["on", &self.dir, machine, "sh", "-ec", script])
+        let mut command =
+            if machine == "router" { Command::new("sh") } else { self.on(machine).command("sh").expect("it is on") };
+        lab::run(command.args(["-ec", script]).env("KUBECONFIG", &self.kubectl.0)).expect("the script succeeds")
     }
 
     pub fn machine(&self, name: &str) -> TestLabNetworkNamespace {
@@ -131,12 +160,9 @@ impl NetworkTestLab {
 
 impl Drop for NetworkTestLab {
     fn drop(&mut self) {
-        let shell = |script| std::process::Command::new("sh").args(["-c", script, SCRIPT, &self.dir]).status();
         if std::thread::panicking() {
-            let _ = shell(
-                "tail -n 12 $1/*/hactl.log; $0 on $1 router kubectl get nodes,pods,services -A -o wide --request-timeout=5s",
-            );
+            let objects = self.kubectl.try_run("get nodes,pods,services -A -o wide --request-timeout=5s", &[]);
+            eprintln!("{}", objects.unwrap_or_else(|error| error));
         }
-        let _ = (shell("$0 down $1"), setns(&self.home, CloneFlags::CLONE_NEWNET));
     }
 }

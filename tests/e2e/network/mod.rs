@@ -49,7 +49,7 @@ impl PodNetworkTestFixture {
 #[test]
 fn services_ingress_and_network_policies_work_across_machines() {
     let _tools = TestToolsImage::load();
-    let lab = NetworkTestLab::up(&[], &["--external-ips", "203.0.113.0/24"]);
+    let lab = NetworkTestLab::up(3, 3, &["--external-ips", "203.0.113.0/24"]);
     lab.sh("w1", &format!("DOCKER_HOST= docker save {IMAGE} | docker load"));
     lab.sh("router", "ip address add 192.0.2.20/24 dev near; ip route add 203.0.113.1 via 192.0.2.6");
     let taken = lab.machine("w2").listen(30091);
@@ -101,7 +101,7 @@ fn assert_bulk_transfer(from: &TestLabNetworkNamespace, to: &TestLabNetworkNames
 }
 
 fn start_with_wireguard() -> NetworkTestLab {
-    NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"])
+    NetworkTestLab::up(1, 2, &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"])
 }
 
 fn has_wireguard(lab: &NetworkTestLab) -> bool {
@@ -134,18 +134,13 @@ fn a_node_reports_why_it_has_no_pod_network_and_sends_nothing_in_clear() {
         ("env PATH=/nowhere", "install the package nftables"),
         ("setpriv --bounding-set -net_admin", "must run as root"),
     ] {
-        lab.act("kill", "w1");
-        lab.sh(
-            "w1",
-            &format!(
-                "cd {}/w1; {without} {HACTL} run --data-dir data >>hactl.log 2>&1 & echo $! >hactl.process",
-                lab.dir
-            ),
-        );
+        lab.kill_hactl("w1");
+        let mut command = lab.on("w1").command("env").expect("it is on");
+        lab.on("w1").spawn_hactl(command.args(without.split(' ')).args([HACTL, "run"])).expect("hactl starts");
         lab.kubectl.wait_for_output("describe node w1", expected);
     }
-    lab.act("kill", "w1");
+    lab.kill_hactl("w1");
     lab.sh("w1", "ip address add 10.96.5.1/24 dev eth0");
-    lab.act("start", "w1");
+    lab.start_hactl("w1");
     lab.kubectl.wait_for_output("describe node w1", "10.96.5.1 of eth0 lies in service-cluster-ip-range");
 }

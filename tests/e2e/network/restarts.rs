@@ -163,8 +163,7 @@ fn freeze(pid: Pid) {
 }
 
 fn hactl_pid(lab: &NetworkTestLab, machine: &str) -> Pid {
-    let text = std::fs::read_to_string(format!("{}/{machine}/hactl.process", lab.dir)).expect("a pid file");
-    Pid::from_raw(text.trim().parse().expect("a pid"))
+    Pid::from_raw(lab.on(machine).hactl_pid().expect("hactl runs").cast_signed())
 }
 
 fn stop(lab: &NetworkTestLab, machines: &[&str], signal: Signal) {
@@ -182,7 +181,10 @@ fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
             .count()
     };
     let before = Vec::from_iter(workers.iter().map(|worker| starts(worker)));
-    workers.iter().for_each(|worker| lab.act_with(program, "start", worker));
+    for worker in workers {
+        lab.on(worker).set_program(program);
+        lab.start_hactl(worker);
+    }
     for (worker, before) in workers.iter().zip(before) {
         eventually("the proxy runs", || (starts(worker) > before).then_some(()).ok_or(worker));
     }
@@ -190,7 +192,7 @@ fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
 
 #[test]
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
-    let lab = &NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
+    let lab = &NetworkTestLab::up(1, 2, &[]);
     lab.kubectl.apply(OBJECTS);
     let (pod, router, w1) = (&lab.pod("default", "a"), &lab.machine("router"), &lab.machine("w1"));
     let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
@@ -246,7 +248,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
         check("restarted without a master");
         reach_late_service().expect("the view was not rolled back");
         assert_eq!(WORKERS.map(|worker| only_dataplane(lab, worker)), first, "they were adopted");
-        lab.act("start", "m1");
+        lab.start_hactl("m1");
 
         stop(lab, &WORKERS, Signal::SIGTERM);
         start(lab, &WORKERS, upgraded);
