@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::support::{HACTL, eventually, run};
 
 #[test]
 fn compose_starts_a_cluster_whose_services_outlive_a_node() {
-    let lan = TestLan::new();
-    let machine = TestMachine::new(&lan, "c", 2);
+    let lab = new_lab();
+    let machine = TestMachine::new(&lab, "c", 2);
     let (engine, data) = (machine.docker_host(), machine.data_dir().display().to_string());
     let sh = |script: &str| {
         let begin = format!(

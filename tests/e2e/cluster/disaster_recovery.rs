@@ -1,10 +1,11 @@
 //! Tests that containers keep running while the control plane is lost and recovered, from a snapshot or from one
 //! surviving master.
 
+use lab::Role;
 use serde_json::{Value, json};
 
 use crate::cluster::failures::{containers, deploy_web, wait_for_node_ready_status};
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
 use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, kubectl_default, run, text};
@@ -94,14 +95,14 @@ fn claim_user(node: &str) -> Value {
 /// Waits until this master reaches the pod on each node, which needs that node's session, and the pod has its data.
 fn wait_for_data(through: &TestMachine) {
     for node in ["a", "b", "c"] {
-        eventually(&format!("the pod on {node} reads its data through {}", through.name), || {
+        eventually(&format!("the pod on {node} reads its data through {}", through.name()), || {
             let read = through.try_kubectl(&["exec", node, "--", "cat", "/data/file"]);
             if text(&read.stdout).trim() == node { Ok(()) } else { Err(format!("{read:?}")) }
         });
     }
 }
 
-fn restart(machine: &mut TestMachine) {
+fn restart(machine: &TestMachine) {
     machine.kill_hactl();
     machine.run_again();
 }
@@ -110,25 +111,25 @@ fn restart(machine: &mut TestMachine) {
 #[test]
 fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_and_leave() {
     let _tools = TestToolsImage::load();
-    let lan = TestLan::new();
-    let [mut a, mut b, mut c] = [("a", 2), ("b", 3), ("c", 4)].map(|(name, last)| TestMachine::new(&lan, name, last));
+    let lab = new_lab();
+    let [a, b, c] = [("a", 2), ("b", 3), ("c", 4)].map(|(name, last)| TestMachine::new(&lab, name, last));
     [&a, &b, &c].iter().for_each(|machine| machine.load(IMAGE));
-    a.init(&lan);
-    b.join(&a, &["--master"]);
+    a.init();
+    b.join(&a, Role::Combined);
     wait_for_voters(&a, 2);
 
     // A join with a closed peer port, in either direction, names the port and leaves nothing behind.
     for (chain, cure) in [("INPUT", "allow incoming TCP port 6444"), ("OUTPUT", "allow TCP port 6444 from here")] {
         c.iptables(&format!("-A {chain} -p tcp --dport 6444 -j DROP"));
-        c.join(&a, &["--master"]);
-        assert!(!c.wait_for_hactl_exit() && c.log("hactl").contains(cure), "{}", c.log("hactl"));
+        c.join(&a, Role::Combined);
+        assert!(!c.wait_for_hactl_exit() && c.log_tail("hactl").contains(cure), "{}", c.log_tail("hactl"));
         assert!(!c.data_dir().exists() && !a.try_kubectl(&["get", "node", "c"]).status.success());
         c.iptables(&format!("-D {chain} -p tcp --dport 6444 -j DROP"));
     }
     std::fs::create_dir(c.data_dir()).expect("a directory");
     let mount_point = c.data_dir().display().to_string();
     run("mount", &["--bind", &mount_point, &mount_point]);
-    c.join(&a, &["--master"]);
+    c.join(&a, Role::Combined);
     wait_for_voters(&a, 3);
 
     let kubectl = KubectlRunner(a.kubeconfig());
@@ -167,16 +168,14 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     // A restore on one machine, while the other two are a healthy majority of the previous epoch.
     let [file, key] =
         ["all.snapshot", "recovery.key"].map(|name| a.data_dir().with_file_name(name).display().to_string());
-    let printed = std::fs::read_to_string(a.data_dir().with_file_name("hactl.out")).expect("what init printed");
-    let secret = printed.split_whitespace().find(|word| word.starts_with("AGE-SECRET-KEY-")).expect("the recovery key");
-    std::fs::write(&key, secret).expect("written");
+    std::fs::write(&key, a.recovery_key().expect("the recovery key")).expect("written");
     succeeds(&a, &["cluster", "snapshot", "save", &file]);
     kubectl.run("create configmap undone", &[]);
     succeeds(&a, &["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes"]);
-    restart(&mut a);
+    restart(&a);
     wait_for_data(&a);
     assert!(kubectl.try_run("get configmap undone", &[]).expect_err("undone").contains("not found"));
-    for (machine, voters) in [(&mut b, 2), (&mut c, 3)] {
+    for (machine, voters) in [(&b, 2), (&c, 3)] {
         succeeds(machine, &["cluster", "replace", "--no-start"]);
         restart(machine);
         wait_for_voters(&a, voters);
@@ -185,14 +184,14 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the restore");
 
     // A recovery, after which the lost machines come back.
-    [&mut a, &mut b, &mut c].into_iter().for_each(TestMachine::kill_hactl);
+    [&a, &b, &c].into_iter().for_each(TestMachine::kill_hactl);
     succeeds(&b, &["cluster", "recover", "--from-this-member", "--yes"]);
     b.run_again();
     wait_for_voters(&b, 1);
-    [&mut a, &mut c].into_iter().for_each(TestMachine::run_again);
+    [&a, &c].into_iter().for_each(TestMachine::run_again);
     wait_for_data(&b);
     succeeds(&a, &["cluster", "replace", "--no-start"]);
-    restart(&mut a);
+    restart(&a);
     wait_for_voters(&b, 2);
     wait_for_data(&a);
     assert_eq!(running([&a, &b, &c]), before, "no container was restarted by the recovery");
@@ -209,7 +208,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     assert_eq!(left_over(), ["volumes"]);
     c.kill_hactl();
     eventually("the pod of the node that left is gone", || kubectl.try_run("get pod c", &[]).err().ok_or("it exists"));
-    c.join(&a, &[]);
+    c.join(&a, Role::Node);
     kubectl.create(&[claim_user("c")]);
     wait_for_data(&a);
     succeeds(&c, &["cluster", "leave", "--delete-volumes"]);

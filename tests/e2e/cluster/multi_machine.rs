@@ -3,9 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use lab::{Fault, Role};
 use serde_json::Value;
 
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::support::{eventually, kubectl_default, text};
 
 fn pods(on: &TestMachine) -> Result<Vec<Value>, String> {
@@ -54,15 +55,15 @@ fn pod_on_node<'a>(pods: &'a [Value], node: &str) -> &'a Value {
 
 #[test]
 fn a_second_machine_joins_runs_pods_and_leaves() {
-    let lan = TestLan::new();
-    let mut first = TestMachine::host(&lan);
-    let mut second = TestMachine::new(&lan, "b", 2);
-    first.init(&lan);
-    second.join(&first, &[]);
+    let lab = new_lab();
+    let first = TestMachine::new(&lab, "host", 10);
+    let second = TestMachine::new(&lab, "b", 2);
+    first.init();
+    second.join(&first, Role::Node);
     let node = wait_for_node_ready_status(&first, "b", "True");
     let addresses = node["status"]["addresses"].as_array().expect("addresses");
     assert!(
-        addresses.contains(&serde_json::json!({ "type": "InternalIP", "address": second.address })),
+        addresses.contains(&serde_json::json!({ "type": "InternalIP", "address": second.address() })),
         "{addresses:?}"
     );
 
@@ -103,7 +104,7 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     // The machine leaves with only its own credentials, and everything that hactl created on it is removed.
     let left = second.hactl(&["cluster", "leave"]);
     assert!(left.status.success(), "{}", text(&left.stderr));
-    assert!(second.wait_for_hactl_exit(), "{}", second.log("hactl"));
+    assert!(second.wait_for_hactl_exit(), "{}", second.log_tail("hactl"));
     assert!(!second.data_dir().exists());
     assert_eq!(second.containers("label=hactl.io/cluster"), Vec::<String>::new());
     assert!(!second.docker(&["network", "ls", "--format", "{{.Name}}"]).contains("-pods"));
@@ -112,7 +113,7 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     wait_for_distribution(&first, &[("host", 4)]);
 
     // The machine joins again under its old name, its Node is deleted, and it can still leave.
-    second.join(&first, &[]);
+    second.join(&first, Role::Node);
     wait_for_node_ready_status(&first, "b", "True");
     first.kubectl(&["scale", "deployment/sample", "--replicas=8"]);
     wait_for_distribution(&first, &[("host", 4), ("b", 4)]);
@@ -123,9 +124,9 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     assert!(!second.data_dir().exists());
     assert_eq!(second.containers("label=hactl.io/cluster"), Vec::<String>::new());
 
-    // Dropping the machine removes its own Docker Engine, and no container of the host's.
+    // Powering the machine off ends its own Docker Engine, and no container of the other machine.
     let all = wait_for_distribution(&first, &[("host", 8)]);
-    drop(second);
+    second.inject(Fault::PowerOff).expect("injected");
     for pod in &all {
         let id = pod["status"]["containerStatuses"][0]["containerID"].as_str().expect("an id");
         let runs = first.docker(&["inspect", "-f", "{{.State.Running}}", id.trim_start_matches("docker://")]);
@@ -166,13 +167,13 @@ fn logs_follow(on: &TestMachine, pod: &str, act: impl Fn()) {
 
 #[test]
 fn a_cluster_of_three_machines_survives_the_loss_of_one() {
-    let lan = TestLan::new();
-    let mut first = TestMachine::new(&lan, "a", 2);
-    let mut second = TestMachine::new(&lan, "b", 3);
-    let mut third = TestMachine::new(&lan, "c", 4);
-    first.init(&lan);
-    second.join(&first, &["--master"]);
-    third.join(&first, &["--master"]);
+    let lab = new_lab();
+    let first = TestMachine::new(&lab, "a", 2);
+    let second = TestMachine::new(&lab, "b", 3);
+    let third = TestMachine::new(&lab, "c", 4);
+    first.init();
+    second.join(&first, Role::Combined);
+    third.join(&first, Role::Combined);
     eventually("three masters vote", || {
         let status = first.hactl(&["cluster", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&status.stdout).map_err(|_| text(&status.stderr))?;
@@ -187,13 +188,13 @@ fn a_cluster_of_three_machines_survives_the_loss_of_one() {
     wait_for_distribution(&second, &[("a", 2), ("b", 2), ("c", 2)]);
 
     // The first leader's machine dies. Its pods move to the others, and kubectl keeps working.
-    first.power_off();
+    first.inject(Fault::PowerOff).expect("injected");
     let all = wait_for_distribution(&second, &[("b", 3), ("c", 3)]);
     third.kubectl(&["logs", &name(pod_on_node(&all, "c"))]);
     third.kubectl(&["scale", "deployment/web", "--replicas=4"]);
 
     // The machine returns as a master and a node, and runs only newly assigned pods.
-    first.power_on(&lan);
+    first.heal(Fault::PowerOff).expect("healed");
     wait_for_node_ready_status(&first, "a", "True");
     first.kubectl(&["scale", "deployment/web", "--replicas=6"]);
     wait_for_distribution(&first, &[("a", 2), ("b", 2), ("c", 2)]);

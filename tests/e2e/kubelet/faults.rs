@@ -1,12 +1,13 @@
 //! Injects one fault after another into a node: failing pods, a full disk, Docker restarts, clock jumps and lost
 //! masters. At the end every pod must be in its desired state, and none may run twice.
 
+use lab::{Disk, Docker, Fault, Role, Spec};
 use serde_json::json;
 
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
+use crate::support::eventually;
 use crate::support::tools::{IMAGE, TestToolsImage};
-use crate::support::{eventually, run};
 
 /// Waits until exactly these pods run their container, each once. Returns the pod names with the container IDs.
 fn wait_for_containers(node: &TestMachine, pods: &[&str]) -> Vec<String> {
@@ -22,18 +23,16 @@ fn wait_for_containers(node: &TestMachine, pods: &[&str]) -> Vec<String> {
 
 #[test]
 fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
-    let (_tools, lan, scratch) = (TestToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
-    let shim = scratch.path().join("shim.so").display().to_string();
-    run("cc", &["-shared", "-fPIC", "-o", &shim, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/shim.c"), "-ldl"]);
-    let mut master = TestMachine::host(&lan);
-    master.init(&lan);
+    let _tools = TestToolsImage::load();
+    let lab = new_lab();
+    let master = TestMachine::new(&lab, "host", 10);
+    master.init();
     let kubectl = KubectlRunner(master.kubeconfig());
-    let mut node = TestMachine::new(&lan, "a", 2);
+    let node =
+        TestMachine::with_spec(&lab, Spec { disk: Disk::Small(32), shim: true, ..Spec::new("a", 2, Role::Node) });
     node.load(IMAGE);
-    std::fs::create_dir(node.data_dir()).expect("a directory");
-    run("mount", &["-t", "tmpfs", "-o", "size=32m", "none", node.data_dir().to_str().expect("a path")]);
-    node.environment = vec![("LD_PRELOAD", shim), ("HACTL_EVICTION_PRESSURE_TRANSITION_PERIOD", "2s".into())];
-    node.join(&master, &[]);
+    node.set_env("HACTL_EVICTION_PRESSURE_TRANSITION_PERIOD", "2s");
+    node.join(&master, Role::Node);
     kubectl.wait_for("node/a", READY, "True");
     kubectl.run("cordon host", &[]);
     let stays = || json!({"tolerations": [{"operator": "Exists", "effect": "NoExecute"}]});
@@ -80,17 +79,18 @@ fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     for hours in [-5, 5] {
         kubectl.create(&[plain("timed")]);
         kubectl.sh("timed", "true");
-        std::fs::write(node.data_dir().with_extension("clock-ms"), (hours * 3_600_000).to_string()).expect("written");
+        let jump = Fault::ShiftClock(hours * 3_600_000);
+        node.inject(jump).expect("injected");
         node.docker(&["kill", wait_for_containers(&node, &["timed", "web", "web"])[0].trim_start_matches("timed ")]);
         kubectl.wait_for("pod/timed", "{.status.containerStatuses[0]['restartCount','ready']}", "1 true");
         kubectl.run("delete pod timed", &[]);
-        std::fs::remove_file(node.data_dir().with_extension("clock-ms")).expect("removed");
+        node.heal(jump).expect("healed");
     }
     assert_eq!(wait_for_containers(&node, &["web", "web"]), morning);
 
     // Docker restarts twice: first it stops its containers, then live-restore keeps them.
     node.stop_engine();
-    node.live_restore = true;
+    node.set_docker(Docker { live_restore: true, ..Docker::default() });
     node.start_engine();
     let noon = wait_for_containers(&node, &["web", "web"]);
     node.stop_engine();
@@ -101,11 +101,11 @@ fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
 
     // The node reboots while no master is reachable, and a pod is deleted meanwhile.
     let addresses = kubectl.get("pods -l app=web", "{.items[*].status.podIP}");
-    node.unplug();
+    node.inject(Fault::LinkDown).expect("injected");
     node.reboot();
     kubectl.run("delete pod deleted --force", &[]);
     wait_for_containers(&node, &["deleted", "web", "web"]);
-    node.plug(&lan);
+    node.heal(Fault::LinkDown).expect("healed");
 
     wait_for_containers(&node, &["web", "web"]);
     kubectl.wait_for("pods -l app=web", "{.items[*].status.containerStatuses[0].restartCount}", "2 2");

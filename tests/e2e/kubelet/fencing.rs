@@ -5,9 +5,10 @@
 use std::fs::File;
 use std::time::{Duration, Instant};
 
+use lab::{Docker, Fault, ProcessSignal, Role, Spec};
 use serde_json::json;
 
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
 use crate::support::eventually;
 use crate::support::tools::{IMAGE, TestToolsImage};
@@ -18,18 +19,19 @@ const HOLD: &str = r#"exec perl -e '$SIG{TERM} = sub { open T, ">/shared/termina
 
 #[test]
 fn a_fenced_pod_never_runs_twice_at_once() {
-    let (_tools, lan, shared) = (TestToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
-    let mut master = TestMachine::host(&lan);
-    master.init(&lan);
+    let _tools = TestToolsImage::load();
+    let shared = tempfile::tempdir().expect("a directory");
+    let lab = new_lab();
+    let master = TestMachine::new(&lab, "host", 10);
+    master.init();
     let kubectl = KubectlRunner(master.kubeconfig());
-    let [mut a, mut b] = [("a", 2), ("b", 3)].map(|(name, last)| TestMachine::new(&lan, name, last));
-    for node in [&mut a, &mut b] {
+    let docker = Some(Docker { live_restore: true, ..Docker::default() });
+    let [a, b] = [("a", 2), ("b", 3)]
+        .map(|(name, last)| TestMachine::with_spec(&lab, Spec { docker, ..Spec::new(name, last, Role::Node) }));
+    for node in [&a, &b] {
         node.load(IMAGE);
-        node.stop_engine();
-        node.live_restore = true;
-        node.start_engine();
-        node.join(&master, &[]);
-        kubectl.wait_for(&format!("node/{}", node.name), READY, "True");
+        node.join(&master, Role::Node);
+        kubectl.wait_for(&format!("node/{}", node.name()), READY, "True");
     }
     kubectl.run("cordon host b", &[]);
     let container = json!({"volumeMounts": [{"name": "shared", "mountPath": "/shared"}],
@@ -52,7 +54,7 @@ fn a_fenced_pod_never_runs_twice_at_once() {
     kubectl.run("uncordon b", &[]);
 
     // A planned restart extends the lease, here beyond its 8 s, and the Node stays Ready.
-    a.signal_hactl("-TERM");
+    a.signal(ProcessSignal::Terminate).expect("signalled");
     assert!(a.wait_for_hactl_exit());
     let stopped = Instant::now();
     eventually("the lease would have expired", || {
@@ -65,15 +67,15 @@ fn a_fenced_pod_never_runs_twice_at_once() {
     let terminated = shared.path().join("terminated");
     assert_eq!((std::fs::read_to_string(&file).expect("the file").as_str(), terminated.exists()), ("a\n", false));
 
-    a.unplug();
+    a.inject(Fault::LinkDown).expect("injected");
     runs_on("b");
     assert!(terminated.exists(), "the guard sends SIGTERM before SIGKILL");
-    a.plug(&lan);
+    a.heal(Fault::LinkDown).expect("healed");
     kubectl.wait_for("node/a", READY, "True");
 
-    b.signal_hactl("-STOP");
+    b.signal(ProcessSignal::Stop).expect("signalled");
     runs_on("a");
-    b.signal_hactl("-CONT");
+    b.signal(ProcessSignal::Continue).expect("signalled");
     kubectl.wait_for("node/b", READY, "True");
 
     a.stop_engine();
@@ -82,10 +84,10 @@ fn a_fenced_pod_never_runs_twice_at_once() {
     kubectl.wait_for("node/a", READY, "True");
 
     // The node's checkpoint says that the pod is assigned to it, and no master is reachable to correct that.
-    b.unplug();
+    b.inject(Fault::LinkDown).expect("injected");
     b.reboot();
     runs_on("a");
-    b.plug(&lan);
+    b.heal(Fault::LinkDown).expect("healed");
     eventually("b has removed the pod", || {
         b.containers("label=hactl.io/container").is_empty().then_some(()).ok_or("not yet")
     });

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::fixtures::machine::TestLan;
+use lab::{Backend, Lab};
+
 use crate::support::tools::{IMAGE, TestToolsImage};
-use crate::support::{LocalTestCluster, eventually, run, text};
+use crate::support::{HACTL, LocalTestCluster, eventually, run, text};
 
 /// An htpasswd file with the user `puller` and the password `swordfish`.
 const USERS: &str = "puller:$2y$05$8ebQoU7WkrtW97LgV19oZeixIdyHAIxh9jgNppBWwv5HJ.3akOYa.\n";
@@ -164,8 +165,12 @@ impl Drop for TrustedRegistryCa {
 fn a_registry_with_its_own_ca_works_once_the_node_trusts_it() {
     let _tools = TestToolsImage::load();
     // Docker does not verify certificates on loopback, so the registry listens on a bridge that has no ports.
-    let lan = TestLan::new();
-    let (address, keys) = (lan.address(1), tempfile::tempdir().expect("a directory"));
+    let lab = Lab::new(Backend::Processes, HACTL).expect("a lab");
+    // Neither Docker nor a local cluster allocates from the carrier-grade NAT range.
+    let address = format!("100.127.{}.1", std::process::id() % 250);
+    run("ip", &["address", "add", &address, "dev", lab.host_bridge().expect("a bridge")]);
+
+    let keys = tempfile::tempdir().expect("a directory");
     let script = "set -e; cd \"$0\"; new='req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'; \
         openssl $new -subj /CN=ca -keyout ca.key -out ca.crt; \
         openssl $new -subj /CN=registry -CA ca.crt -CAkey ca.key -addext subjectAltName=IP:$1 -keyout tls.key -out tls.crt";

@@ -2,10 +2,11 @@
 //! queries of kube-prometheus-stack's rules and dashboards have results. A second Prometheus is installed from
 //! `deploy/monitoring`: it raises no alert, and has data for every panel of the dashboard.
 
+use lab::{Fault, Role};
 use serde_json::Value;
 
 use super::{FILES, install};
-use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{KubectlRunner, READY};
 use crate::support::{eventually, run};
 
@@ -121,7 +122,7 @@ fn check_monitoring(kubectl: &KubectlRunner, other: TestMachine) {
         let active = rules.find(|rule| rule["health"] != "ok" || (rule["state"] != "inactive" && !is_latency(rule)));
         active.map_or(Ok(()), |rule| Err(rule.to_string()))
     });
-    drop(other);
+    other.inject(Fault::PowerOff).expect("injected");
     wait_for_result(kubectl, &pod, r#"ALERTS{alertname="HactlNodeNotReady"}"#);
 }
 
@@ -131,13 +132,13 @@ fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
     let program = install("prometheus=2.34.0").join("prometheus");
     run("sh", &["-c", BUILD_IMAGE, &program.display().to_string()]);
     // Pods cannot reach the masters and nodes of a local cluster, which have the loopback address.
-    let lan = TestLan::new();
-    let (mut host, mut other) = (TestMachine::host(&lan), TestMachine::new(&lan, "b", 2));
-    host.init(&lan);
-    other.join(&host, &[]);
-    // kubectl's files are written next to its kubeconfig, and must not keep the data directory from being removed.
-    let kubectl = KubectlRunner(host.data_dir().with_file_name("kubeconfig"));
-    std::os::unix::fs::symlink(host.kubeconfig(), &kubectl.0).expect("linked");
+    let lab = new_lab();
+    let host = TestMachine::new(&lab, "host", 10);
+    let other = TestMachine::new(&lab, "b", 2);
+    host.load("hactl.test/prometheus:1");
+    host.init();
+    other.join(&host, Role::Node);
+    let kubectl = KubectlRunner(host.kubeconfig());
     kubectl.wait_for("node/b", READY, "True");
     kubectl.run("create -f", &[&format!("{FILES}/prometheus.yaml")]);
     kubectl.wait_for("pod/prometheus", READY, "True");
