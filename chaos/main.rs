@@ -39,8 +39,10 @@ fn main() -> Result<()> {
     {
         return sim.run_in_process();
     }
-    if let ChaosCommand::Run(run) = &command {
-        run.prepare_process()?;
+    match &command {
+        ChaosCommand::Run(run) => run.target_args.prepare_process()?,
+        ChaosCommand::Figures(figures) => figures.target_args.prepare_process()?,
+        _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
 }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::report::{ChaosReportHeader, ChaosRunReport};
 use super::scenarios::ChaosScenario;
 use super::stability::{self, StabilityTestScenario};
-use super::targets::{ChaosClusterDriver, ChaosTargetArgs, systemd};
+use super::targets::{ChaosClusterDriver, ChaosTargetArgs};
 use super::{ChaosRunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
 
@@ -26,8 +26,9 @@ pub struct ChaosRunArgs {
     /// Seed for choosing the faults [default: a new one, which is printed]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
+    /// The cluster to run on.
     #[command(flatten)]
-    target_args: ChaosTargetArgs,
+    pub target_args: ChaosTargetArgs,
     /// Number of masters (targets local and lab) [default: set by the scenario]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
@@ -97,14 +98,6 @@ impl ChaosRunArgs {
             max_concurrent_faults: at_once,
             duration: self.duration,
         })
-    }
-
-    /// Performs the setup that must happen while the process has only one thread.
-    ///
-    /// # Errors
-    /// Fails if the `systemd` target cannot build its images or create a network namespace.
-    pub fn prepare_process(&self) -> Result<()> {
-        if self.target_args.target == "systemd" { systemd::prepare_process() } else { Ok(()) }
     }
 
     /// Runs the scenario and writes the report.

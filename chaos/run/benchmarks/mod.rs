@@ -182,8 +182,9 @@ pub struct AvailabilityBenchmarkArgs {
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<std::path::PathBuf>,
+    /// The cluster to run on.
     #[command(flatten)]
-    target_args: ChaosTargetArgs,
+    pub target_args: ChaosTargetArgs,
 }
 
 impl AvailabilityBenchmarkArgs {

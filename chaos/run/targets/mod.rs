@@ -7,8 +7,8 @@ mod binaries;
 mod compose;
 mod docker_daemon;
 mod hosts;
-mod lab;
 mod local;
+mod machines;
 mod shim;
 mod ssh;
 pub mod systemd;
@@ -20,8 +20,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
+use lab::{Backend, Fault, Lab, Machine};
 use tokio::process::Command;
 
+pub use lab::{ProcessSignal, shell_quote};
 pub use shim::{CLOCK_FILE, SYNC_FILE};
 
 /// Timeout for one command on a target.
@@ -82,15 +84,14 @@ pub struct ChaosTargetMachine {
     pub address: String,
 }
 
-/// A signal that a chaos target sends to a machine's hactl process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessSignal {
-    /// SIGKILL. Sending it waits until the process has exited.
-    Kill,
-    /// SIGTERM. Sending it waits until the process has exited.
-    Terminate,
-    Stop,
-    Continue,
+impl From<&lab::Spec> for ChaosTargetMachine {
+    fn from(spec: &lab::Spec) -> Self {
+        let address = spec.address.to_string();
+        let if_master = |text| if spec.role.is_master() { text } else { String::new() };
+        let api = if_master(format!("https://{address}:6443"));
+        let peer = if_master(format!("{address}:6444"));
+        Self { name: spec.name.clone(), api, peer, address }
+    }
 }
 
 /// The size, settings and optional features of the cluster that a target creates for a scenario.
@@ -121,6 +122,21 @@ pub trait ChaosClusterDriver: Send + Sync {
     fn masters(&self) -> Vec<ChaosTargetMachine>;
 
     fn nodes(&self) -> Vec<ChaosTargetMachine>;
+
+    /// Returns a machine of the target's lab.
+    fn machine(&self, _name: &str) -> Result<Arc<Machine>> {
+        bail!("the machines of the target {} are not in a lab", self.name())
+    }
+
+    /// Injects a fault into a machine of the target's lab.
+    async fn inject(&self, machine: &str, fault: Fault) -> Result<()> {
+        blocking(self.machine(machine)?, move |machine| machine.inject(fault)).await
+    }
+
+    /// Ends a fault of [`Self::inject`].
+    async fn heal(&self, machine: &str, fault: Fault) -> Result<()> {
+        blocking(self.machine(machine)?, move |machine| machine.heal(fault)).await
+    }
 
     fn kubeconfig(&self) -> PathBuf;
 
@@ -202,6 +218,18 @@ pub struct ChaosTargetArgs {
 }
 
 impl ChaosTargetArgs {
+    /// Moves the process into the lab's network, if the target has one. Call it while the process has only one thread.
+    ///
+    /// # Errors
+    /// When the process is not root's.
+    pub fn prepare_process(&self) -> Result<()> {
+        match self.target.as_str() {
+            "lab" => lab::isolate_process(),
+            "systemd" => systemd::prepare_process(),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the absolute path of the hactl binary. Fails if it does not exist.
     pub fn program(&self) -> Result<PathBuf> {
         let path = match &self.hactl {
@@ -243,7 +271,7 @@ impl ChaosTargetArgs {
             "local" => {
                 Arc::new(local::LocalProcessClusterDriver::new(self.program()?, dir(), self.dir.is_some(), spec)?)
             }
-            "lab" => Arc::new(lab::NetnsChaosClusterDriver::new(self.program()?, dir(), spec)?),
+            "lab" => Arc::new(machines::LabDriver::namespaces(self.program()?, dir(), spec)?),
             "systemd" => Arc::new(self.create_systemd(seed)?),
             "compose" => {
                 Arc::new(compose::DockerComposeClusterDriver::new(self.program()?, self.compose_file.clone())?)
@@ -256,6 +284,20 @@ impl ChaosTargetArgs {
             }
         })
     }
+}
+
+/// Runs a blocking operation of a lab or a machine outside the async threads.
+async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
+    subject: Arc<S>,
+    operation: impl FnOnce(&S) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(move || operation(&subject)).await?
+}
+
+async fn create_lab(backend: Backend, program: &Path, dir: &Path) -> Result<Arc<Lab>> {
+    let program = program.to_owned();
+    let dir = dir.to_owned();
+    tokio::task::spawn_blocking(move || Lab::in_dir(backend, program, &dir).map(Arc::new)).await?
 }
 
 /// Runs a command to completion and returns its standard output.
@@ -312,20 +354,4 @@ async fn remove_cluster_dir(dir: &Path) -> Result<()> {
         run(Command::new("umount").arg("-l").arg(point)).await?;
     }
     std::fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
-}
-
-/// Quotes a text as one shell word.
-pub fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_is_quoted_for_the_shell() {
-        assert_eq!(shell_quote("a b"), "'a b'");
-        assert_eq!(shell_quote("it's"), r"'it'\''s'");
-    }
 }

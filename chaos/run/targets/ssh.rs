@@ -55,16 +55,6 @@ fn command(host: &SshHost, script: &str) -> Vec<String> {
     argv
 }
 
-/// Returns the script that delivers a signal. systemd would restart a killed process, so a kill also stops the unit.
-pub(super) fn signal_script(signal: ProcessSignal) -> &'static str {
-    match signal {
-        ProcessSignal::Kill => "systemctl kill --kill-whom=main --signal=KILL hactl; systemctl stop hactl",
-        ProcessSignal::Terminate => "systemctl stop hactl",
-        ProcessSignal::Stop => "systemctl kill --kill-whom=main --signal=STOP hactl",
-        ProcessSignal::Continue => "systemctl kill --kill-whom=main --signal=CONT hactl",
-    }
-}
-
 #[async_trait]
 impl ChaosClusterDriver for SshChaosClusterDriver {
     fn name(&self) -> &'static str {
@@ -113,7 +103,7 @@ impl ChaosClusterDriver for SshChaosClusterDriver {
     }
 
     async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
-        self.shell(machine, signal_script(signal)).await.map(drop)
+        self.shell(machine, signal.systemctl_script()).await.map(drop)
     }
 
     async fn start(&self, machine: &str) -> Result<()> {
@@ -168,12 +158,12 @@ mod tests {
     #[test]
     fn a_kill_does_not_end_in_a_restart() {
         assert!(
-            signal_script(ProcessSignal::Kill).contains("--signal=KILL")
-                && signal_script(ProcessSignal::Kill).ends_with("systemctl stop hactl")
+            ProcessSignal::Kill.systemctl_script().contains("--signal=KILL")
+                && ProcessSignal::Kill.systemctl_script().ends_with("systemctl stop hactl")
         );
         assert!(
-            signal_script(ProcessSignal::Stop).contains("STOP")
-                && signal_script(ProcessSignal::Continue).contains("CONT")
+            ProcessSignal::Stop.systemctl_script().contains("STOP")
+                && ProcessSignal::Continue.systemctl_script().contains("CONT")
         );
     }
 }

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use super::{
     ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, remove_cluster_dir, run,
-    run_hactl, shell_quote, ssh,
+    run_hactl, shell_quote,
 };
 
 /// The machines' names, which are also their names as masters and as nodes.
@@ -268,7 +268,7 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
     }
 
     async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
-        self.shell(machine, ssh::signal_script(signal)).await.map(drop)
+        self.shell(machine, signal.systemctl_script()).await.map(drop)
     }
 
     async fn start(&self, machine: &str) -> Result<()> {

@@ -19,7 +19,7 @@ pub struct PacketLossNemesis {
 /// Returns the script that makes a machine drop `percent` of the packets from these addresses, and the script that
 /// undoes it.
 pub fn rules(table: &str, percent: u64, addresses: &[String]) -> (String, String) {
-    let (act, undo) = super::partition::rules(table, addresses);
+    let (act, undo) = lab::drop_rules(table, addresses);
     (act.replace(" counter drop", &format!(" numgen random mod 100 < {percent} counter drop")), undo)
 }
 

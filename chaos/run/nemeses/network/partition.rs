@@ -14,11 +14,8 @@ use tokio_util::sync::CancellationToken;
 use crate::SeededRng;
 use crate::run::context::NemesisContext;
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
-use crate::run::targets::{ChaosClusterDriver, ChaosTargetMachine, shell_quote};
+use crate::run::targets::{ChaosClusterDriver, ChaosTargetMachine};
 
-/// Number of checks after which a machine removes its partition rules by itself.
-const WATCHDOG_CHECKS: u32 = 120;
-const WATCHDOG_INTERVAL: &str = "5s";
 /// Range of the time for which a flapping partition stays on or off, in milliseconds.
 const FLAP_MS: (u64, u64) = (300, 2_000);
 
@@ -76,21 +73,6 @@ pub fn blocked_links(shape: NetworkPartitionShape, names: &[String], leader: Opt
     }
 }
 
-/// Returns the script that makes a machine drop packets from these addresses, and the script that undoes it.
-pub fn rules(table: &str, addresses: &[String]) -> (String, String) {
-    let undo = format!("nft delete table inet {table} 2>/dev/null || true");
-    let from = addresses.join(", ");
-    let rules = format!(
-        "table inet {table} {{ chain in {{ type filter hook input priority -10; ip saddr {{ {from} }} counter drop; }}; }}"
-    );
-    let still = format!("nft list table inet {table} >/dev/null 2>&1");
-    let watch = format!(
-        "looks=0; while [ $looks -lt {WATCHDOG_CHECKS} ] && {still}; do sleep {WATCHDOG_INTERVAL}; looks=$((looks + 1)); done; {undo}"
-    );
-    let guard = format!("(setsid sh -c {} >/dev/null 2>&1 </dev/null &)", shell_quote(&watch));
-    (format!("{undo}; nft {} && {guard}", shell_quote(&rules)), undo)
-}
-
 /// Shell scripts that undo a network fault, each with the name of the machine to run it on.
 pub type UndoScripts = Vec<(String, String)>;
 
@@ -109,7 +91,7 @@ pub async fn block_links(
     let receiver: BTreeSet<&String> = links.iter().map(|(receiver, _)| receiver).collect();
     for receiver in receiver {
         let from = links.iter().filter(|(to, _)| to == receiver).map(|(_, from)| address(from));
-        let (act, back) = rules(table, &from.collect::<Result<Vec<_>>>()?);
+        let (act, back) = lab::drop_rules(table, &from.collect::<Result<Vec<_>>>()?);
         undo.push((receiver.clone(), back));
         target.shell(receiver, &act).await?;
     }
@@ -243,7 +225,7 @@ mod tests {
 
     #[test]
     fn rules_undo_themselves() {
-        let (act, undo) = rules("t", &names(&["10.0.0.1", "10.0.0.2"]));
+        let (act, undo) = lab::drop_rules("t", &names(&["10.0.0.1", "10.0.0.2"]));
         assert!(act.contains("ip saddr { 10.0.0.1, 10.0.0.2 } counter drop"), "{act}");
         let guard = act.split_once("setsid").expect("a guard").1;
         assert!(guard.contains("nft delete table inet t"), "{act}");
