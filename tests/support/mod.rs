@@ -1,5 +1,4 @@
-//! Test support: a local cluster of the built hactl binary in a temporary directory, which is removed when the test
-//! ends, also after a failure.
+//! Test support: commands and clients for a cluster of local processes, which the lab starts and removes.
 
 #![allow(dead_code)] // Each test binary uses only some of these items.
 
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use lab::{Backend, Lab, Topology};
 use serde_json::Value;
 
 /// The binary under test. `make test-long` selects the released one.
@@ -41,7 +41,7 @@ pub fn install_packages(name: &str, locks: &[&str]) -> PathBuf {
 }
 
 pub struct LocalTestCluster {
-    dir: tempfile::TempDir,
+    pub lab: Lab,
     /// Environment variables for every hactl process of the cluster.
     environment: Vec<(String, String)>,
 }
@@ -73,20 +73,22 @@ impl LocalTestCluster {
         further: &[&str],
         environment: Vec<(String, String)>,
     ) -> Self {
-        let local = Self { dir, environment };
-        let (masters, nodes) = (masters.to_string(), nodes.to_string());
-        let mut arguments = vec!["local", "up", "--timeout", "300", "--masters", &masters, "--nodes", &nodes];
-        arguments.extend(further);
-        local.ok(&arguments);
+        let mut topology = Topology::separate(masters, nodes);
+        topology.settings = ["--timeout", "300"].iter().chain(further).map(ToString::to_string).collect();
+        topology.environment.clone_from(&environment);
+
+        let lab = Lab::in_dir(Backend::Processes, HACTL, &dir.keep()).expect("a lab");
+        let local = Self { lab, environment };
+        local.lab.start(&topology).expect("the cluster starts");
         local
     }
 
     pub fn dir(&self) -> &Path {
-        self.dir.path()
+        self.lab.dir()
     }
 
     pub fn kubeconfig(&self) -> PathBuf {
-        self.dir().join("admin.kubeconfig")
+        self.lab.kubeconfig()
     }
 
     /// Runs hactl with this cluster's kubeconfig. Commands that manage its processes also get its directory.
@@ -209,17 +211,6 @@ impl Drop for LocalTestCluster {
                 let output = self.try_kubectl(&kubectl_default(), &["get", what, "-o", "wide", "--request-timeout=5s"]);
                 eprintln!("--- {what}\n{}{}", text(&output.stdout), text(&output.stderr));
             }
-            for name in ["master-1", "master-2", "master-3", "node-1", "node-2"] {
-                let log = self.log(name);
-                let lines: Vec<&str> = log.lines().collect();
-                if !lines.is_empty() {
-                    eprintln!("--- {name}\n{}", lines[lines.len().saturating_sub(25)..].join("\n"));
-                }
-            }
-        }
-        let output = self.hactl(&["local", "down", "--delete", "--delete-volumes"]);
-        if !output.status.success() {
-            eprintln!("cleaning up failed: {}", text(&output.stderr));
         }
     }
 }

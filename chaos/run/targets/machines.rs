@@ -1,14 +1,15 @@
-//! The `lab` target: separate masters and nodes on machines of the `lab` crate.
+//! The targets `local` and `lab`: separate masters and nodes on machines of the `lab` crate, which are processes of
+//! `hactl local` or network namespaces.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
-use lab::{Backend, Disk, Fault, Lab, Machine, Role, Topology};
+use lab::{Backend, Disk, Fault, Lab, Machine, Role, Spec, Topology};
+use serde_json::Value;
 use tokio::process::Command;
 
-use super::local::wipe_dir;
 use super::{
     ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal,
     blocking, restore_arguments, run, run_hactl,
@@ -16,11 +17,16 @@ use super::{
 
 /// Size of a master's small file system, in MiB.
 const SMALL_DISK_MIB: u64 = 256;
+/// The machine that has only the private Docker daemon which the nodes of the target `local` share.
+const ENGINE: &str = "engine";
 
 /// Chaos target whose machines are on this host.
 pub struct LabDriver {
+    backend: Backend,
     program: PathBuf,
     dir: PathBuf,
+    /// Whether the directory belongs to the user, and is never removed.
+    keep_dir: bool,
     spec: ChaosTargetClusterSpec,
     lab: OnceLock<Arc<Lab>>,
 }
@@ -30,7 +36,60 @@ impl LabDriver {
     pub fn namespaces(program: PathBuf, dir: PathBuf, spec: ChaosTargetClusterSpec) -> Result<Self> {
         ensure!(!dir.exists(), "{} exists; the target lab creates a cluster of its own", dir.display());
         let dir = std::path::absolute(dir)?;
-        Ok(Self { program, dir, spec, lab: OnceLock::new() })
+        Ok(Self { backend: Backend::Namespaces, program, dir, keep_dir: false, spec, lab: OnceLock::new() })
+    }
+
+    /// Creates the target `local` without starting it. Fails if `dir` holds a cluster and the scenario needs special
+    /// features.
+    pub fn processes(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: ChaosTargetClusterSpec) -> Result<Self> {
+        let dir = std::path::absolute(dir)?;
+        if dir.join("local.json").exists() && (spec.shim || spec.small_disks || spec.private_docker) {
+            bail!("the cluster in {} was made without what this scenario needs; leave --dir out", dir.display());
+        }
+        Ok(Self { backend: Backend::Processes, program, dir, keep_dir, spec, lab: OnceLock::new() })
+    }
+
+    fn is_local(&self) -> bool {
+        self.backend == Backend::Processes
+    }
+
+    fn has_shared_engine(&self) -> bool {
+        self.is_local() && self.spec.private_docker
+    }
+
+    /// Returns the machine that runs a node's Docker daemon.
+    fn engine_of(&self, node: &str) -> Result<Arc<Machine>> {
+        self.machine(if self.has_shared_engine() { ENGINE } else { node })
+    }
+
+    /// Returns the machines that `local.json` lists, or `None` if there is no local cluster.
+    fn local_machines(&self, role: Role) -> Option<Vec<ChaosTargetMachine>> {
+        let layout: Value = serde_json::from_slice(&std::fs::read(self.dir.join("local.json")).ok()?).ok()?;
+        let describe = |entry: &Value| {
+            let endpoint = |scheme: &str, port: &str| {
+                if role.is_master() { format!("{scheme}127.0.0.1:{}", entry[port]) } else { String::new() }
+            };
+            Some(ChaosTargetMachine {
+                name: entry["name"].as_str()?.to_owned(),
+                api: endpoint("https://", "api"),
+                peer: endpoint("", "peer"),
+                address: "127.0.0.1".to_owned(),
+            })
+        };
+        layout[if role.is_master() { "masters" } else { "nodes" }].as_array()?.iter().map(describe).collect()
+    }
+
+    /// Adds the machines that an existing local cluster has beyond those of the scenario.
+    async fn adopt_local_machines(&self) -> Result<()> {
+        for role in [Role::Master, Role::Node] {
+            for machine in self.with_role(role) {
+                if self.machine(&machine.name).is_err() {
+                    let spec = Spec { docker: None, ..Spec::new(&machine.name, 1, role) };
+                    blocking(self.lab()?, |lab| lab.add(spec)).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn lab(&self) -> Result<Arc<Lab>> {
@@ -52,10 +111,16 @@ impl LabDriver {
                 machine.disk = if self.spec.small_disks { Disk::Small(SMALL_DISK_MIB) } else { Disk::Host };
             }
         }
+        if self.has_shared_engine() {
+            topology.settings.push(format!("--docker-host={}", self.machine(ENGINE)?.docker_host()));
+        }
         Ok(topology)
     }
 
     fn with_role(&self, role: Role) -> Vec<ChaosTargetMachine> {
+        if self.is_local() {
+            return self.local_machines(role).unwrap_or_default();
+        }
         let machines = Topology::separate(self.spec.masters, self.spec.nodes).machines;
         machines.iter().filter(|spec| spec.role == role).map(ChaosTargetMachine::from).collect()
     }
@@ -72,25 +137,48 @@ impl LabDriver {
     }
 }
 
+/// Removes the contents of a directory, which may be a mount point. The process log is kept for debugging.
+fn wipe_dir(dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.file_name().is_some_and(|name| name == "hactl.log") {
+            continue;
+        }
+        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+        removed.with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}
+
 #[async_trait]
 impl ChaosClusterDriver for LabDriver {
     fn name(&self) -> &'static str {
-        "lab"
+        if self.is_local() { "local" } else { "lab" }
     }
 
     fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
         use ChaosDriverFaultCapability::{
             Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
         };
-        vec![Partitions, Relay, Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
+        let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes];
+        if !self.is_local() {
+            all.extend([Partitions, Relay]);
+        }
+        all
     }
 
     async fn up(&self) -> Result<()> {
-        let lab = super::create_lab(Backend::Namespaces, &self.program, &self.dir).await?;
+        let lab = super::create_lab(self.backend, &self.program, &self.dir).await?;
         ensure!(self.lab.set(lab).is_ok(), "the lab was started before");
+        if self.has_shared_engine() {
+            blocking(self.lab()?, |lab| lab.add(Spec::new(ENGINE, 1, Role::Node))).await?;
+        }
 
         let topology = self.topology()?;
         blocking(self.lab()?, move |lab| lab.start(&topology)).await?;
+        if self.is_local() {
+            return self.adopt_local_machines().await;
+        }
 
         let nodes = self.nodes();
         blocking(self.lab()?, move |lab| {
@@ -102,6 +190,7 @@ impl ChaosClusterDriver for LabDriver {
 
     async fn down(&self, keep: bool) -> Result<()> {
         let Some(lab) = self.lab.get() else { return Ok(()) };
+        let keep = keep || self.keep_dir;
         blocking(lab.clone(), move |lab| lab.stop(keep)).await
     }
 
@@ -126,7 +215,9 @@ impl ChaosClusterDriver for LabDriver {
     }
 
     fn data_dir(&self, machine: &str) -> String {
-        self.dir.join(machine).join("data").display().to_string()
+        let dir = self.dir.join(machine);
+        let dir = if self.is_local() { dir } else { dir.join("data") };
+        dir.display().to_string()
     }
 
     async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
@@ -180,15 +271,16 @@ impl ChaosClusterDriver for LabDriver {
         if self.spec.nodes == 0 {
             return Ok(None);
         }
+        let engines = if self.is_local() { 1 } else { self.spec.nodes };
         let mut all = String::new();
-        for node in self.nodes() {
-            all += &run(Command::from(self.machine(&node.name)?.command("docker")?).args(arguments)).await?;
+        for node in self.nodes().iter().take(engines) {
+            all += &run(Command::from(self.engine_of(&node.name)?.command("docker")?).args(arguments)).await?;
         }
         Ok(Some(all))
     }
 
     async fn set_docker_running(&self, machine: &str, runs: bool) -> Result<()> {
-        blocking(self.machine(machine)?, move |machine| {
+        blocking(self.engine_of(machine)?, move |machine| {
             if runs { machine.start_docker() } else { machine.signal_docker(ProcessSignal::Kill) }
         })
         .await

@@ -3,13 +3,9 @@
 //!
 //! A target declares its capabilities and a nemesis those that it needs. A mismatch is rejected before anything starts.
 
-mod binaries;
 mod compose;
-mod docker_daemon;
 mod hosts;
-mod local;
 mod machines;
-mod shim;
 mod ssh;
 pub mod systemd;
 
@@ -24,7 +20,6 @@ use lab::{Backend, Fault, Lab, Machine};
 use tokio::process::Command;
 
 pub use lab::{ProcessSignal, shell_quote};
-pub use shim::{CLOCK_FILE, SYNC_FILE};
 
 /// Timeout for one command on a target.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
@@ -268,9 +263,7 @@ impl ChaosTargetArgs {
         spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
-            "local" => {
-                Arc::new(local::LocalProcessClusterDriver::new(self.program()?, dir(), self.dir.is_some(), spec)?)
-            }
+            "local" => Arc::new(machines::LabDriver::processes(self.program()?, dir(), self.dir.is_some(), spec)?),
             "lab" => Arc::new(machines::LabDriver::namespaces(self.program()?, dir(), spec)?),
             "systemd" => Arc::new(self.create_systemd(seed)?),
             "compose" => {

@@ -2,17 +2,17 @@
 
 use anyhow::Result;
 use async_trait::async_trait;
+use lab::Fault;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
-use crate::run::targets::{SYNC_FILE, shell_quote};
 
 const SYNC_MS: (u64, u64) = (20, 800);
 
 /// Nemesis that adds latency to every disk sync of one master.
 #[derive(Default)]
 pub struct SlowDiskNemesis {
-    victim: Option<String>,
+    victim: Option<(String, Fault)>,
 }
 
 #[async_trait]
@@ -20,18 +20,17 @@ impl Nemesis for SlowDiskNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
-        self.victim = Some(victim.clone());
         let ms = context.random.between(SYNC_MS.0, SYNC_MS.1);
-        let file = shell_quote(&format!("{}.{SYNC_FILE}", context.target.data_dir(&victim)));
-        context.target.shell(&victim, &format!("echo {ms} > {file}")).await?;
+        let fault = Fault::SlowDisk(ms);
+        self.victim = Some((victim.clone(), fault));
+        context.target.inject(&victim, fault).await?;
         let leads = leader.as_ref() == Some(&victim);
         Ok(Some(InjectedFaultDescription::new(format!("each sync of {victim} takes {ms} ms longer"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
-        if let Some(victim) = &self.victim {
-            let file = shell_quote(&format!("{}.{SYNC_FILE}", context.target.data_dir(victim)));
-            context.target.shell(victim, &format!("rm -f {file}")).await?;
+        if let Some((victim, fault)) = &self.victim {
+            context.target.heal(victim, *fault).await?;
             context.release(victim);
         }
         self.victim = None;

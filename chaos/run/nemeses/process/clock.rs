@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use async_trait::async_trait;
+use lab::Fault;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
-use crate::run::targets::{CLOCK_FILE, shell_quote};
 
 /// Upper limits for the clock jump, in milliseconds. Each is equally likely, in either direction.
 const STEPS_MS: [u64; 4] = [300, 5_000, 60_000, 3_600_000];
@@ -13,7 +13,7 @@ const STEPS_MS: [u64; 4] = [300, 5_000, 60_000, 3_600_000];
 /// Nemesis that makes the wall clock of one master jump forwards or backwards.
 #[derive(Default)]
 pub struct ClockSkewNemesis {
-    victim: Option<String>,
+    victim: Option<(String, Fault)>,
 }
 
 #[async_trait]
@@ -21,20 +21,19 @@ impl Nemesis for ClockSkewNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
-        self.victim = Some(victim.clone());
         let most = context.random.pick(&STEPS_MS).copied().unwrap_or(1_000);
-        let ms = context.random.between(most / 2, most);
-        let sign = if context.random.between(0, 2) == 0 { "-" } else { "" };
-        let file = shell_quote(&format!("{}.{CLOCK_FILE}", context.target.data_dir(&victim)));
-        context.target.shell(&victim, &format!("echo {sign}{ms} > {file}")).await?;
+        let size = context.random.between(most / 2, most).cast_signed();
+        let ms = if context.random.between(0, 2) == 0 { -size } else { size };
+        let fault = Fault::ShiftClock(ms);
+        self.victim = Some((victim.clone(), fault));
+        context.target.inject(&victim, fault).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFaultDescription::new(format!("the clock of {victim} jumps by {sign}{ms} ms"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("the clock of {victim} jumps by {ms} ms"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
-        if let Some(victim) = &self.victim {
-            let file = shell_quote(&format!("{}.{CLOCK_FILE}", context.target.data_dir(victim)));
-            context.target.shell(victim, &format!("rm -f {file}")).await?;
+        if let Some((victim, fault)) = &self.victim {
+            context.target.heal(victim, *fault).await?;
             context.release(victim);
         }
         self.victim = None;
