@@ -147,6 +147,7 @@ release: $(if $(BINARY),setup,rocksdb)
 	sh deploy/release/build dist $(BINARY)
 
 test-install: setup
+	cargo build --locked --package lab
 	$(ROOT) python3 tests/documented-install dist docs/quick-start.md docs/installation.md
 
 image: build

@@ -1,4 +1,4 @@
-//! A three-machine installation on Debian machines with systemd and Docker 26 (`tests/systemd-lab`),
+//! A three-machine installation on Debian machines with systemd and Docker 26 (`tests/lab`),
 //! and the stability scenarios on it. `make test-stability` runs the full-length scenario.
 
 use std::process::Command;

@@ -40,7 +40,7 @@ impl PowerOffTestTimeLimits {
             limit: micros(self.limit),
             ..Default::default()
         };
-        cluster.lab.power_off(VICTIM).await?;
+        cluster.lab.inject(VICTIM, lab::Fault::PowerOff).await?;
         let mut result = self.fail_over(cluster, &mut record).await;
         // Read early and again at the end, because Docker keeps only its last 256 events.
         collect_starts(cluster, &SURVIVORS, since, &mut record).await?;
@@ -116,7 +116,7 @@ fn taint_command(printed: &str) -> Option<String> {
 /// Powers the machine on, waits until it has removed its old containers, and records all container starts in the
 /// meantime.
 async fn rejoin(cluster: &StabilityTestCluster, record: &mut PowerOffTestObservations) -> Result<()> {
-    cluster.lab.power_on(VICTIM).await?;
+    cluster.lab.heal(VICTIM, lab::Fault::PowerOff).await?;
     eventually(&format!("{VICTIM} has removed the containers of the pods that moved"), async || {
         let script = r#"docker ps --all --format '{{.Label "hactl.io/container"}}'"#;
         let names = cluster.lab.shell(VICTIM, script).await?;

@@ -160,11 +160,11 @@ async fn unplugged(cluster: &StabilityTestCluster) -> Result<()> {
     planned_masters(cluster).await?;
     let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
     command.read_until("The upgrade has started").await?;
-    cluster.lab.set_plugged_in(SPARE_NODE, false).await?;
+    cluster.lab.inject(SPARE_NODE, lab::Fault::Unplug).await?;
     command.expect_failure(&["error: the upgrade"]).await?;
     let again = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
     again.expect_failure(&["the upgrade cannot start", &format!("--skip {SPARE_NODE}")]).await?;
-    cluster.lab.set_plugged_in(SPARE_NODE, true).await?;
+    cluster.lab.heal(SPARE_NODE, lab::Fault::Unplug).await?;
     planned_masters(cluster).await.map(drop)
 }
 

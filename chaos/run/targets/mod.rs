@@ -219,8 +219,7 @@ impl ChaosTargetArgs {
     /// When the process is not root's.
     pub fn prepare_process(&self) -> Result<()> {
         match self.target.as_str() {
-            "lab" => lab::isolate_process(),
-            "systemd" => systemd::prepare_process(),
+            "lab" | "systemd" => lab::isolate_process(),
             _ => Ok(()),
         }
     }
@@ -336,15 +335,4 @@ fn restore_arguments(
         arguments.extend([format!("--{name}"), value]);
     }
     arguments
-}
-
-/// Removes a cluster's directory after unmounting everything in it: small disks, pod volumes and Docker's own mounts.
-async fn remove_cluster_dir(dir: &Path) -> Result<()> {
-    let mounts = std::fs::read_to_string("/proc/self/mounts").context("cannot read what is mounted")?;
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(Path::new);
-    let inside: Vec<&Path> = points.filter(|point| point.starts_with(dir)).collect();
-    for point in inside.into_iter().rev() {
-        run(Command::new("umount").arg("-l").arg(point)).await?;
-    }
-    std::fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
 }

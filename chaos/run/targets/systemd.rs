@@ -1,18 +1,18 @@
-//! Three Debian machines of `tests/systemd-lab`, installed as documented: each is a master and a node, and systemd
+//! Three Debian machines of the `lab` crate, installed as documented: each is a master and a node, and systemd
 //! runs hactl. Needs root. The machines are powered off when this process ends, however it ends.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use futures::future::try_join_all;
-use tokio::process::{Child, Command};
+use lab::{Backend, Lab, Machine, Role, Spec, Topology};
+use tokio::process::Command;
 
 use super::{
-    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, remove_cluster_dir, run,
-    run_hactl, shell_quote,
+    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, blocking, run, run_hactl,
+    shell_quote,
 };
 
 /// The machines' names, which are also their names as masters and as nodes.
@@ -26,8 +26,6 @@ pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
 /// Path on the first machine of the recovery key that `init` printed.
 pub const RECOVERY_KEY: &str = "/root/recovery.key";
 
-const LAB_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab");
-const IMAGE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/systemd-lab-image");
 const PROGRAM: &str = "/usr/local/bin/hactl";
 
 /// Returns a machine's flavour and the major versions of Docker that it may have. If `HACTL_NEWER_DOCKER` is set, all
@@ -37,32 +35,16 @@ fn flavour(machine: &str) -> (&'static str, std::ops::RangeInclusive<u32>) {
     if is_newer { ("newer", 28..=u32::MAX) } else { ("stable", 26..=26) }
 }
 
-/// Builds the lab's images if they are not cached, then moves this process into an empty network namespace, which
-/// [`ChaosClusterDriver::up`] connects to the lab. Call it before any thread is started: existing threads would stay
-/// behind.
-///
-/// # Errors
-/// When the process is not root's, or the images cannot be built.
-pub fn prepare_process() -> Result<()> {
-    // SAFETY: geteuid(2) cannot fail.
-    ensure!(unsafe { libc::geteuid() } == 0, "the target systemd starts containers: run it as root");
-    let built = std::process::Command::new(IMAGE_SCRIPT).arg(flavour(MACHINES[0]).0).stdout(Stdio::null()).status();
-    ensure!(built.with_context(|| format!("cannot run {IMAGE_SCRIPT}"))?.success(), "cannot build the lab's images");
-    // SAFETY: unshare(2) takes no pointers.
-    if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
-        return Err(std::io::Error::last_os_error()).context("cannot create a network namespace");
-    }
-    Ok(())
+fn spec(name: &str, number: u8, role: Role) -> Spec {
+    Spec { flavour: flavour(name).0, ..Spec::new(name, number, role) }
 }
 
 /// Chaos target of three Debian machines on this host, on which systemd runs hactl.
 pub struct SystemdChaosClusterDriver {
     program: PathBuf,
     dir: PathBuf,
-    /// The settings as flags of `init` and `join`, quoted for a shell.
-    flags: String,
-    /// A process that shuts the lab down when its standard input closes.
-    watchdog: OnceLock<Child>,
+    topology: Topology,
+    lab: OnceLock<Arc<Lab>>,
 }
 
 impl SystemdChaosClusterDriver {
@@ -72,37 +54,16 @@ impl SystemdChaosClusterDriver {
     /// Fails if `dir` exists.
     pub fn new(program: PathBuf, dir: &Path, settings: &[(String, String)]) -> Result<Self> {
         ensure!(!dir.exists(), "{} exists; the target systemd creates a cluster of its own", dir.display());
-        let flags =
-            settings.iter().map(|(name, value)| format!(" {}", shell_quote(&format!("--{name}={value}")))).collect();
-        Ok(Self { program, dir: std::path::absolute(dir)?, flags, watchdog: OnceLock::new() })
+        let topology = Topology {
+            machines: MACHINES.into_iter().zip(1..).map(|(name, number)| spec(name, number, Role::Combined)).collect(),
+            settings: settings.iter().map(|(name, value)| format!("--{name}={value}")).collect(),
+            ..Topology::default()
+        };
+        Ok(Self { program, dir: std::path::absolute(dir)?, topology, lab: OnceLock::new() })
     }
 
-    async fn lab(&self, verb: &str, arguments: &[&str]) -> Result<String> {
-        run(Command::new(LAB_SCRIPT).arg(verb).arg(&self.dir).args(arguments)).await
-    }
-
-    /// Cuts the machine's power: nothing on it gets a signal, and its peers get no packet.
-    ///
-    /// # Errors
-    /// When its processes do not end.
-    pub async fn power_off(&self, machine: &str) -> Result<()> {
-        self.lab("off", &[number(machine)]).await.map(drop)
-    }
-
-    /// Boots a machine that was powered off, with the disk it had.
-    ///
-    /// # Errors
-    /// When systemd does not finish booting.
-    pub async fn power_on(&self, machine: &str) -> Result<()> {
-        self.lab("on", &[number(machine), flavour(machine).0]).await.map(drop)
-    }
-
-    /// Unplugs the machine's network cable, or plugs it in again.
-    ///
-    /// # Errors
-    /// When the machine is off.
-    pub async fn set_plugged_in(&self, machine: &str, is_plugged_in: bool) -> Result<()> {
-        self.lab(if is_plugged_in { "mend" } else { "cut" }, &[number(machine)]).await.map(drop)
+    fn lab(&self) -> Result<Arc<Lab>> {
+        self.lab.get().cloned().context("the lab has not started")
     }
 
     /// Boots [`SPARE_NODE`] and joins it to the cluster.
@@ -110,12 +71,13 @@ impl SystemdChaosClusterDriver {
     /// # Errors
     /// When it does not boot or cannot join.
     pub async fn add_spare_node(&self) -> Result<()> {
-        self.power_on(SPARE_NODE).await?;
-        let created = self.hactl(&["cluster", "token", "create", "--node", "-o", "json"]).await?;
-        let created: serde_json::Value = serde_json::from_str(&created)?;
-        let token = created["token"].as_str().context("`hactl cluster token create` printed no token")?;
-        let join = format!("hactl cluster join 192.0.2.1:6443 --node --token {token}{}", self.flags);
-        self.shell(SPARE_NODE, &join).await.map(drop)
+        let topology = self.topology.clone();
+        let first = self.machine(MACHINES[0])?;
+        blocking(self.lab()?, move |lab| {
+            let node = lab.add(spec(SPARE_NODE, 4, Role::Node))?;
+            lab.join(&node, &first, &topology)
+        })
+        .await
     }
 
     /// Returns the lab's directory on this host.
@@ -138,32 +100,12 @@ impl SystemdChaosClusterDriver {
         run(&mut command).await
     }
 
-    /// Fills the directory that every machine sees at `/`.
-    async fn provide_files(&self) -> Result<()> {
-        let images = run(&mut Command::new(IMAGE_SCRIPT)).await?;
-        let archive = Path::new(images.trim()).join("postgres.tar");
-        let files =
-            [(self.program.clone(), PROGRAM), (std::env::current_exe()?, CHAOS_PROGRAM), (archive, POSTGRES_ARCHIVE)];
-        let inside = |path: &str| self.dir.join("files").join(path.trim_start_matches('/'));
-        for (from, to) in files {
-            // A link where possible: unoptimised programs are hundreds of megabytes.
-            let script = r#"mkdir -p "${1%/*}" && { ln -L "$0" "$1" 2>/dev/null || cp "$0" "$1"; }"#;
-            run(Command::new("sh").args(["-c", script]).arg(from).arg(inside(to))).await?;
-        }
-        if let Ok(mutant) = std::env::var("HACTL_MUTANT") {
-            let directory = inside("/etc/systemd/system.conf.d");
-            tokio::fs::create_dir_all(&directory).await?;
-            let text = format!("[Manager]\nDefaultEnvironment=HACTL_MUTANT={mutant}\n");
-            tokio::fs::write(directory.join("mutant.conf"), text).await?;
-        }
-        Ok(())
-    }
+    /// Checks that a machine has the expected Docker version and cgroup setup, and that systemd runs hactl.
+    async fn check_machine(&self, machine: &str) -> Result<()> {
+        let unit = self.shell(machine, "systemctl is-enabled hactl && systemctl is-active hactl").await;
+        unit.with_context(|| format!("the unit hactl is not enabled and active on {machine}"))?;
 
-    /// Boots a new machine and checks that it has the expected Docker version and cgroup setup.
-    async fn boot(&self, index: usize) -> Result<()> {
-        let machine = MACHINES[index];
         let (flavour, majors) = flavour(machine);
-        self.lab("on", &[number(machine), flavour]).await?;
         let format = "{{.ServerVersion}}, cgroup v{{.CgroupVersion}}, driver {{.CgroupDriver}}";
         let engine = self.shell(machine, &format!("docker info --format '{format}'")).await?;
         let major = engine.split('.').next().and_then(|major| major.parse().ok());
@@ -173,36 +115,18 @@ impl SystemdChaosClusterDriver {
         eprintln!("{machine}: Docker {}", engine.trim());
         Ok(())
     }
+}
 
-    /// Installs the cluster as docs/installation.md describes.
-    async fn install(&self) -> Result<()> {
-        let [first, others @ ..] = MACHINES;
-        let printed = self.shell(first, &format!("hactl cluster init --node{}", self.flags)).await?;
-        let key = printed.split_whitespace().find(|word| word.starts_with("AGE-SECRET-KEY-"));
-        let key = key.context("`hactl cluster init` printed no recovery key")?;
-        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", shell_quote(key))).await?;
-        let join = join_command(&printed).context("`hactl cluster init` printed no join command for masters")?;
-        for machine in others {
-            self.shell(machine, &format!("{join}{}", self.flags)).await?;
-        }
-        for machine in MACHINES {
-            let unit = self.shell(machine, "systemctl is-enabled hactl && systemctl is-active hactl").await;
-            unit.with_context(|| format!("the unit hactl is not enabled and active on {machine}"))?;
-        }
-        let kubeconfig = self.shell(first, "cat \"$(hactl cluster kubeconfig)\"").await?;
-        tokio::fs::write(self.kubeconfig(), kubeconfig).await.context("cannot write the kubeconfig")
+/// Provides the files that every machine has besides hactl.
+fn provide_files(lab: &Lab) -> Result<()> {
+    lab.provide(&std::env::current_exe()?, CHAOS_PROGRAM)?;
+    lab.provide(&lab::images("stable")?.join("postgres.tar"), POSTGRES_ARCHIVE)?;
+    if let Ok(mutant) = std::env::var("HACTL_MUTANT") {
+        let file = lab.dir().join("mutant.conf");
+        std::fs::write(&file, format!("[Manager]\nDefaultEnvironment=HACTL_MUTANT={mutant}\n"))?;
+        lab.provide(&file, "/etc/systemd/system.conf.d/mutant.conf")?;
     }
-}
-
-fn number(machine: &str) -> &str {
-    machine.trim_start_matches('m')
-}
-
-/// Returns the join command for masters that `init` printed, extended for a machine that also runs pods.
-fn join_command(printed: &str) -> Option<String> {
-    let mut lines = printed.lines().map(str::trim);
-    let line = lines.find(|line| line.starts_with("hactl cluster join") && line.contains(" --master "))?;
-    Some(if line.contains(" --node ") { line.to_owned() } else { line.replace(" --master ", " --master --node ") })
+    Ok(())
 }
 
 #[async_trait]
@@ -216,39 +140,32 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
     }
 
     async fn up(&self) -> Result<()> {
-        let mut watchdog = Command::new("sh");
-        watchdog.args(["-c", r#"read -r _; exec "$0" down "$1""#, LAB_SCRIPT]).arg(&self.dir);
-        // In a process group of its own, so that Ctrl-C does not end it.
-        let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        if self.watchdog.set(watchdog).is_err() {
-            bail!("the lab was started before");
-        }
-        self.provide_files().await?;
-        self.lab("attach", &[]).await?;
-        try_join_all((0..MACHINES.len()).map(|index| self.boot(index))).await?;
-        self.install().await
+        let lab = super::create_lab(Backend::Systemd, &self.program, &self.dir).await?;
+        ensure!(self.lab.set(lab).is_ok(), "the lab was started before");
+        blocking(self.lab()?, provide_files).await?;
+
+        let topology = self.topology.clone();
+        blocking(self.lab()?, move |lab| lab.start(&topology)).await?;
+        try_join_all(MACHINES.map(|machine| self.check_machine(machine))).await?;
+
+        let first = MACHINES[0];
+        let key = blocking(self.machine(first)?, Machine::recovery_key).await?;
+        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", shell_quote(&key))).await?;
+        let kubeconfig = self.shell(first, "cat \"$(hactl cluster kubeconfig)\"").await?;
+        tokio::fs::write(self.kubeconfig(), kubeconfig).await.context("cannot write the kubeconfig")
     }
 
     async fn down(&self, keep: bool) -> Result<()> {
-        if keep {
-            for machine in MACHINES.into_iter().chain(self.dir.join(SPARE_NODE).exists().then_some(SPARE_NODE)) {
-                let journal = self.shell(machine, "journalctl --output short-iso-precise").await;
-                let journal = journal.unwrap_or_else(|error| format!("{error:#}"));
-                tokio::fs::write(self.dir.join(format!("{machine}.log")), journal).await?;
-            }
-            eprintln!("the machines' journals and disks are in {}", self.dir.display());
-        }
-        self.lab("down", &[]).await?;
-        if keep { Ok(()) } else { remove_cluster_dir(&self.dir).await }
+        let Some(lab) = self.lab.get() else { return Ok(()) };
+        blocking(lab.clone(), move |lab| lab.stop(keep)).await
+    }
+
+    fn machine(&self, name: &str) -> Result<Arc<Machine>> {
+        self.lab()?.machine(name)
     }
 
     fn masters(&self) -> Vec<ChaosTargetMachine> {
-        let machine = |name: &str| {
-            let address = format!("192.0.2.{}", number(name));
-            let (api, peer) = (format!("https://{address}:6443"), format!("{address}:6444"));
-            ChaosTargetMachine { name: name.to_owned(), api, peer, address }
-        };
-        MACHINES.map(machine).to_vec()
+        self.topology.machines.iter().map(ChaosTargetMachine::from).collect()
     }
 
     fn nodes(&self) -> Vec<ChaosTargetMachine> {
@@ -268,15 +185,16 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
     }
 
     async fn signal(&self, machine: &str, signal: ProcessSignal) -> Result<()> {
-        self.shell(machine, signal.systemctl_script()).await.map(drop)
+        blocking(self.machine(machine)?, move |machine| machine.signal(signal)).await
     }
 
     async fn start(&self, machine: &str) -> Result<()> {
-        self.shell(machine, "systemctl start hactl").await.map(drop)
+        blocking(self.machine(machine)?, Machine::start_hactl).await
     }
 
     async fn shell(&self, machine: &str, script: &str) -> Result<String> {
-        self.lab("run", &[number(machine), "sh", "-c", script]).await
+        let command = blocking(self.machine(machine)?, |machine| machine.command("sh")).await?;
+        run(Command::from(command).args(["-c", script])).await
     }
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
@@ -287,17 +205,5 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
         let argv: Vec<String> = arguments.iter().map(|word| shell_quote(word)).collect();
         let script = format!("docker {}", argv.join(" "));
         Ok(Some(try_join_all(MACHINES.map(|machine| self.shell(machine, &script))).await?.concat()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_printed_join_command_for_masters_is_used() {
-        let printed = "  hactl cluster join a:1 --node --token n\n  hactl cluster join a:1 --master --token m\n";
-        assert_eq!(join_command(printed).as_deref(), Some("hactl cluster join a:1 --master --node --token m"));
-        assert_eq!(join_command("hactl cluster join a:1 --node --token n"), None);
     }
 }

@@ -1,13 +1,15 @@
-//! hactl beside host firewalls and through an upgrade of Docker, on two machines of `tests/systemd-lab`.
+//! hactl beside host firewalls and through an upgrade of Docker, on two systemd machines of the lab.
 //!
 //! These tests take several minutes, so only `make test-hosts` runs them.
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::sync::Arc;
 
-use crate::support::{HACTL, eventually, kubectl_default, run, text};
+use lab::{Backend, Lab, Machine, Role, Spec};
 
-const LAB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/systemd-lab");
+use crate::support::{HACTL, eventually, kubectl_default};
+
 const OBJECTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/hosts.yaml");
 const MACHINES: [u8; 2] = [1, 2];
 const ENABLE_UFW: &str = "for port in 6443/tcp 6444/tcp 8472/udp; do ufw allow $port; done; ufw --force enable";
@@ -19,43 +21,37 @@ const PROVISION: &str = "mkdir -p /image/bin /image/www; cp /opt/busybox /image/
 
 /// Two machines of the systemd lab. Machine 1 is the master, and both are nodes.
 struct FirewallTestHosts {
-    dir: tempfile::TempDir,
+    lab: Lab,
 }
 
 impl FirewallTestHosts {
-    fn boot(flavours: [&str; 2]) -> Self {
-        let hosts = Self { dir: tempfile::tempdir().expect("a directory") };
-        let files = r#"mkdir -p "$0/files/opt" "$0/files/usr/local/bin"; cp "$1" "$0/files/usr/local/bin/hactl"
-                       tar -C "$0/files/opt" --strip-components 3 -xf "$("$2-image")/postgres.tar" ./usr/bin/busybox"#;
-        run("sh", &["-ec", files, hosts.dir(), HACTL, LAB]);
-        for (machine, flavour) in MACHINES.into_iter().zip(flavours) {
-            run(LAB, &["on", hosts.dir(), &machine.to_string(), flavour]);
-            hosts.sh(machine, PROVISION);
+    fn boot(flavours: [&'static str; 2]) -> Self {
+        let lab = Lab::new(Backend::Systemd, HACTL).expect("a lab");
+        let archive = lab::images("stable").expect("the images").join("postgres.tar");
+        lab::run(Command::new("tar").arg("-xf").arg(archive).arg("./usr/bin/busybox").current_dir(lab.dir()))
+            .expect("unpacked");
+        lab.provide(&lab.dir().join("usr/bin/busybox"), "/opt/busybox").expect("provided");
+        lab.provide(HACTL.as_ref(), "/usr/local/bin/hactl").expect("provided");
+
+        for (number, flavour) in MACHINES.into_iter().zip(flavours) {
+            let spec = Spec { flavour, ..Spec::new(&format!("m{number}"), number, Role::Combined) };
+            lab.add(spec).expect("a machine").sh(PROVISION).expect("provisioned");
         }
-        hosts
+        Self { lab }
     }
 
     fn install(&self, pod_network: &str) {
-        let printed = self.sh(1, &format!("hactl cluster init --node --pod-network {pod_network}"));
-        self.sh(2, printed.lines().find(|line| line.contains("--node --token")).expect("a join command"));
+        self.machine(1).init(&[format!("--pod-network={pod_network}")]).expect("a cluster");
+        self.machine(2).join(&self.machine(1), Role::Node, &[]).expect("joined");
         eventually("the objects are created", || self.kubectl(&["apply", "-f", OBJECTS]));
     }
 
-    fn dir(&self) -> &str {
-        self.dir.path().to_str().expect("UTF-8")
-    }
-
-    fn lab(&self, verb: &str, arguments: &[&str]) -> Result<String, String> {
-        let output = Command::new(LAB).args([verb, self.dir()]).args(arguments).stdin(Stdio::null()).output();
-        let output = output.expect("the lab's script runs");
-        if output.status.success() {
-            return Ok(text(&output.stdout).trim().to_owned());
-        }
-        Err(format!("{}: {}{}", arguments.join(" "), text(&output.stdout), text(&output.stderr)))
+    fn machine(&self, number: u8) -> Arc<Machine> {
+        self.lab.machine(&format!("m{number}")).expect("a machine")
     }
 
     fn try_sh(&self, machine: u8, script: &str) -> Result<String, String> {
-        self.lab("run", &[&machine.to_string(), "sh", "-ec", script])
+        self.machine(machine).sh(script).map_err(|error| format!("{error:#}"))
     }
 
     #[track_caller]
@@ -64,10 +60,9 @@ impl FirewallTestHosts {
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Result<String, String> {
-        let (kubectl, dir) = (kubectl_default(), self.dir());
-        let (config, cache) =
-            (format!("--kubeconfig={dir}/m1/var/hactl/admin.kubeconfig"), format!("--cache-dir={dir}/cache"));
-        self.lab("lan", &[&[kubectl.to_str().expect("UTF-8"), &config, &cache], arguments].concat())
+        let mut command = Command::new(kubectl_default());
+        command.env("KUBECONFIG", self.machine(1).data_dir().join("admin.kubeconfig")).env("HOME", self.lab.dir());
+        lab::run(command.args(arguments)).map_err(|error| format!("{error:#}"))
     }
 
     /// Returns a field of the pod of a DaemonSet on a machine.
@@ -79,7 +74,9 @@ impl FirewallTestHosts {
 
     /// Requests a page from outside the cluster.
     fn curl(&self, machine: u8, port: u16) -> Result<String, String> {
-        self.lab("lan", &["curl", "-fsS", "-m", "3", "--noproxy", "*", &format!("http://192.0.2.{machine}:{port}")])
+        let url = format!("http://192.0.2.{machine}:{port}");
+        lab::run(Command::new("curl").args(["-fsS", "-m", "3", "--noproxy", "*", &url]))
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// Checks every path from and through one machine once.
@@ -154,9 +151,6 @@ impl Drop for FirewallTestHosts {
                 let state = self.try_sh(machine, "journalctl -n 40 -u hactl -o cat; nft list tables; iptables-save");
                 eprintln!("m{machine}:\n{}", state.unwrap_or_else(|error| error));
             }
-        }
-        if let Err(error) = self.lab("down", &[]) {
-            eprintln!("failed to stop the lab: {error}");
         }
     }
 }
@@ -236,7 +230,7 @@ fn pods_stay_reachable_when_docker_is_upgraded() {
     let container = || hosts.pod("web", 1, "status.containerStatuses[0].containerID").expect("a pod");
     let before = container();
     for machine in MACHINES {
-        hosts.lab("upgrade-docker", &[&machine.to_string()]).expect("upgraded");
+        hosts.machine(machine).upgrade_docker().expect("upgraded");
         assert!(!hosts.sh(machine, "docker version -f '{{.Server.Version}}'").starts_with("26."));
     }
     hosts.await_traffic("after the upgrade");
