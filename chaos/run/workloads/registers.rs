@@ -1,7 +1,7 @@
 //! The `registers` workload: ConfigMaps with one value, replaced by compare-and-swap on the `resourceVersion`.
 //! Even-numbered ones are also written unconditionally, and odd-numbered ones are deleted and recreated. One client is
 //! pinned to each master, so that a partitioned master still gets requests; the others fail over. Some reads
-//! are [probes](crate::probes).
+//! are `probes`.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! The `configs` workload: clients create, read, list, replace and delete ConfigMaps through any master's API server,
-//! and one client watches them while moving between masters. Some reads are [probes](crate::probes).
+//! and one client watches them while moving between masters. Some reads are `probes`.
 //!
 //! As with registers, every value is written once. The HTTP status says whether a request certainly succeeded,
 //! certainly failed, or has an unknown outcome.
