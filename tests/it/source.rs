@@ -34,18 +34,19 @@ fn all_sources() -> Vec<PathBuf> {
 
 /// The workspace crates on which each crate may depend.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
+    ("base", &[]),
     ("objects", &[]),
     ("state", &[]),
     ("control", &["objects", "state"]),
     ("replica", &["control", "objects", "state"]),
-    ("rpc", &[]),
-    ("consensus", &["control", "replica", "rpc", "state"]),
-    ("apiserver", &["control", "objects", "replica", "state"]),
-    ("cloud", &["control", "objects", "replica", "rpc", "state"]),
-    ("master", &["apiserver", "cloud", "consensus", "control", "objects", "replica", "rpc", "state"]),
-    ("kubelet", &["objects", "rpc"]),
-    ("proxy", &["objects", "rpc"]),
-    ("daemon", &["cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "state"]),
+    ("rpc", &["base"]),
+    ("consensus", &["base", "control", "replica", "rpc", "state"]),
+    ("apiserver", &["base", "control", "objects", "replica", "state"]),
+    ("cloud", &["base", "control", "objects", "replica", "rpc", "state"]),
+    ("master", &["apiserver", "base", "cloud", "consensus", "control", "objects", "replica", "rpc", "state"]),
+    ("kubelet", &["base", "objects", "rpc"]),
+    ("proxy", &["base", "objects", "rpc"]),
+    ("daemon", &["base", "cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "state"]),
 ];
 
 /// Heavy dependencies, each with the only crates that may depend on it.

@@ -361,6 +361,12 @@ pub const ALL: &[MetricDescription] = &[
         "component",
         "Panics that failed one item, such as a reconcile, a request or a pod worker; the log names the item",
     ),
+    describe(
+        "hactl_task_failures_total",
+        Counter,
+        "task",
+        "Background tasks that panicked, failed or returned unexpectedly",
+    ),
     describe("hactl_scheduler_pass_seconds", Seconds, "", "Time to schedule up to 1,000 pending pods"),
     describe("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),
     describe("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that fit on no node"),

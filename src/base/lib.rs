@@ -1,0 +1,10 @@
+//! The mechanisms that all roles share: supervised tasks, durable files, commands, back-off and health conditions.
+//!
+//! This crate knows nothing of Kubernetes, and the pure crates do not import it.
+
+pub mod backoff;
+pub mod command;
+pub mod error;
+pub mod fs;
+pub mod health;
+pub mod task;
