@@ -5,12 +5,7 @@
 //!
 //! **Invariant:** these conditions only inform. No taint, eviction or route depends on them.
 
-use std::collections::BTreeMap;
-
-use tokio::sync::watch;
-
-/// Longer messages are truncated, so that the Node object stays small.
-const MAX_MESSAGE_BYTES: usize = 1000;
+use base::health;
 
 macro_rules! problem_types {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -67,42 +62,13 @@ problem_types! {
     NetworkOverlap,
     /// An assigned object is not processed, because it has crashed hactl.
     Quarantine,
+    /// A background task has failed.
+    Task,
 }
 
-/// The details of a raised problem.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeProblem {
-    /// The cause in CamelCase. It is the reason of the condition and of the Event.
-    pub reason: &'static str,
-    /// A description of the cause and of how to fix it.
-    pub message: String,
+impl health::Kind for NodeProblemType {
+    const TASK: Self = Self::Task;
 }
-
-/// The problems that a node currently reports, by condition type.
-pub type ActiveNodeProblems = BTreeMap<NodeProblemType, NodeProblem>;
 
 /// A handle to the problems of one node. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub struct NodeProblemRegistry(watch::Sender<ActiveNodeProblems>);
-
-impl NodeProblemRegistry {
-    /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an
-    /// Event, so the message must not contain a counter or a time. It should not name this node: equal messages are
-    /// grouped.
-    pub fn raise(&self, kind: NodeProblemType, reason: &'static str, message: impl Into<String>) {
-        let mut message = message.into();
-        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
-        let problem = NodeProblem { reason, message };
-        self.0.send_if_modified(|raised| raised.insert(kind, problem.clone()) != Some(problem));
-    }
-
-    /// Sets the condition to False if it is True.
-    pub fn clear(&self, kind: NodeProblemType) {
-        self.0.send_if_modified(|raised| raised.remove(&kind).is_some());
-    }
-
-    /// Returns a receiver that is notified of every change.
-    pub fn subscribe(&self) -> watch::Receiver<ActiveNodeProblems> {
-        self.0.subscribe()
-    }
-}
+pub type NodeProblemRegistry = health::Registry<NodeProblemType>;

@@ -36,7 +36,7 @@ pub(crate) fn read(data_dir: &Path) -> Option<NodeSelfReport> {
 }
 
 fn observe(link: &KubeletKubeProxyChannels, previous: &NodeSelfReport) -> NodeSelfReport {
-    let problems = link.problems.subscribe().borrow().clone();
+    let problems = link.problems.current();
     let masters = link.registration.borrow().as_ref().map(|node| node.masters.addresses().to_vec());
     let is_probing = link.probe_report.borrow().is_some();
     let pod_network = link.pod_network.borrow().clone();
@@ -45,7 +45,10 @@ fn observe(link: &KubeletKubeProxyChannels, previous: &NodeSelfReport) -> NodeSe
         masters: masters.unwrap_or_default(),
         probe_started: is_probing.then(|| previous.probe_started.unwrap_or_else(rpc::pki::unix_now)),
         pod_network_error: pod_network.and_then(Result::err).map(|error| format_error_chain(&*error)),
-        problems: problems.into_iter().map(|(kind, problem)| (kind.condition().to_owned(), problem.message)).collect(),
+        problems: problems
+            .iter()
+            .map(|(kind, problem)| (kind.condition().to_owned(), problem.message.clone()))
+            .collect(),
     }
 }
 

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use base::health::{Condition, Conditions};
 use jiff::Timestamp;
-use rpc::node_problems::{ActiveNodeProblems, NodeProblem, NodeProblemType};
+use rpc::node_problems::NodeProblemType;
 use serde_json::{Value, json};
 
 /// The reason of a cleared condition and of its Event.
@@ -25,7 +26,7 @@ pub struct NodeProblemEvent {
 
 struct NodeProblemCondition {
     /// `None` when the problem was cleared.
-    problem: Option<NodeProblem>,
+    problem: Option<Condition>,
     last_transition: Timestamp,
 }
 
@@ -35,18 +36,19 @@ pub struct NodeProblemConditions(BTreeMap<NodeProblemType, NodeProblemCondition>
 
 impl NodeProblemConditions {
     /// Brings the conditions up to date and returns one Event for each that changed.
-    pub fn update(&mut self, raised: &ActiveNodeProblems, now: Timestamp) -> Vec<NodeProblemEvent> {
+    pub fn update(&mut self, raised: &Conditions<NodeProblemType>, now: Timestamp) -> Vec<NodeProblemEvent> {
         let mut events = Vec::new();
         for kind in NodeProblemType::ALL {
-            let (old, new) = (self.0.get(kind), raised.get(kind));
-            if old.and_then(|old| old.problem.as_ref()) == new {
+            let old = self.0.get(kind);
+            let new = raised.get(*kind);
+            if old.and_then(|old| old.problem.as_ref()) == new.as_ref() {
                 continue;
             }
             let same_status = old.filter(|old| old.problem.is_some() == new.is_some());
             let last_transition = same_status.map_or(now, |old| old.last_transition);
-            self.0.insert(*kind, NodeProblemCondition { problem: new.cloned(), last_transition });
+            self.0.insert(*kind, NodeProblemCondition { problem: new.clone(), last_transition });
             events.push(match new {
-                Some(new) => NodeProblemEvent { kind: "Warning", reason: new.reason, message: new.message.clone() },
+                Some(new) => NodeProblemEvent { kind: "Warning", reason: new.reason, message: new.message },
                 None => NodeProblemEvent { kind: "Normal", reason: RESOLVED, message: resolved_message(*kind) },
             });
         }
