@@ -8,12 +8,12 @@
 //! than its limit, and follows no redirect.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
 use objects::meta;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::auth::authorizer::{UserIdentity, user_limit_key};
@@ -218,7 +218,7 @@ impl FakeWebhookClient {
 
     /// Returns the URL and body of each request since the last call of this function.
     pub fn take_calls(&self) -> Vec<(String, Value)> {
-        std::mem::take(&mut self.calls.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.calls.lock())
     }
 }
 
@@ -236,7 +236,7 @@ impl WebhookClient for FakeWebhookClient {
         let body: Value = serde_json::from_slice(&request.body)
             .map_err(|error| BackendError::Status { code: 400, body: error.to_string() })?;
         let response = (self.handler)(url, &body);
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push((url.to_owned(), body));
+        self.calls.lock().push((url.to_owned(), body));
         let Some(response) = response else { return std::future::pending().await };
         // A string stands for a raw body, so that a test can respond with something other than JSON.
         let response = match response? {

@@ -9,8 +9,9 @@
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use state::{Key, Record, Revision, State, WatchTopic};
 
 use crate::ReconcileContext;
@@ -110,19 +111,15 @@ impl PodIndexCache {
         Self { min_objects, contents: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, CacheContents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take(&self, id: &(Key, TypeId)) -> Option<CachedIndex> {
-        let mut contents = self.lock();
+        let mut contents = self.contents.lock();
         let cached = contents.indexes.remove(id)?;
         contents.objects -= cached.objects;
         Some(cached)
     }
 
     fn put(&self, id: (Key, TypeId), cached: CachedIndex) {
-        let mut contents = self.lock();
+        let mut contents = self.contents.lock();
         if cached.objects >= self.min_objects && contents.objects + cached.objects <= MAX_CACHED_OBJECTS {
             contents.objects += cached.objects;
             let replaced = contents.indexes.insert(id, cached);
@@ -132,7 +129,7 @@ impl PodIndexCache {
 
     /// Drops the indexes that are no longer used. Most calls return at once.
     pub(crate) fn expire(&self, now_ms: i64) {
-        let mut contents = self.lock();
+        let mut contents = self.contents.lock();
         if now_ms.abs_diff(contents.expired_at_ms) >= EXPIRY_INTERVAL_MS {
             contents.expired_at_ms = now_ms;
             contents.indexes.retain(|_, cached| now_ms.abs_diff(cached.used_at_ms) < MAX_IDLE_MS);

@@ -9,9 +9,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use objects::selector::FieldSelector;
+use parking_lot::Mutex;
 use state::{Key, State};
 
 use crate::auth::rbac::{AuthorizationDecision, EffectiveRbacRules, RbacIndex};
@@ -129,7 +129,7 @@ impl RequestAuthorizer {
     /// Returns the RBAC index for this state, or for a newer one that was already seen.
     pub fn index(&self, state: &State) -> RbacIndex {
         // A poisoned lock is safe to reuse, because the next update repairs a partially updated index.
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.lock();
         index.update(state);
         index.clone()
     }

@@ -12,10 +12,11 @@ mod tests;
 
 use crate::object::record;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use objects::crd::{self, CustomResourceDefinition};
 use objects::{CustomResource, ServedKindSet};
+use parking_lot::{Mutex, RwLock};
 use state::{Key, Record, Revision, State};
 
 /// Header field of a custom object with the [`CustomResource::schema_hash`] under which it was pruned and defaulted.
@@ -69,12 +70,12 @@ impl KindRegistry {
 
     fn cached(&self, hash: u128) -> Option<Arc<ServedKindSet>> {
         // Both locks guard caches whose entries are valid each on its own, so a panic leaves nothing inconsistent.
-        let cached = self.cached.read().unwrap_or_else(PoisonError::into_inner);
+        let cached = self.cached.read();
         cached.iter().find(|(known, _)| *known == hash).map(|(_, kinds)| kinds.clone())
     }
 
     fn build(&self, state: &State, hash: u128) -> Arc<ServedKindSet> {
-        let mut definitions = self.definitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut definitions = self.definitions.lock();
         // Another thread may have built the registry while this one waited for the lock.
         if let Some(kinds) = self.cached(hash) {
             return kinds;
@@ -90,7 +91,7 @@ impl KindRegistry {
             definitions.insert(key.name.clone(), parsed);
         }
         let kinds = ServedKindSet::with_custom_resources(served);
-        let mut cached = self.cached.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.write();
         let same = cached.front().map(|(_, newest)| newest).filter(|newest| newest.serves_same_as(&kinds));
         let kinds = same.cloned().unwrap_or_else(|| Arc::new(kinds));
         cached.truncate(MAX_CACHED_REGISTRIES - 1);

@@ -1,9 +1,10 @@
 //! Regular expressions in the syntax of Go (RE2), which Kubernetes uses, and what they cost.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ::cel::ExecutionError;
+use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast;
 
@@ -133,7 +134,7 @@ fn count_nested_negations(translated: &str) -> usize {
 /// # Errors
 /// Fails if the pattern is malformed, longer than 16 KiB, or needs more than 10 MiB when compiled.
 pub(crate) fn compile_cached(pattern: &str) -> Result<Arc<CompiledPattern>, regex::Error> {
-    let lock = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || CACHE.lock();
     if let Some(cached) = lock().get(pattern) {
         return Ok(cached.clone());
     }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ::cel::context::VariableResolver;
 use ::cel::{ResolveResult, Value};
+use parking_lot::Mutex;
 
 use super::budget::{self, CostBudget, EvaluationError, UNIT, charge, failure};
 use super::checker::CheckedProgram;
@@ -123,7 +124,7 @@ impl<'a> Activation<'a> {
     }
 
     fn variable(&self, name: &str) -> ResolveResult {
-        let results = || self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = || self.results.lock();
         if let Some(result) = results().get(name) {
             return result.clone();
         }

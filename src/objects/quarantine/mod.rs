@@ -18,7 +18,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 /// Name of the crash log in the data directory. It has one [`Suspect::line`] for each crash.
 pub const CRASH_LOG: &str = "crashes";
@@ -122,7 +123,7 @@ impl Suspect {
         }
         let Some(crash) = str::from_utf8(self.line()).ok().and_then(Crash::parse) else { return false };
 
-        let quarantine = QUARANTINE.read().unwrap_or_else(PoisonError::into_inner);
+        let quarantine = QUARANTINE.read();
         let is_dependent =
             |(uid, namespace): &(String, String)| uid == crash.controller && namespace == crash.namespace;
         quarantine.objects.contains(crash.uid) || quarantine.controllers.iter().any(is_dependent)
@@ -180,7 +181,7 @@ pub fn load(crash_log: &str) {
         return;
     }
 
-    let mut quarantine = QUARANTINE.write().unwrap_or_else(PoisonError::into_inner);
+    let mut quarantine = QUARANTINE.write();
     quarantine.objects.extend(counts.into_keys().map(String::from));
     quarantine.controllers.extend(dependents.into_keys().map(|(uid, namespace)| (uid.into(), namespace.into())));
     IS_ACTIVE.store(true, Ordering::Release);
@@ -193,7 +194,7 @@ pub fn is_active() -> bool {
 
 /// Returns a copy of the quarantine.
 pub fn snapshot() -> Quarantine {
-    QUARANTINE.read().unwrap_or_else(PoisonError::into_inner).clone()
+    QUARANTINE.read().clone()
 }
 
 #[cfg(test)]

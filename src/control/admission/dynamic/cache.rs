@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use state::{Record, State};
 
@@ -40,8 +41,7 @@ impl<T> CompiledObjectCache<T> {
             return Vec::new();
         }
         // The lock only guards the replacement of a pointer, so no write waits while another one compiles.
-        let current = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut set = current().clone();
+        let mut set = self.0.lock().clone();
         if set.hash != hash {
             let compiled = state.list(GROUP, resource, None).map(|(key, stored)| {
                 let is_same = |known: &Record| known.revision == stored.revision && known.body == stored.body;
@@ -55,7 +55,7 @@ impl<T> CompiledObjectCache<T> {
                 (key.name.clone(), (stored.clone(), compiled))
             });
             set = Arc::new(CompiledObjectSet { hash, by_name: compiled.collect() });
-            *current() = set.clone();
+            *self.0.lock() = set.clone();
         }
         set.by_name.values().map(|(_, compiled)| compiled.clone()).collect()
     }

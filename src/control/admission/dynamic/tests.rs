@@ -1,9 +1,10 @@
 //! Tests of admission webhooks on the writes of the control plane: matching, responses, versions and reinvocation.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine;
 use objects::meta;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::GROUP;
@@ -117,7 +118,7 @@ fn rules_selectors_and_conditions_select_requests() {
 fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
     let current = Arc::new(Mutex::new(Value::Null));
     let shared = current.clone();
-    let (mut world, _) = cluster(move |_, _| shared.lock().expect("not poisoned").clone());
+    let (mut world, _) = cluster(move |_, _| shared.lock().clone());
     for (response, message, is_ignorable) in [
         (Value::Null, "?timeout=10s\": context deadline exceeded", true),
         (json!({"uid": "other"}), "got \"other\"", true),
@@ -130,7 +131,7 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
         (add("/metadata/name", json!("other")), "may not change metadata.name", false),
         (add("/metadata/uid", json!("other")), "may not change metadata.uid", false),
     ] {
-        *current.lock().expect("not poisoned") = response;
+        *current.lock() = response;
         for policy in ["Fail", "Ignore"] {
             match admit_pod(&mut world, MUTATING, json!({"failurePolicy": policy})) {
                 Ok(()) => assert!(is_ignorable && policy == "Ignore", "{message}"),
