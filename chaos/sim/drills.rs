@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::controllers::node::node_lifecycle::OUT_OF_SERVICE;
 use control::node::node_health;
+use control::node::taints::OUT_OF_SERVICE;
 use control::object::header::NodeHeader;
 use futures::future::BoxFuture;
 use http::Method;

@@ -11,10 +11,8 @@ use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
+use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::object::{pod_edit, quarantine, record};
-
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
 /// The ServiceAccount that a controller creates in every namespace.
 const DEFAULT_ACCOUNT: &str = "default";

@@ -15,7 +15,7 @@ use super::journal::{self, CloudResourcePhase};
 use super::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
-use crate::controllers::node::node_lifecycle::delete_orphaned_pod;
+use crate::node::pod_deletion::delete_orphaned_pod;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
@@ -108,7 +108,7 @@ fn initialize(
     if cx.settings.network.mode == "cloud" {
         let none = StatusConditionFields { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
         set_condition(node, &none, cx);
-        crate::controllers::node::node_lifecycle::sync_taints(node, cx);
+        crate::node::taints::sync_taints(node, cx);
     }
     set_taint(node, UNINITIALIZED, false);
     Some(())

@@ -23,8 +23,8 @@ use objects::kinds::annotations::AT_MOST_ONCE;
 use objects::typed::{self, DecodeError};
 use state::{Key, ObjectChangeEvent, Precondition, Record, Revision, State};
 
-use crate::controllers::node::node_lifecycle::{delete_orphaned_pod, force_delete};
 use crate::node::node_health;
+use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::record;

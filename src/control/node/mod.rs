@@ -1,8 +1,10 @@
-//! Node logic shared by controllers, the scheduler and the leader loop: health, Leases, fencing, outage reports and
-//! node matching.
+//! Node logic shared by controllers, the scheduler and the leader loop: health, Leases, fencing, outage reports, node
+//! matching, taints and the deletion of a failed node's pods. It imports no controller.
 
 pub mod fencing_lease;
 pub mod node_health;
 pub mod node_lease;
 pub mod outage;
 pub mod placement;
+pub mod pod_deletion;
+pub mod taints;

@@ -20,8 +20,8 @@ use objects::kinds::{PODS_UNREACHABLE, RESTARTING};
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
-use crate::controllers::node::node_lifecycle::{STATUS_UNKNOWN_REASON, UNREACHABLE, sync_taints};
 use crate::node::node_lease;
+use crate::node::taints::{UNREACHABLE, sync_taints};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
@@ -35,6 +35,9 @@ pub const REACHABLE_TOLERATION: Duration = Duration::from_secs(300);
 /// The number of pods of one node that are pinged.
 const MAX_PING_ADDRESSES: usize = 4;
 
+/// The reason in the conditions of a Node without heartbeats, and in the Ready condition of its unreachable pods. Only
+/// conditions with this reason are reverted.
+pub(crate) const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
 const STATUS_UNKNOWN_MESSAGE: &str = "Kubelet stopped posting node status.";
 /// Annotation that saves a Node's Ready status from before its heartbeats stopped, so that any leader can restore it.
 const READY_BEFORE: &str = "hactl.io/ready-before-silence";
@@ -147,7 +150,7 @@ fn sync_node(
     // A damaged Node cannot be updated. The node lifecycle controller reports it.
     let Ok(mut typed_node) = record::read::<Node>(current) else { return None };
     let node = typed_node.edit();
-    let status = condition_status(node, "Ready").to_owned();
+    let status = conditions::status_on_node(node, "Ready").to_owned();
     let mut reason = None;
     if is_overdue && status != "Unknown" {
         mark_conditions_unknown(node, &status, cx);
@@ -156,7 +159,7 @@ fn sync_node(
         restore_conditions(node, cx);
         reason = Some("NodeReady");
     }
-    match (was_unreachable, is_unreachable(condition_status(node, "Ready") == "True")) {
+    match (was_unreachable, is_unreachable(conditions::status_on_node(node, "Ready") == "True")) {
         (false, true) => typed::set_annotation(&mut node.metadata, PODS_UNREACHABLE, cx.time()),
         (true, false) => typed::remove_annotation(&mut node.metadata, PODS_UNREACHABLE),
         _ if reason.is_none() => return None,
@@ -172,23 +175,15 @@ fn sync_node(
     Some(update.and(event::record_event(state, &object, &spec, cx)))
 }
 
-fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
-    conditions::find(&node.status.as_ref()?.conditions, kind)
-}
-
-/// Returns the status of a Node's condition, or an empty string if the Node has no condition of that type.
-pub(crate) fn condition_status<'a>(node: &'a Node, kind: &str) -> &'a str {
-    condition(node, kind).map_or("", |condition| condition.status.as_str())
-}
-
 /// Decodes a Node's Ready condition. A damaged Node has none; the node lifecycle controller reports it.
 pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
-    record::decode::<Node>(node).ok().and_then(|node| condition(&node, "Ready").cloned())
+    record::decode::<Node>(node).ok().and_then(|node| conditions::find_on_node(&node, "Ready").cloned())
 }
 
 /// Returns whether the leader, and not the kubelet, wrote this condition of the Node.
 fn is_set_by_leader(node: &Node, kind: &str) -> bool {
-    condition(node, kind).is_some_and(|condition| condition.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
+    conditions::find_on_node(node, kind)
+        .is_some_and(|condition| condition.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
 }
 
 fn set_condition(node: &mut Node, desired: &StatusConditionFields<'_>, cx: &ReconcileContext) {
@@ -247,8 +242,9 @@ pub fn pod_addresses(state: &State, node: &str) -> PodIpsToPing {
 fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileContext) {
     typed::set_annotation(&mut node.metadata, READY_BEFORE, ready_status);
     let kinds = PRESSURES.iter().map(|pressure| pressure.raised.kind);
-    let reported = Vec::from_iter(kinds.filter(|kind| condition(node, kind).is_some()));
-    let raised = Vec::from_iter(reported.iter().copied().filter(|kind| condition_status(node, kind) == "True"));
+    let reported = Vec::from_iter(kinds.filter(|kind| conditions::find_on_node(node, kind).is_some()));
+    let raised =
+        Vec::from_iter(reported.iter().copied().filter(|kind| conditions::status_on_node(node, kind) == "True"));
     if !raised.is_empty() {
         typed::set_annotation(&mut node.metadata, PRESSURES_BEFORE, raised.join(","));
     }

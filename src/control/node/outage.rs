@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use state::{Key, Record, State};
 
-use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
+use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{fencing_lease, node_health};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{query, record};

@@ -164,3 +164,13 @@ pub fn remove<C: Condition>(conditions: &mut Option<Vec<C>>, kind: &str) {
         conditions.retain(|condition| condition.spec().kind != kind);
     }
 }
+
+/// Returns a Node's condition of the given type.
+pub(crate) fn find_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> Option<&'a core::v1::NodeCondition> {
+    find(&node.status.as_ref()?.conditions, kind)
+}
+
+/// Returns the status of a Node's condition, or an empty string if the Node has no condition of that type.
+pub(crate) fn status_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> &'a str {
+    find_on_node(node, kind).map_or("", |condition| condition.status.as_str())
+}

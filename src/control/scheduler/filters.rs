@@ -12,8 +12,8 @@ use super::node::{
 use super::pod::PodBeingScheduled;
 use super::topology::TopologyDomainPodCounts;
 use super::volumes;
-use crate::controllers::node::node_lifecycle::{NOT_READY, UNSCHEDULABLE};
 use crate::node::placement;
+use crate::node::taints::{NOT_READY, UNSCHEDULABLE};
 
 /// The reason why a filter rejects a node for a pod. It is formatted as text only when needed.
 pub enum SchedulerFilterFailure<'a> {

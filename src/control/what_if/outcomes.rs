@@ -11,7 +11,7 @@ use state::{Key, Record, State};
 
 use super::simulation::HORIZON_MS;
 use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
-use crate::controllers::node::node_lifecycle::{self, UNREACHABLE};
+use crate::node::taints::{self, UNREACHABLE};
 use crate::node::{outage, placement};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
@@ -80,7 +80,7 @@ impl WorkloadProperties {
         Self {
             name,
             kind,
-            tolerates_failure: node_lifecycle::toleration_ms(&spec, &taint).is_none_or(|ms| ms >= HORIZON_MS),
+            tolerates_failure: taints::toleration_ms(&spec, &taint).is_none_or(|ms| ms >= HORIZON_MS),
             awaits_termination: json::text(&workload, "spec.podReplacementPolicy") == "Failed",
             names_failed_node: failed.contains(json::text(&workload, "spec.template.spec.nodeName")),
         }

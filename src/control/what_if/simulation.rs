@@ -19,6 +19,7 @@ use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
 use crate::node::fencing_lease::{self, FencingLeaseExpiryTracker};
 use crate::node::node_health::{self, NodeLivenessObservations};
+use crate::node::pod_deletion;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
@@ -330,7 +331,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 continue;
             }
             let intent = if pod.header.deletion_ms != 0 {
-                node_lifecycle::force_delete(&key, pod, &cx)
+                pod_deletion::force_delete(&key, pod, &cx)
             } else {
                 let mut object = record::parse(pod);
                 json::set(&mut object, "status.phase", "Running".into());

@@ -10,10 +10,10 @@ use state::Key;
 use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
 use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
-use crate::controllers::node::node_lifecycle::UNREACHABLE;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::node::fencing_lease::FencingLeaseExpiryTracker;
 use crate::node::placement::ZONE;
+use crate::node::taints::UNREACHABLE;
 use crate::object::json;
 use crate::storage::{CLAIMS, VOLUMES};
 

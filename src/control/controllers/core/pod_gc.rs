@@ -36,9 +36,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
     let mut finished: Vec<(&Key, &Record)> = state
         .list("", "pods", None)
         .filter(|(_, pod)| {
-            PodHeader::new(pod).is_finished()
-                && pod.header.deletion_ms == 0
-                && !crate::controllers::batch::job::is_tracked(pod)
+            PodHeader::new(pod).is_finished() && pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_tracked_by_job()
         })
         .map(|(key, pod)| (key, &**pod))
         .collect();

@@ -48,8 +48,8 @@ mod tests {
     use state::Record;
 
     use super::*;
-    use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
     use crate::harness::{ControllerTestHarness, deployment, named, pod};
+    use crate::node::taints::OUT_OF_SERVICE;
     use crate::object::header::PodHeader;
     use crate::object::json;
 

@@ -14,20 +14,21 @@
 //! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
 //! within `REACHABLE_TOLERATION` while the node's pods still respond, nor ever if nothing could replace it.
 
-use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
-use objects::kinds::{EVICTABLE_SINCE, RESTARTING, builtin};
-use objects::typed::{self, DecodeError, TypedApiObject, items};
+use k8s_openapi::api::core::v1::{Node, Taint};
+use objects::kinds::EVICTABLE_SINCE;
+use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Record, State};
 
-use crate::controllers::batch::job;
 use crate::controllers::keys_of;
-use crate::node::placement::{self, tolerates};
-use crate::node::{fencing_lease, node_health};
+use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
+use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
+use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of, toleration_ms};
+use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{pod_edit, quarantine, query, record, write};
+use crate::object::{quarantine, query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
@@ -37,53 +38,6 @@ const NODE_JOIN_TIMEOUT_MS: i64 = 40_000;
 /// The Node annotation with the seconds for which a kubelet may cache ConfigMaps and Secrets. Kubelets are sent every
 /// change, so it is always 0. Counterpart of `pkg/controller/ttl`.
 const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
-/// The reason in the conditions of a Node without heartbeats, and in the Ready condition of its unreachable pods. Only
-/// conditions with this reason are reverted.
-pub(crate) const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
-/// Key of the taint for a Node whose Ready condition is Unknown.
-pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// Key of the taint for a Node whose Ready condition is False or missing.
-pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// Key of the taint for a cordoned Node.
-pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
-/// See "Non-graceful node shutdown" in the Kubernetes documentation.
-pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-
-/// A taint that a Node condition implies.
-struct NodeConditionTaint {
-    condition: &'static str,
-    /// The statuses of the condition that imply the taint. An empty string stands for a missing condition.
-    statuses: &'static [&'static str],
-    key: &'static str,
-    effects: &'static [&'static str],
-}
-
-impl NodeConditionTaint {
-    /// Creates the `NoSchedule` taint for a condition that reports a problem while it is true.
-    const fn while_true(condition: &'static str, key: &'static str) -> Self {
-        Self { condition, statuses: &["True"], key, effects: &["NoSchedule"] }
-    }
-}
-
-const CONDITION_TAINTS: &[NodeConditionTaint] = &[
-    NodeConditionTaint {
-        condition: "Ready",
-        statuses: &["Unknown"],
-        key: UNREACHABLE,
-        effects: &["NoSchedule", "NoExecute"],
-    },
-    NodeConditionTaint {
-        condition: "Ready",
-        statuses: &["False", ""],
-        key: NOT_READY,
-        effects: &["NoSchedule", "NoExecute"],
-    },
-    NodeConditionTaint::while_true("MemoryPressure", "node.kubernetes.io/memory-pressure"),
-    NodeConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
-    NodeConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
-    NodeConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
-];
 
 /// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
 pub const CONTROLLER: Controller =
@@ -128,47 +82,6 @@ fn eviction_start_ms(node: &Record, taint: &Taint) -> Option<i64> {
     }
 }
 
-/// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.
-pub fn is_out_of_service(node: &Record) -> bool {
-    let node = NodeHeader::new(node);
-    !node.is_ready() && node.has_taint(OUT_OF_SERVICE)
-}
-
-/// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those
-/// alone.
-pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    if pod.header.finalizers.is_empty() {
-        return Some(write::remove(key, pod));
-    }
-    let mut object = record::parse(pod);
-    if !PodHeader::new(pod).is_finished() {
-        pod_edit::set_failed(&mut object);
-    }
-    pod_edit::end_grace_period(&mut object);
-    write::update_status(key, pod, &object, cx)
-}
-
-/// Returns the intent that removes a pod whose Node was deleted. A pod with finalizers fails and waits for those alone,
-/// and is not deleted before its Job has counted it.
-pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    if pod.header.finalizers.is_empty() {
-        return Some(write::remove(key, pod));
-    }
-    let mut object = record::parse(pod);
-    if !PodHeader::new(pod).is_finished() {
-        let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
-        conditions::set_observed_on_pod(&mut object, &condition, pod.header.generation, cx.now);
-        objects::meta::set(&mut object, &["status", "observedGeneration"], pod.header.generation.into());
-        pod_edit::set_failed(&mut object);
-    }
-    if pod.header.deletion_ms != 0 {
-        pod_edit::end_grace_period(&mut object);
-    } else if !job::is_tracked(pod) {
-        builtin::POD.mark_deleted(&mut object, cx.now, None);
-    }
-    write::update_status(key, pod, &object, cx)
-}
-
 /// Returns the pods of a node with the large ones last. Three of those fill a plan, and their owner can make its
 /// writes conflict, which must not delay the failover of other pods.
 fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
@@ -194,7 +107,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut node: TypedApiObject<Node> = record::read(current)?;
     let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
-    if node_health::condition_status(&node, "Ready") != "Unknown" {
+    if conditions::status_on_node(&node, "Ready") != "Unknown" {
         node_health::clear_saved_conditions(node.edit());
     }
     if header.is_ready() {
@@ -218,44 +131,6 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     evict(state, (key, current), &node, cx, &mut plan);
     Ok(plan)
-}
-
-/// Updates a Node's system taints to match its conditions, its `spec.unschedulable` field and any announced restart.
-pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
-    let mut desired: Vec<(&str, &str)> = Vec::new();
-    for rule in CONDITION_TAINTS {
-        if rule.statuses.iter().any(|status| *status == node_health::condition_status(node, rule.condition)) {
-            desired.extend(rule.effects.iter().map(|effect| (rule.key, *effect)));
-        }
-    }
-    if node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)) {
-        desired.push((UNSCHEDULABLE, "NoSchedule"));
-    }
-    if typed::annotation(&node.metadata, RESTARTING).is_some() {
-        desired.push((RESTARTING, "NoSchedule"));
-    }
-    let is_managed =
-        |key: &str| key == UNSCHEDULABLE || key == RESTARTING || CONDITION_TAINTS.iter().any(|rule| rule.key == key);
-    let is = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
-    let now = typed::time(cx.now);
-    let mut taints = taints_of(node).to_vec();
-    taints.retain(|taint| !is_managed(&taint.key) || desired.iter().any(|desired| is(taint, *desired)));
-    for (key, effect) in desired {
-        if !taints.iter().any(|taint| is(taint, (key, effect))) {
-            taints.push(Taint { key: key.into(), effect: effect.into(), time_added: Some(now.clone()), value: None });
-        }
-    }
-    // `tolerationSeconds` count from `timeAdded`, also for taints that users set.
-    for taint in taints.iter_mut().filter(|taint| taint.effect == "NoExecute") {
-        taint.time_added.get_or_insert_with(|| now.clone());
-    }
-    if taints != taints_of(node) {
-        node.spec.get_or_insert_default().taints = Some(taints).filter(|taints| !taints.is_empty());
-    }
-}
-
-fn taints_of(node: &Node) -> &[Taint] {
-    node.spec.as_ref().map(|spec| items(&spec.taints)).unwrap_or_default()
 }
 
 /// Whether the pod has lost its fencing lease, so that its guard stops it whatever the node's other pods do.
@@ -343,14 +218,6 @@ fn evict(
     }
 }
 
-/// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
-pub(crate) fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
-    match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
-        None => Some(0),
-        Some(toleration) => toleration.toleration_seconds.map(|seconds| seconds.max(0).saturating_mul(1000)),
-    }
-}
-
 /// Whether no other node could take over for this pod, so that evicting it from a failed node would only destroy it.
 fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
     PodHeader::new(pod).is_mirror()
@@ -376,6 +243,7 @@ mod tests {
     use std::time::Duration;
 
     use k8s_openapi::api::core::v1::Toleration;
+    use objects::kinds::RESTARTING;
     use objects::typed::JsonConvertibleApiType;
     use serde_json::json;
 
@@ -685,7 +553,7 @@ mod tests {
             (json!({ "value": "v" }), false),
         ] {
             let typed = Toleration::from_json(&toleration).expect("a toleration");
-            assert_eq!(tolerates(&typed, &taint), expect, "{toleration}");
+            assert_eq!(placement::tolerates(&typed, &taint), expect, "{toleration}");
         }
     }
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
 use crate::controllers::keys_of;
-use crate::controllers::node::node_lifecycle::is_out_of_service;
+use crate::node::taints::is_out_of_service;
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{AttachmentHeader, PodHeader, VolumeHeader};
 use crate::object::{json, query, record, write};

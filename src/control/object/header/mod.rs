@@ -39,7 +39,7 @@ use state::{Record, namespace_quota};
 
 pub use csi::{AttachmentHeader, CsiDriverHeader, CsiNodeHeader, StorageCapacityHeader};
 pub use node::{NodeHeader, NodeReadiness};
-pub use pod::{PodHeader, PodPhase};
+pub use pod::{JOB_TRACKING_FINALIZER, PodHeader, PodPhase};
 
 fn text<'a>(record: &'a Record, key: &str) -> &'a str {
     record.header.fields.get(key).unwrap_or("")

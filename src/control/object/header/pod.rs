@@ -6,6 +6,8 @@ use objects::{meta, quantity};
 use super::{is_true, non_empty, parsed, text};
 use crate::object::record;
 
+/// The finalizer that keeps a pod until its Job has counted it.
+pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// A pod whose containers have restarted more often than this counts as crash-looping.
 const MAX_HEALTHY_RESTARTS: i64 = 2;
 
@@ -65,6 +67,11 @@ impl<'a> PodHeader<'a> {
                 && meta::int(&record::parse(self.0), &["metadata", "deletionGracePeriodSeconds"]) == Some(0)
         };
         !self.0.header.node.is_empty() && !self.is_finished() && !is_force_deleted()
+    }
+
+    /// Returns whether the pod has the [`JOB_TRACKING_FINALIZER`], which means that its Job has not counted it yet.
+    pub fn is_tracked_by_job(self) -> bool {
+        self.0.header.finalizers.iter().any(|finalizer| finalizer == JOB_TRACKING_FINALIZER)
     }
 
     /// Returns whether the pod's Ready condition is true.

@@ -26,7 +26,7 @@ use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadReconc
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::header::{JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
+use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 use indexes::CompletionIndexSet;
@@ -34,7 +34,6 @@ use policy::{JobTerminationDecision, PodFailureAction};
 
 /// API group and resource name of Jobs.
 pub const JOBS: (&str, &str) = ("batch", "jobs");
-const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// Pod annotation with the number of times that the pod's index had failed before the pod was created.
 const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
@@ -47,11 +46,6 @@ const TERMINATION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The controller that runs the pods of Jobs and deletes finished Jobs after their TTL.
 pub const CONTROLLER: Controller = Controller { name: "job", watches: &[JOBS, PODS], keys, reconcile, resync };
 
-/// Returns whether a pod has the tracking finalizer, which means that its Job has not counted it yet.
-pub fn is_tracked(pod: &Record) -> bool {
-    pod.header.finalizers.iter().any(|finalizer| finalizer == TRACKING_FINALIZER)
-}
-
 /// Returns whether a pod has the tracking finalizer but its Job is missing, terminating or finished.
 fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
     let job = || {
@@ -61,7 +55,8 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
                 .filter(|job| query::is_builtin(job, JOBS.1) && job.namespace == key.namespace)?,
         )
     };
-    is_tracked(pod) && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())
+    PodHeader::new(pod).is_tracked_by_job()
+        && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())
 }
 
 fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
@@ -73,7 +68,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         {
             keys.extend(
                 query::controlled_by(state, &job.header.uid, ("", "pods"))
-                    .filter(|(_, pod)| is_tracked(pod))
+                    .filter(|(_, pod)| PodHeader::new(pod).is_tracked_by_job())
                     .map(|(key, _)| key.clone()),
             );
         }
@@ -108,7 +103,7 @@ struct JobReconciler<'a> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     if key.resource == PODS.1 {
         let pod = state.get(key).filter(|pod| is_abandoned(state, key, pod));
-        let release = pod.and_then(|pod| write::remove_finalizer(key, pod, TRACKING_FINALIZER, cx));
+        let release = pod.and_then(|pod| write::remove_finalizer(key, pod, JOB_TRACKING_FINALIZER, cx));
         return Ok(ReconcilePlan { writes: release.into_iter().collect(), ..ReconcilePlan::default() });
     }
     let workload = WorkloadReconciler::<Job>::read(state, key, "job-controller", cx)?;
@@ -235,12 +230,14 @@ impl<'a> JobReconciler<'a> {
     /// early.
     fn count_finished_pods(&mut self) -> Result<bool, DecodeError> {
         let mut ended = self.pods.clone();
-        ended.retain(|(_, pod)| is_tracked(pod) && !PodHeader::new(pod).is_active() && !self.delays_replacement(pod));
+        ended.retain(|(_, pod)| {
+            PodHeader::new(pod).is_tracked_by_job() && !PodHeader::new(pod).is_active() && !self.delays_replacement(pod)
+        });
         ended.sort_by_key(|(_, pod)| (!has_succeeded(pod), pod.created));
         let tracked = BTreeSet::from_iter(
             self.pods
                 .iter()
-                .filter(|(_, pod)| is_tracked(pod))
+                .filter(|(_, pod)| PodHeader::new(pod).is_tracked_by_job())
                 .filter_map(|(_, pod)| Some((self.pending_index(pod)?, pod.created))),
         );
         let [has_failed, has_met_criteria] =
@@ -256,7 +253,7 @@ impl<'a> JobReconciler<'a> {
                     continue;
                 }
             }
-            self.with_status(write::remove_finalizer(key, pod, TRACKING_FINALIZER, self.workload.cx));
+            self.with_status(write::remove_finalizer(key, pod, JOB_TRACKING_FINALIZER, self.workload.cx));
             bytes += pod.body.len() + pod.managed_fields.len();
             if bytes > MAX_COUNTED_BYTES {
                 break;
@@ -304,7 +301,11 @@ impl<'a> JobReconciler<'a> {
             self.workload.state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready())
         };
         if self.pods.iter().any(|(_, pod)| {
-            if is_terminating(pod) { is_node_ready(pod) } else { is_tracked(pod) || PodHeader::new(pod).is_active() }
+            if is_terminating(pod) {
+                is_node_ready(pod)
+            } else {
+                PodHeader::new(pod).is_tracked_by_job() || PodHeader::new(pod).is_active()
+            }
         }) {
             return self.workload.plan.requeue_after(TERMINATION_POLL_INTERVAL);
         }
@@ -337,9 +338,9 @@ impl<'a> JobReconciler<'a> {
                 continue;
             }
             kept += 1;
-            if !is_tracked(pod) && self.workload.has_budget() {
+            if !PodHeader::new(pod).is_tracked_by_job() && self.workload.has_budget() {
                 let mut adopted = record::read::<PartialObjectMetadata>(pod)?;
-                adopted.edit().metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
+                adopted.edit().metadata.finalizers.get_or_insert_default().push(JOB_TRACKING_FINALIZER.into());
                 self.workload.plan.writes.extend(write::update(key, pod, &adopted.into_json(), self.workload.cx));
             }
         }
@@ -364,7 +365,7 @@ impl<'a> JobReconciler<'a> {
             return;
         }
         let mut untracked = pod.clone();
-        untracked.header.finalizers.retain(|finalizer| finalizer != TRACKING_FINALIZER);
+        untracked.header.finalizers.retain(|finalizer| finalizer != JOB_TRACKING_FINALIZER);
         let finalizers = Value::from(untracked.header.finalizers.clone());
         let untrack = |pod: &mut Value| meta::set(pod, &["metadata", "finalizers"], finalizers);
         if let Some(deletion) = write::delete_with(key, &untracked, self.workload.cx, untrack) {
@@ -411,7 +412,7 @@ impl<'a> JobReconciler<'a> {
         let name = index.map_or_else(|| job.clone(), |index| format!("{job}-{index}"));
         let counts_per_index = self.workload.spec().backoff_limit_per_index.is_some();
         self.workload.create_pod(None, &format!("{name}-"), |pod| {
-            pod.metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
+            pod.metadata.finalizers.get_or_insert_default().push(JOB_TRACKING_FINALIZER.into());
             let Some(index) = index else { return };
             set_completion_index(pod, index, name);
             if counts_per_index {

@@ -1,0 +1,109 @@
+//! The taints that the control plane derives from a Node's conditions, and how long a pod tolerates them.
+
+use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
+use objects::kinds::RESTARTING;
+use objects::typed::{self, items};
+use state::Record;
+
+use crate::ReconcileContext;
+use crate::node::placement::tolerates;
+use crate::object::conditions;
+use crate::object::header::NodeHeader;
+
+/// Key of the taint for a Node whose Ready condition is Unknown.
+pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// Key of the taint for a Node whose Ready condition is False or missing.
+pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+/// Key of the taint for a cordoned Node.
+pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+/// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
+/// See "Non-graceful node shutdown" in the Kubernetes documentation.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+/// A taint that a Node condition implies.
+struct NodeConditionTaint {
+    condition: &'static str,
+    /// The statuses of the condition that imply the taint. An empty string stands for a missing condition.
+    statuses: &'static [&'static str],
+    key: &'static str,
+    effects: &'static [&'static str],
+}
+
+impl NodeConditionTaint {
+    /// Creates the `NoSchedule` taint for a condition that reports a problem while it is true.
+    const fn while_true(condition: &'static str, key: &'static str) -> Self {
+        Self { condition, statuses: &["True"], key, effects: &["NoSchedule"] }
+    }
+}
+
+const CONDITION_TAINTS: &[NodeConditionTaint] = &[
+    NodeConditionTaint {
+        condition: "Ready",
+        statuses: &["Unknown"],
+        key: UNREACHABLE,
+        effects: &["NoSchedule", "NoExecute"],
+    },
+    NodeConditionTaint {
+        condition: "Ready",
+        statuses: &["False", ""],
+        key: NOT_READY,
+        effects: &["NoSchedule", "NoExecute"],
+    },
+    NodeConditionTaint::while_true("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    NodeConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
+    NodeConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
+    NodeConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+];
+
+/// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.
+pub fn is_out_of_service(node: &Record) -> bool {
+    let node = NodeHeader::new(node);
+    !node.is_ready() && node.has_taint(OUT_OF_SERVICE)
+}
+
+/// Updates a Node's system taints to match its conditions, its `spec.unschedulable` field and any announced restart.
+pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
+    let mut desired: Vec<(&str, &str)> = Vec::new();
+    for rule in CONDITION_TAINTS {
+        if rule.statuses.iter().any(|status| *status == conditions::status_on_node(node, rule.condition)) {
+            desired.extend(rule.effects.iter().map(|effect| (rule.key, *effect)));
+        }
+    }
+    if node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)) {
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
+    }
+    if typed::annotation(&node.metadata, RESTARTING).is_some() {
+        desired.push((RESTARTING, "NoSchedule"));
+    }
+    let is_managed =
+        |key: &str| key == UNSCHEDULABLE || key == RESTARTING || CONDITION_TAINTS.iter().any(|rule| rule.key == key);
+    let is = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
+    let now = typed::time(cx.now);
+    let mut taints = taints_of(node).to_vec();
+    taints.retain(|taint| !is_managed(&taint.key) || desired.iter().any(|desired| is(taint, *desired)));
+    for (key, effect) in desired {
+        if !taints.iter().any(|taint| is(taint, (key, effect))) {
+            taints.push(Taint { key: key.into(), effect: effect.into(), time_added: Some(now.clone()), value: None });
+        }
+    }
+    // `tolerationSeconds` count from `timeAdded`, also for taints that users set.
+    for taint in taints.iter_mut().filter(|taint| taint.effect == "NoExecute") {
+        taint.time_added.get_or_insert_with(|| now.clone());
+    }
+    if taints != taints_of(node) {
+        node.spec.get_or_insert_default().taints = Some(taints).filter(|taints| !taints.is_empty());
+    }
+}
+
+/// Returns a Node's `spec.taints`.
+pub(crate) fn taints_of(node: &Node) -> &[Taint] {
+    node.spec.as_ref().map(|spec| items(&spec.taints)).unwrap_or_default()
+}
+
+/// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
+pub(crate) fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
+    match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
+        None => Some(0),
+        Some(toleration) => toleration.toleration_seconds.map(|seconds| seconds.max(0).saturating_mul(1000)),
+    }
+}
