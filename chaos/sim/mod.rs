@@ -417,7 +417,11 @@ async fn wait_until_quiescent(cluster: &Arc<SimCluster>) -> Result<(), String> {
 /// Checks that every ReplicaSet, StatefulSet, DaemonSet and Job has the right pods and status.
 fn check_controllers(state: &state::State) -> Result<(), String> {
     let all = |group: &str, resource: &str| {
-        Vec::from_iter(state.list(group, resource, None).map(|(_, record)| ::control::object::record::parse(record)))
+        Vec::from_iter(
+            state
+                .list(group, resource, None)
+                .map(|(_, record)| ::control::object::record::parse(record).expect("readable")),
+        )
     };
     let (pods, nodes) = (all("", "pods"), all("", "nodes"));
     for (group, resource) in crate::controllers::RESOURCES {

@@ -156,7 +156,10 @@ pub async fn roam(cluster: Arc<SimCluster>) {
 fn to_observed_change(event: &ObjectChangeEvent) -> Option<SimWatchEvent> {
     let name = &event.key.name;
     let (name, value) = if event.key.resource == configs::RESOURCE {
-        let value = event.new.as_ref().map(|record| configs::value(&::control::object::record::parse(record)));
+        let value = event
+            .new
+            .as_ref()
+            .map(|record| configs::value(&::control::object::record::parse(record).expect("readable")));
         (configs::is_workload_config_map(name).then(|| format!("{}{name}", configs::SCOPE))?, value)
     } else {
         // The start of a value is enough to identify it.

@@ -199,7 +199,7 @@ impl StaticStabilityCheckerState {
         let pod = self.pods.remove(&old.header.uid)?;
         match new {
             Some(new) if new.header.deletion_ms == 0 => {
-                let object = record::parse(new);
+                let object = record::parse(new).expect("readable");
                 let reason = json::condition(&object, "Ready").map_or("", |ready| json::text(ready, "reason"));
                 pod.violation(&format!("was marked not Ready ({reason})"))
             }
@@ -223,7 +223,7 @@ impl StaticStabilityCheckerState {
 }
 
 fn is_evicted(pod: &Record) -> bool {
-    json::condition_status(&record::parse(pod), "DisruptionTarget") == "True"
+    json::condition_status(&record::parse(pod).expect("readable"), "DisruptionTarget") == "True"
 }
 
 #[cfg(test)]

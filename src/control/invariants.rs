@@ -271,7 +271,13 @@ fn custom_objects_are_defined(state: &State) -> Vec<String> {
                 state.get(&definition_of(key)).and_then(|record| registry::parse_definition(record, None).ok());
             definition.map(|definition| definition.stored_versions).unwrap_or_default()
         });
-        let api_version = record::parse(object)["apiVersion"].take();
+        let api_version = match record::parse(object) {
+            Ok(mut object) => object["apiVersion"].take(),
+            Err(error) => {
+                found.push(format!("{key} {error}"));
+                continue;
+            }
+        };
         if !versions.iter().any(|version| api_version == format!("{}/{version}", key.group)) {
             found.push(format!("{key} is stored as {api_version}, not in one of {versions:?}"));
         }
@@ -281,7 +287,7 @@ fn custom_objects_are_defined(state: &State) -> Vec<String> {
 
 fn definitions_are_established(state: &State) -> Vec<String> {
     let is_outdated = |record: &Record| {
-        let old = record::parse(record);
+        let Ok(old) = record::parse(record) else { return true };
         let mut new = old.clone();
         registry::definition_status::update(&mut new, Some(&old), state, jiff::Timestamp::UNIX_EPOCH);
         !objects::meta::semantic_eq(&new["status"], &old["status"])

@@ -113,7 +113,7 @@ impl StateChangeInvariantChecker {
             self.jobs.remove(&event.old.as_ref()?.header.uid);
             return None;
         };
-        let object = record::parse(new);
+        let object = record::parse(new).expect("readable");
         if event.old.is_none() {
             let completions = json::size(&object, "spec.completions");
             self.jobs.insert(new.header.uid.clone(), JobInvariantState { completions, ..JobInvariantState::default() });
@@ -145,7 +145,11 @@ impl StateChangeInvariantChecker {
             self.replica_sets.remove(&event.old.as_ref().map_or_else(String::new, |old| old.header.uid.clone()));
             return;
         };
-        let wants = record::parse(new).pointer("/spec/replicas").and_then(serde_json::Value::as_u64).unwrap_or(1);
+        let wants = record::parse(new)
+            .expect("readable")
+            .pointer("/spec/replicas")
+            .and_then(serde_json::Value::as_u64)
+            .unwrap_or(1);
         let set = self.replica_sets.entry(new.header.uid.clone()).or_default();
         if set.desired.back().is_none_or(|(_, last)| *last as u64 != wants) {
             set.desired.push_back((now, wants as usize));

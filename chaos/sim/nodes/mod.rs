@@ -400,7 +400,7 @@ impl SimCluster {
 }
 
 fn has_ended(pod: &state::Record) -> bool {
-    let pod = ::control::object::record::parse(pod);
+    let pod = ::control::object::record::parse(pod).expect("readable");
     matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
 }
 

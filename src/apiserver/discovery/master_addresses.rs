@@ -18,7 +18,7 @@ const MAX_ENDPOINTS_BYTES: usize = 8 << 10;
 /// Returns the value of [`MASTERS_HEADER`], or `None` if the addresses are not recorded yet.
 pub(crate) fn header_value(state: &State) -> Option<HeaderValue> {
     let stored = state.get(&Key::new("", "endpoints", "default", "kubernetes"));
-    let endpoints = record::parse(stored.filter(|stored| stored.body.len() <= MAX_ENDPOINTS_BYTES)?);
+    let endpoints = record::parse(stored.filter(|stored| stored.body.len() <= MAX_ENDPOINTS_BYTES)?).ok()?;
     let mut addresses = Vec::new();
     for subset in endpoints["subsets"].as_array()? {
         let port = u16::try_from(subset["ports"][0]["port"].as_u64()?).ok()?;

@@ -81,7 +81,7 @@ impl CustomObjectReader {
     }
 
     /// Returns the records in the requested version, in the same order, with at most one call of a conversion webhook.
-    /// A quarantined record is returned as it is.
+    /// An unreadable record is returned as it is.
     ///
     /// # Errors
     /// 500 if the conversion fails, 429 if too many conversions are in progress.
@@ -109,7 +109,11 @@ impl CustomObjectReader {
 
     /// Replaces each record by its form in the requested version, whose schema has the hash `schema_hash`.
     async fn convert(&self, records: Vec<&mut Arc<Record>>, schema_hash: Option<&str>) -> Result<()> {
-        let mut objects: Vec<Value> = records.iter().map(|record| self.parse(record)).collect();
+        let (mut objects, records): (Vec<Value>, Vec<_>) =
+            records.into_iter().filter_map(|record| Some((self.parse(record)?, record))).unzip();
+        if objects.is_empty() {
+            return Ok(());
+        }
         conversion::convert(&self.settings, &self.flow, &self.resource, &mut objects, &self.kind.version).await?;
         for (record, object) in records.into_iter().zip(&objects) {
             let put = record::put(&self.kind, object).map_err(StatusError::internal)?;
@@ -125,16 +129,17 @@ impl CustomObjectReader {
     }
 
     /// Parses a record, and prunes and defaults it unless it was stored under the current schema of its version.
-    fn parse(&self, record: &Record) -> Value {
+    /// Returns `None` if it is unreadable.
+    fn parse(&self, record: &Record) -> Option<Value> {
         let _scope = quarantine::suspect(record).enter();
-        let mut object = record::parse(record);
+        let mut object = record::parse(record).ok()?;
         if let Some(stored) = self.resource.version_of(&object) {
             let hash = record.header.fields.get(SCHEMA_HASH_FIELD);
             if hash.is_none() || hash != self.resource.schema_hash(&stored.version) {
                 stored.coerce(&mut object, true);
             }
         }
-        object
+        Some(object)
     }
 
     /// Like [`Self::read`], but leaves out the objects whose selectable fields do not match.
@@ -151,7 +156,8 @@ impl CustomObjectReader {
     }
 
     fn matches(&self, record: &Record, fields: &FieldSelector) -> bool {
-        fields.is_empty() || fields.matches(&self.kind.selectable_values(&record::parse(record)))
+        fields.is_empty()
+            || fields.matches(&self.kind.selectable_values(&quarantine::parse_or_placeholder(&self.kind, record)))
     }
 
     /// Returns the events with their objects in the requested version, and without the objects that do not match.
@@ -210,7 +216,7 @@ pub fn check_scalable(call: &RequestContext, record: &Record) -> Result<()> {
     if call.resource.subresource != "scale" || !call.kind.is_custom() {
         return Ok(());
     }
-    match missing_replicas_path(&call.kind, &record::parse(record)) {
+    match missing_replicas_path(&call.kind, &record::parse(record).map_err(StatusError::internal)?) {
         Some(path) => Err(StatusError::internal(format!("the spec replicas field {path:?} does not exist"))),
         None => Ok(()),
     }

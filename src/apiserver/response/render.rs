@@ -154,7 +154,7 @@ impl ObjectJsonRenderer {
         if self.is_verbatim() {
             return record.write_json_at(revision, out);
         }
-        self.write_parsed(parse_at(record, revision), columns, out);
+        self.write_parsed(parse_at(&self.kind, record, revision), columns, out);
     }
 
     /// Writes a single parsed object, given in its storage version. If `columns` is set, a Table includes its column
@@ -241,19 +241,22 @@ impl ObjectJsonRenderer {
             ResponseRepresentation::Object if self.is_verbatim() && self.kind.is_custom() => record.write_json(out),
             ResponseRepresentation::Object if self.is_verbatim() => record.write_json_without_type(out),
             ResponseRepresentation::Object => {
-                let mut object = self.convert(control::object::record::parse(record));
+                let mut object = self.convert(quarantine::parse_or_placeholder(&self.kind, record));
                 meta::remove(&mut object, &["apiVersion"]);
                 meta::remove(&mut object, &["kind"]);
                 write_value(&object, out);
             }
             ResponseRepresentation::Metadata(version) => {
                 write_value(
-                    &partial_object_metadata(&self.convert(control::object::record::parse(record)), version),
+                    &partial_object_metadata(
+                        &self.convert(quarantine::parse_or_placeholder(&self.kind, record)),
+                        version,
+                    ),
                     out,
                 );
             }
             ResponseRepresentation::Table(version) => {
-                write_value(&self.row(control::object::record::parse(record), version), out)
+                write_value(&self.row(quarantine::parse_or_placeholder(&self.kind, record), version), out)
             }
         }
     }
@@ -320,8 +323,8 @@ fn write_value(value: &Value, out: &mut Vec<u8>) {
     let _ = serde_json::to_writer(out, value);
 }
 
-fn parse_at(record: &Record, revision: Revision) -> Value {
-    let mut object = control::object::record::parse(record);
+fn parse_at(kind: &Kind, record: &Record, revision: Revision) -> Value {
+    let mut object = quarantine::parse_or_placeholder(kind, record);
     if revision != record.revision {
         meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string().into());
     }

@@ -193,6 +193,13 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
     Err(StatusError::modified(&call.kind, &key.name))
 }
 
+/// Returns a stored object as admission sees it: decrypted, and in the requested version.
+async fn read_object(call: &RequestContext, key: &Key, state: &state::State, record: &Arc<Record>) -> Result<Value> {
+    quarantine::check(state, key).map_err(StatusError::internal)?;
+    let served = custom_objects::read_record(call, record.clone()).await?;
+    control::object::record::parse(&*call.decrypt(&served)?).map_err(StatusError::internal)
+}
+
 /// Tries to delete one version of an object. Returns `None` if a concurrent write changed it.
 async fn try_delete(
     call: &RequestContext,
@@ -202,23 +209,30 @@ async fn try_delete(
     options: &DeleteOptions,
 ) -> Result<Option<ApiDeleteResult>> {
     check_preconditions(&call.kind, key, record, options)?;
-    if let Err(error) = quarantine::check(state, key) {
-        if options.is_eviction {
-            return Err(StatusError::internal(error));
-        }
-        if options.policy == Some(DeletionPropagation::Orphan) && state.owned_by(&record.header.uid).next().is_some() {
-            return Err(StatusError::bad_request(format!(
-                "propagationPolicy: {key} is quarantined, so its dependents cannot be orphaned; remove their \
-                 ownerReferences first"
-            )));
-        }
-        let removed = Box::pin(delete_quarantined::remove(call, key, state, record, options.dry_run)).await?;
-        return Ok(removed.map(|object| ApiDeleteResult::Removed { object }));
+    if !quarantine::contains(record) {
+        call.work.reserve(record_bytes(record)).await?;
     }
+    let old = match read_object(call, key, state, record).await {
+        Ok(old) => old,
+        // A failed conversion or decryption is no reason to skip finalizers and admission.
+        Err(error) if control::object::record::parse(record).is_ok() => return Err(error),
+        Err(error) => {
+            if options.is_eviction {
+                return Err(error);
+            }
+            if options.policy == Some(DeletionPropagation::Orphan)
+                && state.owned_by(&record.header.uid).next().is_some()
+            {
+                return Err(StatusError::bad_request(format!(
+                    "propagationPolicy: {key} is quarantined or damaged, so its dependents cannot be orphaned; remove \
+                     their ownerReferences first"
+                )));
+            }
+            let removed = Box::pin(delete_quarantined::remove(call, key, state, record, options.dry_run)).await?;
+            return Ok(removed.map(|object| ApiDeleteResult::Removed { object }));
+        }
+    };
 
-    call.work.reserve(record_bytes(record)).await?;
-    let served = custom_objects::read_record(call, record.clone()).await?;
-    let old = control::object::record::parse(&*call.decrypt(&served)?);
     let mut cx = call.server.context();
     let operation = (AdmissionOperation::Delete, || options.for_admission(call));
     write::admit_with_options(call, operation, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;

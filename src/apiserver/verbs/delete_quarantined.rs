@@ -1,4 +1,4 @@
-//! Deletes a quarantined object without parsing it, like Kubernetes' unsafe deletion of a corrupt object (KEP-3926).
+//! Deletes a quarantined or damaged object, like Kubernetes' unsafe deletion of a corrupt object (KEP-3926).
 //!
 //! The object is removed at once, because a deletion timestamp cannot be written into its body.
 
@@ -28,7 +28,7 @@ pub async fn remove(
     dry_run: bool,
 ) -> Result<Option<Value>> {
     let placeholder = quarantine::placeholder(&call.kind, stored).map_err(StatusError::internal)?;
-    let object = record::parse(&placeholder);
+    let object = record::parse(&placeholder).map_err(StatusError::internal)?;
     let mut cx = call.server.context();
     if is_protected(call, state, stored) {
         call.authorize_verb(UNSAFE_DELETE_VERB)?;

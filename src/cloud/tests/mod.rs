@@ -230,10 +230,13 @@ async fn api_errors_are_reported_with_advice(mut rig: CloudProviderTestFixture) 
         let state = rig.replica.local_state();
         let says = |one: &Value| one["reason"] == reason && one["message"].as_str().unwrap().contains(words);
         let service =
-            control::object::record::parse(state.get(&state::Key::new("", "services", "default", "web")).unwrap());
+            control::object::record::parse(state.get(&state::Key::new("", "services", "default", "web")).unwrap())
+                .expect("readable");
         assert!(says(&service["status"]["conditions"][0]), "{service}");
         assert!(
-            state.list("", "events", Some("default")).any(|(_, event)| says(&control::object::record::parse(event)))
+            state
+                .list("", "events", Some("default"))
+                .any(|(_, event)| says(&control::object::record::parse(event).expect("readable")))
         );
     }
 }

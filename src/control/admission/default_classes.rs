@@ -53,7 +53,10 @@ fn set_default_class(
     if named {
         return;
     }
-    let classes = state.list(group, resource, None).filter(|(_, class)| is_default_class(&record::parse(class)));
+    // An unreadable class could not be used, so it is not the default.
+    let classes = state
+        .list(group, resource, None)
+        .filter(|(_, class)| record::parse(class).is_ok_and(|class| is_default_class(&class)));
     if let Some((key, _)) = classes.min_by_key(|(key, class)| (Reverse(class.header.creation_ms), *key)) {
         meta::set(object, &["spec", field], key.name.as_str().into());
     }

@@ -24,8 +24,13 @@ const MAX_VIOLATIONS: usize = 100;
 fn limit_ranges(request: &AdmissionRequest<'_>, state: &State) -> Result<Vec<Vec<Value>>, AdmissionError> {
     let namespace = meta::namespace(request.object);
     quarantine::check_all(state, ("", "limitranges"), namespace)?;
-    let ranges = state.list("", "limitranges", Some(namespace));
-    Ok(ranges.map(|(_, range)| meta::list(&record::parse(range), &["spec", "limits"]).to_vec()).collect())
+
+    let mut limits = Vec::new();
+    for (_, range) in state.list("", "limitranges", Some(namespace)) {
+        let range = record::parse(range).map_err(AdmissionError::unreadable)?;
+        limits.push(meta::list(&range, &["spec", "limits"]).to_vec());
+    }
+    Ok(limits)
 }
 
 fn has_type(limit: &Value, kind: &str) -> bool {

@@ -28,6 +28,7 @@ mod storage;
 mod tests;
 
 use jiff::Timestamp;
+use objects::typed::DecodeError;
 use objects::{FieldError, Kind};
 use serde_json::Value;
 use state::State;
@@ -114,8 +115,15 @@ pub enum AdmissionError {
     Status(Box<AdmissionStatus>),
 }
 
-impl From<objects::typed::DecodeError> for AdmissionError {
-    fn from(error: objects::typed::DecodeError) -> Self {
+impl AdmissionError {
+    /// Returns the rejection of a write whose admission depends on an unreadable record.
+    fn unreadable(error: DecodeError) -> Self {
+        Self::Internal(format!("a stored object {error}"))
+    }
+}
+
+impl From<DecodeError> for AdmissionError {
+    fn from(error: DecodeError) -> Self {
         Self::Forbidden(error.to_string())
     }
 }

@@ -85,7 +85,12 @@ fn check_mirror_pod(request: &AdmissionRequest<'_>, state: &State) -> Result<(),
 /// Returns whether mirror pods in `namespace` may have labels. With labels, any node could join the namespace's
 /// Services, NetworkPolicies and disruption budgets.
 pub fn allows_mirror_labels(state: &State, namespace: &str) -> bool {
-    let stored = state.get(&Key::namespace(namespace)).map_or(Value::Null, |stored| record::parse(stored));
+    let stored = match state.get(&Key::namespace(namespace)).map(|stored| record::parse(stored)) {
+        Some(Ok(stored)) => stored,
+        // An unreadable Namespace may forbid them.
+        Some(Err(_)) => return false,
+        None => Value::Null,
+    };
     match meta::annotation(&stored, ALLOW_STATIC_POD_LABELS) {
         "true" => true,
         "false" => false,
@@ -132,7 +137,7 @@ fn pod_ips(pod: &Value) -> impl Iterator<Item = &str> {
 pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str) -> bool {
     let (Some(node), Ok(parsed)) = (state.get(&Key::node(node)), ip.parse::<IpAddr>()) else { return false };
     if host_network {
-        return network::internal_ip(&record::parse(node)) == ip;
+        return record::parse(node).is_ok_and(|node| network::internal_ip(&node) == ip);
     }
     is_in_pod_cidr(node, parsed) || (IpNet::V4(HOLLOW_POD_RANGE).contains(&parsed) && is_hollow(node))
 }
@@ -285,7 +290,9 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
             if !NodeHeader::new(other).is_ready() || !mentions(other, &quoted) || is_hollow(other) {
                 continue;
             }
-            let other = record::parse(other);
+            let Ok(other) = record::parse(other) else {
+                return reject(format!("may belong to node {:?}, which cannot be read", key.name));
+            };
             if network::internal_ip(&other) == address && json::text(&other, BOOT_ID) != json::text(new, BOOT_ID) {
                 return reject(format!(
                     "belongs to node {:?}, which is another machine: give each machine its own --node-ip",
@@ -308,7 +315,8 @@ pub fn other_holder_of_key<'a>(state: &'a State, node: &Value, key: &str) -> Opt
     let mut others = state.list("", "nodes", None).filter(|(other, _)| other.name != meta::name(node));
     let holder = others.find(|(_, other)| {
         mentions(other, key) && {
-            let other = record::parse(other);
+            // An unreadable Node that mentions the key may hold it.
+            let Ok(other) = record::parse(other) else { return true };
             meta::annotation(&other, WIREGUARD_KEY) == key && network::internal_ip(&other) != network::internal_ip(node)
         }
     });

@@ -41,7 +41,7 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     let key = Key::new("", "serviceaccounts", namespace, &name);
     quarantine::check(state, &key)?;
     let account = match state.get(&key) {
-        Some(account) if may_affect_pods(account) => record::parse(account),
+        Some(account) if may_affect_pods(account) => record::parse(account).map_err(AdmissionError::unreadable)?,
         Some(_) => Value::Null,
         None if name == DEFAULT_ACCOUNT => Value::Null,
         None => {

@@ -8,7 +8,7 @@ use state::{Key, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::header::PriorityClassHeader;
-use crate::object::{quarantine, record};
+use crate::object::record;
 
 const GROUP: &str = "scheduling.k8s.io";
 const RESOURCE: &str = "priorityclasses";
@@ -35,7 +35,7 @@ impl ResolvedPriorityClass {
     }
 
     /// Looks up a PriorityClass by name. The system classes are found even before their objects are created.
-    /// A quarantined class is not found.
+    /// An unreadable class is not found.
     fn find(state: &State, name: &str) -> Option<Self> {
         let system = || {
             let (name, value) = SYSTEM_PRIORITIES.iter().find(|(system, _)| *system == name)?;
@@ -43,8 +43,8 @@ impl ResolvedPriorityClass {
         };
         state
             .get(&Key::new(GROUP, RESOURCE, "", name))
-            .filter(|class| !quarantine::contains(class))
-            .map(|class| Self::from_object(&record::parse(class)))
+            .and_then(|class| record::parse(class).ok())
+            .map(|class| Self::from_object(&class))
             .or_else(system)
     }
 
@@ -52,7 +52,8 @@ impl ResolvedPriorityClass {
     fn global_default(state: &State) -> Option<Self> {
         let all = state.list(GROUP, RESOURCE, None);
         let named = all.filter(|(_, class)| PriorityClassHeader::new(class).is_global_default() != Some(false));
-        let classes = named.map(|(_, class)| record::parse(class));
+        // An unreadable class is not the default, because it would otherwise block every new pod.
+        let classes = named.filter_map(|(_, class)| record::parse(class).ok());
         classes
             .filter(|class| meta::flag(class, &["globalDefault"]))
             .map(|class| Self::from_object(&class))

@@ -21,7 +21,7 @@ fn find_class(pod: &Value, state: &State) -> Result<Value, AdmissionError> {
     let key = Key::new("node.k8s.io", "runtimeclasses", "", name);
     quarantine::check(state, &key)?;
     match state.get(&key) {
-        Some(class) => Ok(record::parse(class)),
+        Some(class) => record::parse(class).map_err(AdmissionError::unreadable),
         None => forbidden(format!("pod rejected: RuntimeClass {name:?} not found")),
     }
 }

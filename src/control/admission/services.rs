@@ -69,7 +69,17 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         if !std::str::from_utf8(&other.body).is_ok_and(|body| body.contains("\"externalIPs\":")) {
             continue;
         }
-        let other = record::parse(other);
+        let Ok(other) = record::parse(other) else {
+            // An unreadable Service may use any port of the addresses that it mentions.
+            let body = String::from_utf8_lossy(&other.body);
+            let mentioned = body.split('"').filter(|text| text.parse::<std::net::IpAddr>().is_ok());
+            taken.extend(
+                mentioned
+                    .filter(|address| !new_ports.is_empty() || !old_addresses.contains(*address))
+                    .map(str::to_owned),
+            );
+            continue;
+        };
         let theirs = port_numbers(&other);
         let (shares_any, shares_new) = (!theirs.is_disjoint(&ports), !theirs.is_disjoint(&new_ports));
         let collides = |address: &&str| if old_addresses.contains(address) { shares_new } else { shares_any };

@@ -59,9 +59,10 @@ impl ApiServiceAvailability {
         Self { is_available: false, reason: "FailedDiscoveryCheck", message }
     }
 
-    /// Returns the intent to store this condition in an APIService, or `None` if it is stored already.
+    /// Returns the intent to store this condition in an APIService, or `None` if it is stored already or the
+    /// APIService is unreadable.
     pub fn write(&self, key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-        let mut object = record::parse(current);
+        let mut object = record::parse(current).ok()?;
         let status = if self.is_available { "True" } else { "False" };
         let old = json::condition(&object, "Available").filter(|old| old["status"] == status);
         let message = json::truncated(&self.message);
@@ -85,7 +86,7 @@ impl ApiServiceAvailability {
 pub fn problems(state: &State) -> Vec<String> {
     let describe = |api: RemoteApiService| {
         let (key, path) = (api.key(), api.path());
-        let object = record::parse(state.get(&key)?);
+        let object = record::parse(state.get(&key)?).ok()?;
         let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
         let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));
         Some(format!("the APIService {} is not available, so requests for {path} fail ({reason}): {message}", key.name))

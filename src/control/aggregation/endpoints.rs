@@ -46,9 +46,9 @@ pub(super) fn port_name<'a>(object: &'a Value, service: &ServiceReference) -> Op
     port.map(|port| meta::text(port, &["name"]))
 }
 
-/// Returns the referenced Service as JSON.
+/// Returns the referenced Service as JSON. An unreadable one is not served, so it counts as absent.
 pub(super) fn find_service(state: &State, service: &ServiceReference) -> Option<Value> {
-    state.get(&Key::new("", "services", &service.namespace, &service.name)).map(|service| record::parse(service))
+    record::parse(state.get(&Key::new("", "services", &service.namespace, &service.name))?).ok()
 }
 
 /// Returns the ready endpoints in the first EndpointSlice of a Service that has any, so that the cost does not grow
@@ -67,7 +67,8 @@ pub fn resolve(state: &State, service: &ServiceReference) -> Result<Vec<BackendE
     let port = port.ok_or_else(|| BackendError::PortNotFound { name: name(), port: service.port })?;
     let label = (SERVICE_NAME, service.name.as_str());
     let slices = state.list_by_labels("discovery.k8s.io", "endpointslices", &service.namespace, &[label]);
-    let mut ready = slices.iter().map(|(_, slice)| ready_in(state, &service.namespace, &record::parse(slice), port));
+    let readable = slices.iter().filter_map(|(_, slice)| record::parse(slice).ok());
+    let mut ready = readable.map(|slice| ready_in(state, &service.namespace, &slice, port));
     ready.find(|endpoints| !endpoints.is_empty()).ok_or_else(|| BackendError::NoEndpoints(name()))
 }
 

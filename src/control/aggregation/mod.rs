@@ -59,10 +59,10 @@ pub struct RemoteApiService {
 }
 
 impl RemoteApiService {
-    /// Reads a stored APIService, or returns `None` if its API is served locally.
+    /// Reads a stored APIService, or returns `None` if it is unreadable or its API is served locally.
     fn from_record(record: &Record) -> Option<Self> {
         record.header.fields.get(api_service_fields::SERVICE)?;
-        let object = record::parse(record);
+        let object = record::parse(record).ok()?;
         let spec = &object["spec"];
         let service = Self {
             group: meta::text(spec, &["group"]).to_owned(),
@@ -118,9 +118,9 @@ pub fn front_proxy_key() -> Key {
     Key::new(FRONT_PROXY.0, FRONT_PROXY.1, "", "certificates")
 }
 
-/// Returns the PEM certificate of the front-proxy CA, or `None` until the leader has created it.
+/// Returns the PEM certificate of the front-proxy CA, or `None` if its record is missing or unreadable.
 pub fn front_proxy_ca(state: &State) -> Option<String> {
-    Some(meta::text(&record::parse(state.get(&front_proxy_key())?), &["spec", "ca_certificate"]).to_owned())
+    Some(meta::text(&record::parse(state.get(&front_proxy_key())?).ok()?, &["spec", "ca_certificate"]).to_owned())
 }
 
 /// Returns the `groupPriorityMinimum` and `versionPriority` that Kubernetes gives to a locally served API.

@@ -290,7 +290,9 @@ fn is_referenced_on_node(node: &str, attributes: &AuthorizationAttributes, state
     }
     let pods = state.on_node(node).filter(|key| key.resource == "pods" && key.namespace == attributes.namespace);
     pods.filter_map(|key| state.get(key)).any(|pod| {
-        let references = objects::kinds::pod_references(&record::parse(pod));
+        // An unreadable pod grants nothing.
+        let Ok(pod) = record::parse(pod) else { return false };
+        let references = objects::kinds::pod_references(&pod);
         match attributes.resource.as_str() {
             "secrets" => references.secrets.contains(name),
             _ => references.config_maps.contains(name),

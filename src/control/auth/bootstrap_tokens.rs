@@ -52,7 +52,8 @@ pub fn authenticate(
         return Err(unknown());
     }
     let decrypted = encryption::decrypt_record(current, encryptor);
-    let object = record::parse(&*decrypted.map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?);
+    let decrypted = decrypted.map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?;
+    let object = record::parse(&decrypted).map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?;
     let value = |name: &str| secret_value(&object, name);
     if !constant_time_eq(value("token-secret").as_bytes(), secret.as_bytes()) || value("token-id") != id {
         return Err(unknown());

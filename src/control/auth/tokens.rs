@@ -286,11 +286,12 @@ pub fn pod_service_account(pod: &Record) -> &str {
 }
 
 /// Returns the audiences that the CSI drivers of a pod's inline volumes and claims request in their `tokenRequests`.
+/// An unreadable claim, volume or driver grants none.
 fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json::Value) -> Vec<String> {
     let of_claim = |name: &str| {
         let claim = state.get(&Key::new("", "persistentvolumeclaims", namespace, name))?;
-        let name = meta::text(&record::parse(claim), &["spec", "volumeName"]).to_owned();
-        let volume = record::parse(state.get(&Key::new("", "persistentvolumes", "", name.as_str()))?);
+        let name = meta::text(&record::parse(claim).ok()?, &["spec", "volumeName"]).to_owned();
+        let volume = record::parse(state.get(&Key::new("", "persistentvolumes", "", name.as_str()))?).ok()?;
         let is_bound = meta::text(&volume, &["spec", "claimRef", "uid"]) == claim.header.uid;
         is_bound.then(|| meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
     };
@@ -300,7 +301,7 @@ fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json
         inline.chain(PodHeader::new(pod).claim_names().filter_map(of_claim)).collect();
     let mut audiences = Vec::new();
     for driver in drivers.iter().filter_map(|name| state.get(&csi::key(csi::DRIVERS, name))) {
-        let driver = record::parse(driver);
+        let Ok(driver) = record::parse(driver) else { continue };
         let requests = meta::list(&driver, &["spec", "tokenRequests"]);
         audiences.extend(requests.iter().map(|request| meta::text(request, &["audience"]).to_owned()));
     }
@@ -326,7 +327,12 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
     if pod.header.node != node {
         return forbidden("node requested token bound to a pod scheduled on a different node");
     }
-    let spec = record::parse(pod);
+    // The header is enough for a token of the API server. Only other audiences need the pod's volumes.
+    if request.audiences.iter().all(|audience| audience == ISSUER) {
+        return Ok(());
+    }
+
+    let spec = record::parse(pod).map_err(|error| TokenIssueError::Forbidden(format!("the pod {error}")))?;
     let named = |audience: &str| {
         let sources = meta::list(&spec, &["spec", "volumes"])
             .iter()

@@ -225,25 +225,33 @@ impl<'a> SingleHpaReconciler<'a> {
     fn stored_version(&self, kind: &Arc<Kind>, stored: &Record) -> Option<Arc<Kind>> {
         match self.cx.kinds.custom_resource(&kind.group, &kind.plural) {
             Some(resource) if resource.definition.conversion_webhook.is_some() => {
-                resource.version_of(&record::parse(stored)).filter(|kind| kind.scale.is_some()).cloned()
+                resource.version_of(&record::parse(stored).ok()?).filter(|kind| kind.scale.is_some()).cloned()
             }
             _ => Some(kind.clone()),
         }
     }
 
     fn scale(&mut self, history: &mut Option<HpaScaleHistory>, samples: &HpaMetricSamples) {
+        let unable_to = "the HPA controller was unable to get the target's current scale";
         let HpaTargetObject { key, current, kind } = match self.find_target() {
             Ok(found) => found,
             Err(error) => {
-                let unable_to = "the HPA controller was unable to get the target's current scale";
+                self.report_failure("AbleToScale", "FailedGetScale", unable_to, &error.to_string());
+                return;
+            }
+        };
+        // The target can be of any kind with a scale subresource, so it is read and written as JSON.
+        let mut scaled = match record::parse(current) {
+            Ok(scaled) => scaled,
+            Err(error) => {
                 self.report_failure("AbleToScale", "FailedGetScale", unable_to, &error.to_string());
                 return;
             }
         };
         let message = "the HPA controller was able to get the target's current scale";
         self.set_condition("AbleToScale", true, "SucceededGetScale", message);
-        // The target can be of any kind with a scale subresource, so it is read and written as JSON.
-        let (mut scaled, now_ms) = (record::parse(current), self.cx.now_ms());
+
+        let now_ms = self.cx.now_ms();
         let replicas = kind.replicas(&scaled);
         let selector = LabelSelector::parse(meta::text(&kind.scale(&scaled), &["status", "selector"]))
             .unwrap_or_else(|_| LabelSelector::nothing());

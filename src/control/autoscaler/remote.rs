@@ -100,7 +100,7 @@ impl InstalledMetricsServers {
     }
 
     /// Returns the request for each entry of an autoscaler's `spec.metrics`, or `None` for a built-in metric. The list
-    /// is empty if the target does not exist, which the reconciliation reports.
+    /// is empty if the target is missing or unreadable, which the reconciliation reports.
     pub fn requests(&self, state: &State, key: &Key, kinds: &ServedKindSet) -> Vec<Option<RemoteMetricRequest<'_>>> {
         let Some(autoscaler) = read_autoscaler(state, key) else { return Vec::new() };
         let reference = &autoscaler.spec.scale_target_ref;
@@ -108,7 +108,8 @@ impl InstalledMetricsServers {
         let target =
             kind.and_then(|kind| Some((kind, state.get(&record::key(kind, &key.namespace, &reference.name))?)));
         let Some((kind, target)) = target else { return Vec::new() };
-        let scale = kind.scale(&record::parse(target));
+        let Ok(target) = record::parse(target) else { return Vec::new() };
+        let scale = kind.scale(&target);
         let pods = meta::text(&scale, &["status", "selector"]);
         let request = |metric| {
             let server = self.server_of(metric)?;

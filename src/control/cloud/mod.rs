@@ -247,7 +247,9 @@ fn read_or_warn<T: JsonConvertibleApiType>(
     match record::read(current) {
         Ok(object) => Some(object),
         Err(error) => {
-            writes.extend(warn(state, &record::parse(current), &CloudErrorKind::Invalid.with_message(error), cx));
+            let key = state.by_uid(&current.header.uid)?;
+            let subject = event::subject(key, current, cx)?;
+            writes.extend(warn(state, &subject, &CloudErrorKind::Invalid.with_message(error), cx));
             None
         }
     }

@@ -19,7 +19,7 @@ use crate::node::pod_deletion::delete_orphaned_pod;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
-use crate::object::{event, record, write};
+use crate::object::{event, write};
 use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
 
 /// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
@@ -75,7 +75,8 @@ pub(super) fn reconcile(
 /// with the Node without waiting for their fencing leases to expire.
 fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> PreAdmissionWriteBatch {
     let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(current));
-    let event = event::record_normal_event(state, &record::parse(current), (COMPONENT, "DeletingNode"), &message, cx);
+    let event = event::subject(key, current, cx)
+        .and_then(|node| event::record_normal_event(state, &node, (COMPONENT, "DeletingNode"), &message, cx));
     let pods = state
         .on_node(&key.name)
         .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));

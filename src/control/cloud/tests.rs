@@ -235,10 +235,9 @@ impl FakeCloudCluster {
     }
 
     fn has_event(&self, words: &str) -> bool {
-        self.world
-            .state
-            .list("", "events", None)
-            .any(|(_, event)| json::text(&crate::object::record::parse(event), "message").contains(words))
+        self.world.state.list("", "events", None).any(|(_, event)| {
+            json::text(&crate::object::record::parse(event).expect("readable"), "message").contains(words)
+        })
     }
 }
 

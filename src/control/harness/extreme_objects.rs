@@ -52,7 +52,7 @@ impl ExtremeValueTestCluster {
                         let kind = objects::ServedKindSet::builtin()
                             .by_resource(&key.group, &key.resource)
                             .expect("a built-in kind");
-                        let mut object = record::parse(written);
+                        let mut object = record::parse(written).expect("readable");
                         assert_eq!(kind.row(&object, now).len(), kind.columns().len());
                         assert_eq!(kind.decode(&mut object).err(), None);
                     }

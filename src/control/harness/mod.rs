@@ -206,13 +206,13 @@ impl ControllerTestHarness {
     }
 
     pub fn object(&self, key: &Key) -> Value {
-        record::parse(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing")))
+        record::parse(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing"))).expect("readable")
     }
 
     pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<(Key, Value)> {
         self.state
             .list(group, resource, Some(namespace))
-            .map(|(key, object)| (key.clone(), record::parse(object)))
+            .map(|(key, object)| (key.clone(), record::parse(object).expect("readable")))
             .collect()
     }
 
@@ -229,7 +229,7 @@ impl ControllerTestHarness {
     pub fn events_about(&self, name: &str) -> Vec<(String, String)> {
         self.state
             .list("", "events", None)
-            .map(|(_, event)| record::parse(event))
+            .map(|(_, event)| record::parse(event).expect("readable"))
             .filter(|event| read::text(event, "involvedObject.name") == name)
             .map(|event| (read::text(&event, "reason").to_owned(), read::text(&event, "message").to_owned()))
             .collect()
@@ -307,10 +307,13 @@ impl ControllerTestHarness {
             let node = &pod.header.node;
             let known =
                 !node.is_empty() && !self.dead_nodes.contains(node) && self.state.get(&Key::node(node)).is_some();
-            let image = read::text(&record::parse(pod)["spec"]["containers"][0], "image").to_owned();
-            let starts = PodHeader::new(pod).pod_ip().is_empty() && !self.broken_images.contains(&image);
-            let stops =
-                pod.header.deletion_ms != 0 && record::parse(pod)["metadata"]["deletionGracePeriodSeconds"] != 0;
+            let is_broken =
+                |pod: &Value| self.broken_images.contains(read::text(&pod["spec"]["containers"][0], "image"));
+            let starts = known
+                && PodHeader::new(pod).pod_ip().is_empty()
+                && record::parse(pod).is_ok_and(|pod| !is_broken(&pod));
+            let stops = pod.header.deletion_ms != 0
+                && record::parse(pod).is_ok_and(|pod| pod["metadata"]["deletionGracePeriodSeconds"] != 0);
             known
                 && (stops
                     || (pod.header.deletion_ms != 0 && pod.header.finalizers.is_empty())
@@ -330,7 +333,7 @@ impl ControllerTestHarness {
                 return self.put(&with(self.object(key), "metadata.deletionGracePeriodSeconds", 0.into()), key);
             }
         }
-        let mut pod = record::parse(&current);
+        let mut pod = record::parse(&current).expect("readable");
         read::set(&mut pod, "status.phase", "Running".into());
         let ip = self.next_ip;
         self.next_ip += 1;

@@ -1,13 +1,13 @@
-//! Tests that the controllers and the scheduler neither change a quarantined object nor harm others because of it.
+//! Tests that the controllers and the scheduler neither change an unreadable object nor harm others because of it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use state::Key;
+use state::{Command, Key, PutObjectOp, Record, StoreTransactionOp};
 
 use super::{ControllerTestHarness, deployment, named, node, pod};
-use crate::object::quarantine;
+use crate::object::{quarantine, record, write};
 
 /// Returns a cluster with an application. Its UIDs are unique to `id`, because all tests share the quarantine.
 fn cluster(id: u64) -> ControllerTestHarness {
@@ -31,6 +31,59 @@ fn restart_with_quarantine(world: &mut ControllerTestHarness, key: &Key) {
     assert_eq!(Vec::from_iter(&quarantine::list(&world.state)), [key]);
     world.settings.kind_registry = Arc::default();
     world.become_leader();
+}
+
+/// Cuts the last byte off a stored body, and returns the damaged record.
+fn damage(world: &mut ControllerTestHarness, key: &Key) -> Arc<Record> {
+    let Record { header, mut body, split, managed_fields, .. } = Record::clone(world.state.get(key).expect("stored"));
+    body.truncate(body.len() - 1);
+    let put = PutObjectOp { key: key.clone(), header, body, split, managed_fields };
+    let outcome = world.apply(&Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
+    assert_eq!(outcome.rejection, None);
+    world.state.get(key).expect("stored").clone()
+}
+
+#[test]
+fn parsing_a_damaged_or_quarantined_record_is_an_error() {
+    let mut world = cluster(2);
+    let key = world.create("", "configmaps", json!({"metadata": {"namespace": "default", "name": "map"}}));
+
+    let damaged = damage(&mut world, &key);
+    let error = record::parse(&damaged).expect_err("damaged");
+    assert!(error.reason.starts_with("map is damaged"), "{error}");
+
+    restart_with_quarantine(&mut world, &key);
+    let error = record::parse(&damaged).expect_err("quarantined");
+    assert!(error.reason.starts_with("map is quarantined"), "{error}");
+}
+
+#[test]
+fn an_unreadable_namespace_is_not_removed_before_its_content() {
+    let mut world = cluster(3);
+    let key = world.create("", "namespaces", json!({"metadata": {"name": "shop"}}));
+    let damaged = damage(&mut world, &key);
+
+    let deletion = write::delete(&key, &damaged, &world.cx()).expect("an intent");
+
+    let error = world.admit(deletion).expect_err("rejected").to_string();
+    assert!(error.contains("shop is damaged"), "{error}");
+}
+
+#[test]
+fn damaged_pods_delay_neither_scheduling_nor_failover() {
+    let mut world = cluster(4);
+    let running = world.create("", "pods", pod("running", json!({"nodeName": "a"})));
+    world.settle();
+    let pending = world.create("", "pods", pod("pending", json!({})));
+    let damaged = [&running, &pending].map(|key| (key, damage(&mut world, key)));
+
+    world.silence("a", true);
+    world.advance(Duration::from_secs(600));
+
+    assert_eq!(world.state.on_node("b").count(), 4);
+    for (key, record) in damaged {
+        assert_eq!(world.state.get(key), Some(&record), "{key}");
+    }
 }
 
 #[test]

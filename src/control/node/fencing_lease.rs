@@ -27,7 +27,6 @@ use crate::node::node_health;
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
-use crate::object::record;
 use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
@@ -205,13 +204,13 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         Some(current) => Precondition::revision(node, current.revision),
         None => Precondition::absent(node),
     };
-    let object = record::parse(pod);
     let removal =
         if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx)? } else { force_delete(key, pod, cx)? };
     let message =
         format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);
     let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Fenced", message: &message };
-    Some(removal.require(still_withheld).and(event::record_event(state, &object, &spec, cx)))
+    let event = event::subject(key, pod, cx).and_then(|pod| event::record_event(state, &pod, &spec, cx));
+    Some(removal.require(still_withheld).and(event))
 }
 
 #[cfg(test)]

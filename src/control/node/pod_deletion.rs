@@ -1,4 +1,6 @@
 //! Deletes pods whose kubelet cannot confirm that they have stopped. Counterpart of `pkg/controller/podgc`.
+//!
+//! An unreadable pod with finalizers is left alone, because its body cannot be changed. A client can delete it.
 
 use objects::kinds::builtin;
 use state::{Key, Record};
@@ -13,7 +15,7 @@ pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
-    let mut object = record::parse(pod);
+    let mut object = record::parse(pod).ok()?;
     if !PodHeader::new(pod).is_finished() {
         pod_edit::set_failed(&mut object);
     }
@@ -27,7 +29,7 @@ pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
-    let mut object = record::parse(pod);
+    let mut object = record::parse(pod).ok()?;
     if !PodHeader::new(pod).is_finished() {
         let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
         conditions::set_observed_on_pod(&mut object, &condition, pod.header.generation, cx.now);

@@ -54,6 +54,9 @@ pub enum EncryptionError {
     /// The Secret must not be parsed.
     #[error("the Secret {0}")]
     Quarantined(Quarantined),
+    /// The Secret's record cannot be parsed.
+    #[error("the Secret {0}")]
+    Unreadable(#[from] objects::typed::DecodeError),
     /// The Secret is not a JSON object.
     #[error("not an object")]
     NotAnObject,
@@ -110,7 +113,7 @@ pub fn encrypt_put(put: PutObjectOp, encryptor: &dyn SecretEncryptor) -> Result<
     };
     // This version is not stored yet, so a crash on it must not quarantine the one that is.
     record.header.uid.clear();
-    let object = encrypt_object(&record::parse(&record), encryptor)?;
+    let object = encrypt_object(&record::parse(&record)?, encryptor)?;
     let fresh = record::put(kind, &object)?;
     Ok(PutObjectOp { managed_fields: record.managed_fields, ..fresh })
 }
@@ -132,7 +135,7 @@ pub fn decrypt_record<'a>(
     }
 
     let _scope = quarantine::suspect(record).enter();
-    let object = decrypt_object(record::parse(record), encryptor)?;
+    let object = decrypt_object(record::parse(record)?, encryptor)?;
     let plaintext = record::put(&SECRET, &object)?;
     Ok(Cow::Owned(Record {
         header: plaintext.header,
@@ -151,7 +154,7 @@ pub fn decrypt_record<'a>(
 /// Fails if the record cannot be decrypted or encrypted.
 pub fn reencrypt(record: &Record, encryptor: &dyn SecretEncryptor) -> Result<Option<PutObjectOp>, EncryptionError> {
     let decrypted = decrypt_record(record, Some(encryptor))?;
-    let put = record::put(&SECRET, &record::parse(&decrypted))?;
+    let put = record::put(&SECRET, &record::parse(&decrypted)?)?;
     let put = encrypt_put(PutObjectOp { managed_fields: decrypted.managed_fields.clone(), ..put }, encryptor)?;
     Ok((put.body != record.body).then_some(put))
 }
@@ -266,7 +269,7 @@ mod tests {
         assert_eq!(put.header.labels.get("x"), Some("y"));
         let record = stored(put);
         let plaintext = decrypt_record(&record, Some(&FakeSecretEncryptor("k2"))).unwrap();
-        assert_eq!(record::parse(&plaintext), secret());
+        assert_eq!(record::parse(&plaintext).expect("readable"), secret());
         assert_eq!(key_id(&plaintext), None);
         assert!(decrypt_record(&record, None).is_err());
     }
@@ -285,25 +288,29 @@ mod tests {
         assert_eq!(reencrypt(&record, &FakeSecretEncryptor("k1")).unwrap(), None);
         let fresh = reencrypt(&record, &FakeSecretEncryptor("k2")).unwrap().expect("re-encrypted");
         assert_eq!(fresh.header.fields.get(KEY_ID_FIELD), Some("k2"));
-        assert_eq!(record::parse(&decrypt_record(&stored(fresh), Some(&FakeSecretEncryptor("k2"))).unwrap()), secret());
+        assert_eq!(
+            record::parse(&decrypt_record(&stored(fresh), Some(&FakeSecretEncryptor("k2"))).unwrap())
+                .expect("readable"),
+            secret()
+        );
     }
 
     #[test]
     fn a_metadata_update_keeps_the_ciphertext() {
         let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
-        let mut object = record::parse(&stored(put));
+        let mut object = record::parse(&stored(put)).expect("readable");
         meta::set(&mut object, &["metadata", "finalizers"], json!(["f"]));
         let back = record::put(&SECRET, &object).unwrap();
         assert_eq!(back.header.fields.get(KEY_ID_FIELD), Some("k1"));
         let back = stored(back);
         let plaintext = decrypt_record(&back, Some(&FakeSecretEncryptor("k1"))).unwrap();
-        assert_eq!(meta::text(&record::parse(&plaintext), &["data", "password"]), "aHVudGVyMg==");
+        assert_eq!(meta::text(&record::parse(&plaintext).expect("readable"), &["data", "password"]), "aHVudGVyMg==");
     }
 
     #[test]
     fn moved_ciphertext_does_not_decrypt_and_no_key_means_plaintext() {
         let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
-        let mut object = record::parse(&stored(put));
+        let mut object = record::parse(&stored(put)).expect("readable");
         meta::set(&mut object, &["metadata", "name"], "other".into());
         let moved = stored(record::put(&SECRET, &object).unwrap());
         assert!(decrypt_record(&moved, Some(&FakeSecretEncryptor("k1"))).is_err());

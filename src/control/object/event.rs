@@ -5,10 +5,10 @@
 use objects::kinds::builtin;
 use objects::meta;
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::{Key, Record, State};
 
 use crate::object::write::{self, ObjectWriteCategory};
-use crate::object::{json, record};
+use crate::object::{json, quarantine, record};
 use crate::{PreAdmissionWriteBatch, ReconcileContext, admission};
 
 /// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
@@ -24,6 +24,12 @@ pub struct EventSpec<'a> {
     pub reason: &'a str,
     /// The Event's human-readable message.
     pub message: &'a str,
+}
+
+/// Returns a stored object as the subject of an Event. An unreadable one is described by its header.
+pub fn subject(key: &Key, stored: &Record, cx: &ReconcileContext) -> Option<Value> {
+    let kind = cx.kinds.by_resource(&key.group, &key.resource)?;
+    Some(quarantine::parse_or_placeholder(kind, stored))
 }
 
 /// Returns the intent to record a Normal Event about `object`.
@@ -117,7 +123,7 @@ fn build(
         if current.stored_bytes() > MAX_EVENT_BYTES {
             return None;
         }
-        let mut event = record::parse(current);
+        let mut event = record::parse(current).ok()?;
         let (count, time, now) = match action {
             Some(_) => ("series.count", "series.lastObservedTime", cx.micro_time()),
             None => ("count", "lastTimestamp", cx.time()),

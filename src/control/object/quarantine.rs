@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use objects::quarantine::{self, Quarantined, Suspect};
 use objects::{FieldError, Kind};
-use serde_json::json;
+use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use crate::object::header::ObjectHeader;
@@ -72,6 +72,27 @@ pub fn list(state: &State) -> BTreeSet<Key> {
 /// # Errors
 /// Fails if the header lacks the object's name.
 pub fn placeholder(kind: &Kind, record: &Record) -> Result<Record, FieldError> {
+    let object = placeholder_object(kind, record);
+    let mut placeholder = record::from_put(record::put(kind, &object)?, record.revision);
+    // Without a UID in its header, the placeholder is not quarantined itself.
+    placeholder.header.uid.clear();
+    Ok(placeholder)
+}
+
+/// Parses a record for display. An unreadable one yields its [`placeholder`], so that no list fails or omits it.
+pub fn parse_or_placeholder(kind: &Kind, record: &Record) -> Value {
+    if let Ok(object) = record::parse(record) {
+        return object;
+    }
+
+    let mut object = placeholder_object(kind, record);
+    object["apiVersion"] = kind.api_version().into();
+    object["kind"] = kind.kind.as_str().into();
+    object["metadata"]["resourceVersion"] = record.revision.to_string().into();
+    object
+}
+
+fn placeholder_object(kind: &Kind, record: &Record) -> Value {
     let header = ObjectHeader::new(record);
     let created = jiff::Timestamp::from_millisecond(record.header.creation_ms).ok();
     let mut object = json!({"metadata": {
@@ -86,8 +107,5 @@ pub fn placeholder(kind: &Kind, record: &Record) -> Result<Record, FieldError> {
         object["status"] = json!({"phase": "Unknown", "reason": "Quarantined"});
     }
 
-    let mut placeholder = record::from_put(record::put(kind, &object)?, record.revision);
-    // Without a UID in its header, the placeholder is not quarantined itself.
-    placeholder.header.uid.clear();
-    Ok(placeholder)
+    object
 }

@@ -126,10 +126,16 @@ fn undecodable<T: JsonConvertibleApiType>(error: Quarantined) -> DecodeError {
 
 /// Parses a record into the complete JSON object, including its `resourceVersion`.
 ///
-/// A damaged or quarantined record yields an empty object. Where that would allow or destroy something, call
-/// [`quarantine::check`] first.
-pub fn parse(record: &Record) -> Value {
-    typed(record).unwrap_or_else(|| Value::Object(Map::new()))
+/// # Errors
+/// Fails if the record is damaged or quarantined. Its content is then unknown, so the caller must not allow or delete
+/// anything that the content might have prevented, and must go on with other objects.
+pub fn parse(record: &Record) -> Result<Value, DecodeError> {
+    let reason = match parse_with(record, |json| serde_json::from_slice(json)) {
+        Ok(Ok(object)) => return Ok(object),
+        Ok(Err(error)) => format!("{} is damaged: {error}", ObjectHeader::new(record).name()),
+        Err(quarantined) => quarantined.to_string(),
+    };
+    Err(DecodeError { type_name: "JSON", reason })
 }
 
 /// Reads a record as its `k8s-openapi` struct, for editing or for access to its raw JSON.
@@ -356,7 +362,7 @@ mod tests {
         object["metadata"]["resourceVersion"] = "42".into();
         object["spec"]["containers"][0]["resources"] = json!({});
         object["status"] = json!({});
-        assert_eq!(parse(&record), object);
+        assert_eq!(parse(&record), Ok(object));
     }
 
     #[test]
@@ -374,7 +380,7 @@ mod tests {
         let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
         let of = |data| json!({"metadata": {"name": "a", "namespace": "b"}, "data": data});
         let deepest = record(&of(nested(MAX_STORED_DEPTH - 1)), kind);
-        assert_eq!(parse(&deepest)["data"], nested(MAX_STORED_DEPTH - 1));
+        assert_eq!(parse(&deepest).expect("readable")["data"], nested(MAX_STORED_DEPTH - 1));
         let error = put(kind, &of(nested(MAX_STORED_DEPTH))).expect_err("too deep");
         assert!(error.message.contains("nested"), "{error}");
     }

@@ -230,9 +230,25 @@ pub fn update_spec(
 }
 
 /// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
-/// that header already. A damaged record fails to encode and is not overwritten.
+/// that header already. An unreadable record is not overwritten.
 pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    put(key, current, &record::parse(current), ObjectWriteCategory::Bookkeeping, cx)
+    rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, _| {})
+}
+
+/// Returns the intent to store an object after `edit` has changed it. It is rejected if the record is damaged.
+fn rewrite(
+    key: &Key,
+    current: &Record,
+    purpose: ObjectWriteCategory,
+    cx: &ReconcileContext,
+    edit: impl FnOnce(&Kind, &mut Value),
+) -> Option<PreAdmissionWriteBatch> {
+    let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| {
+        let mut object = record::parse(current).map_err(WriteAdmissionError::unreadable)?;
+        edit(kind, &mut object);
+        admission::encode(kind, &object)
+    });
+    put_if_changed(key, Some(current), encoded, purpose)
 }
 
 fn put(
@@ -362,20 +378,20 @@ pub fn delete_with(
     if header.deletion_ms != 0 {
         return None;
     }
-    let mut object = record::parse(current);
-    let grace_s = graceful.then(|| {
-        json::int(&object, "spec.terminationGracePeriodSeconds").unwrap_or(DEFAULT_GRACE_PERIOD_SECONDS).max(1)
-    });
-    kind.mark_deleted(&mut object, cx.now, grace_s);
-    edit(&mut object);
-    put(key, current, &object, ObjectWriteCategory::Deletion, cx)
+
+    rewrite(key, current, ObjectWriteCategory::Deletion, cx, |kind, object| {
+        let grace_s = json::int(object, "spec.terminationGracePeriodSeconds").unwrap_or(DEFAULT_GRACE_PERIOD_SECONDS);
+        kind.mark_deleted(object, cx.now, graceful.then_some(grace_s.max(1)));
+        edit(object);
+    })
 }
 
-/// Returns whether this is a Namespace whose `spec.finalizers` keep it until its content is deleted.
+/// Returns whether this is a Namespace whose `spec.finalizers` keep it until its content is deleted. An unreadable one
+/// may have some.
 fn has_spec_finalizers(key: &Key, current: &Record) -> bool {
     key.group.is_empty()
         && key.resource == "namespaces"
-        && !json::items(&record::parse(current), "spec.finalizers").is_empty()
+        && !record::parse(current).is_ok_and(|namespace| json::items(&namespace, "spec.finalizers").is_empty())
 }
 
 /// Returns the intent to delete an object in the foreground, unless a finalizer already selects its propagation
@@ -386,13 +402,11 @@ pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) 
     {
         return delete(key, current, cx);
     }
-    let mut object = record::parse(current);
-    let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| {
-        kind.mark_deleted(&mut object, cx.now, None);
-        json::list(&mut object, "metadata.finalizers").push(FOREGROUND_FINALIZER.into());
-        admission::encode(kind, &object)
-    });
-    put_if_changed(key, Some(current), encoded, ObjectWriteCategory::Deletion)
+
+    rewrite(key, current, ObjectWriteCategory::Deletion, cx, |kind, object| {
+        kind.mark_deleted(object, cx.now, None);
+        json::list(object, "metadata.finalizers").push(FOREGROUND_FINALIZER.into());
+    })
 }
 
 /// Returns the intent to remove one finalizer, or to remove the object if it is terminating and this was its
@@ -412,12 +426,13 @@ pub fn remove_finalizer(
     if last && header.deletion_ms != 0 && !running && !has_spec_finalizers(key, current) {
         return Some(remove_key(key.clone()).if_unchanged(key, current));
     }
-    let mut object = record::parse(current);
-    json::list(&mut object, "metadata.finalizers").retain(|f| f.as_str() != Some(finalizer));
-    if last {
-        json::remove(&mut object, "metadata.finalizers");
-    }
-    put(key, current, &object, ObjectWriteCategory::Bookkeeping, cx)
+
+    rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, object| {
+        json::list(object, "metadata.finalizers").retain(|f| f.as_str() != Some(finalizer));
+        if last {
+            json::remove(object, "metadata.finalizers");
+        }
+    })
 }
 
 /// Returns the intent to remove the owner reference with this UID from a dependent.
@@ -432,11 +447,11 @@ pub fn remove_owners(
     uids: &[&str],
     cx: &ReconcileContext,
 ) -> Option<PreAdmissionWriteBatch> {
-    let (mut object, uids) = (record::parse(current), BTreeSet::from_iter(uids.iter().copied()));
-    json::list(&mut object, "metadata.ownerReferences")
-        .retain(|reference| !uids.contains(json::text(reference, "uid")));
-    if json::items(&object, "metadata.ownerReferences").is_empty() {
-        json::remove(&mut object, "metadata.ownerReferences");
-    }
-    put(key, current, &object, ObjectWriteCategory::Bookkeeping, cx)
+    let uids = BTreeSet::from_iter(uids.iter().copied());
+    rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, object| {
+        json::list(object, "metadata.ownerReferences").retain(|reference| !uids.contains(json::text(reference, "uid")));
+        if json::items(object, "metadata.ownerReferences").is_empty() {
+            json::remove(object, "metadata.ownerReferences");
+        }
+    })
 }

@@ -77,8 +77,8 @@ impl Scheduler {
             .get(&Key::node(&current.header.node))
             .map(|node| NodeHeader::new(node))
             .filter(|node| node.is_ready() && node.restarting_instance().is_none())?;
-        let object = record::parse(current);
-        // A pod that no node could take stays where it is.
+        // A pod that is unreadable, or that no node could take, stays where it is.
+        let object = record::parse(current).ok()?;
         let pod = PodBeingScheduled::read(state, &mut self.cache, (pod_info.clone(), current), &object).ok()?;
         self.cache.count(node, &pod_info, -1);
         let better = self.find_better_node(&pod, node);

@@ -244,7 +244,9 @@ impl Scheduler {
             }
             self.progress.enter(&queued.key);
             let _scope = quarantine::suspect(current).enter();
-            let (placement, is_parked) = self.schedule_one(state, &queued, current, &mut pass, cx);
+            // A damaged pod cannot be bound. It is queued again if its record changes.
+            let Ok(object) = record::parse(current) else { continue };
+            let (placement, is_parked) = self.schedule_one(state, &queued, current, object, &mut pass, cx);
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
             // again.
             let is_free = !is_parked && placement.writes.is_empty();
@@ -429,10 +431,11 @@ impl Scheduler {
         state: &State,
         queued: &QueuedPod,
         current: &Record,
+        mut object: Value,
         pass: &mut SchedulerBatchState,
         cx: &mut ReconcileContext,
     ) -> (PodSchedulingOutcome, bool) {
-        let (key, mut object) = (&queued.key, record::parse(current));
+        let key = &queued.key;
         let pod_info = Arc::new(PodInfo::from_record(key, current));
         let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
             .then(|| pod::equivalence_class(&pod_info, &object));
@@ -650,5 +653,7 @@ fn preempt(
     let deleted = write::delete_with(victim, current, cx, mark)?;
     let message = format!("Preempted by pod {} on node {}", preemptor.header.uid, current.header.node);
     let spec = EventSpec { component: scheduler, event_type: "Normal", reason: "Preempted", message: &message };
-    Some(deleted.and(event::record_action(state, &record::parse(current), &spec, "Preempting", cx)))
+    let event =
+        event::subject(victim, current, cx).and_then(|pod| event::record_action(state, &pod, &spec, "Preempting", cx));
+    Some(deleted.and(event))
 }

@@ -164,7 +164,7 @@ impl<'a> PodBeingScheduled<'a> {
         key: &Key,
         current: &Record,
     ) -> Result<Self, UnschedulablePodError> {
-        Self::read(state, cluster, (PodInfo::from_record(key, current).into(), current), &record::parse(current))
+        Self::read(state, cluster, (PodInfo::from_record(key, current).into(), current), &record::parse(current)?)
     }
 
     /// Prepares a pod whose header has been read and whose JSON has been parsed for a scheduling attempt.

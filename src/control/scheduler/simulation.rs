@@ -49,7 +49,7 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
     pub fn from_state(state: &'a State) -> Self {
         let daemons = state.list("apps", "daemonsets", None).filter_map(|(key, set)| {
             // A DaemonSet whose template is unusable creates no pods, so it takes no capacity on a new node.
-            let template = record::parse(set)["spec"]["template"].take();
+            let template = record::parse(set).ok()?["spec"]["template"].take();
             let spec = placement::scheduling_spec(&template["spec"]).ok()?;
             let pod = synthetic_record(&builtin::POD, &key.namespace, &key.name, template)?;
             Some((PodInfo::from_record(key, &pod).into(), spec))

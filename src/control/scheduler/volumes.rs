@@ -67,7 +67,9 @@ impl TopologySegments {
             if !StorageCapacityHeader::new(capacity).fits(name, bytes) {
                 continue;
             }
-            let topology = record::parse(capacity)["nodeTopology"].take();
+            // An unreadable object offers no capacity.
+            let Ok(mut capacity) = record::parse(capacity) else { continue };
+            let topology = capacity["nodeTopology"].take();
             let selector = if topology.is_null() { continue } else { LabelSelector::from_stored(&topology) };
             let label = selector.required_labels().first().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
             match label {

@@ -102,10 +102,11 @@ pub(crate) fn check_ephemeral_owner(pod: &Value, key: &Key, claim: &Record) -> R
     Err(ForeignEphemeralClaim { namespace, claim, pod: meta::name(pod).to_owned() })
 }
 
-/// Returns whether a claim is that of an ephemeral volume of this pod, and so is deleted with it.
+/// Returns whether a claim is that of an ephemeral volume of this pod, and so is deleted with it. The claims of an
+/// unreadable pod count as persistent.
 pub(crate) fn is_ephemeral(state: &State, claim: &Key, pod: &Record) -> bool {
     state.get(claim).and_then(|claim| query::controller_of(claim)) == Some(pod.header.uid.as_str())
-        && ephemeral_volumes(&record::parse(pod)).any(|(key, _)| key == *claim)
+        && record::parse(pod).is_ok_and(|pod| ephemeral_volumes(&pod).any(|(key, _)| key == *claim))
 }
 
 /// Returns the selector of the nodes from which a volume is accessible, or `None` if it is accessible from all.

@@ -57,8 +57,9 @@ impl WorkloadProperties {
             let key = state.by_uid(query::controller_of(object)?)?;
             Some((key, &**state.get(key)?))
         };
-        let (object, owner) = (record::parse(pod), controller(pod));
-        let reference = meta::controller(&object);
+        let object = record::parse(pod).ok();
+        let owner = controller(pod);
+        let reference = object.as_ref().and_then(meta::controller);
         let is = |resource: &str| owner.is_some_and(|(key, _)| query::is_builtin(key, resource));
         let kind = match &reference {
             Some(reference) if reference.kind == "DaemonSet" => ControllerKind::DaemonSet,
@@ -73,14 +74,20 @@ impl WorkloadProperties {
             _ => reference.map(|reference| format!("{}/{}", reference.kind, reference.name)).unwrap_or_default(),
         };
         let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
-        // As in the node lifecycle controller, a malformed spec tolerates nothing.
-        let spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
-        let workload = owner.filter(|_| kind != ControllerKind::Custom).map(|(_, owner)| record::parse(owner));
+        // As in the node lifecycle controller, a malformed spec tolerates nothing, and an unreadable pod stays.
+        let spec = object.map(|object| placement::scheduling_spec(&object["spec"]).unwrap_or_default());
+        let toleration_ms = spec.and_then(|spec| taints::toleration_ms(&spec, &taint));
+
+        // These fields only explain why a pod is not replaced, so an unreadable workload may lack them.
+        let workload = match owner {
+            Some((_, owner)) if kind != ControllerKind::Custom => record::parse(owner).ok(),
+            _ => None,
+        };
         let workload = workload.unwrap_or_default();
         Self {
             name,
             kind,
-            tolerates_failure: taints::toleration_ms(&spec, &taint).is_none_or(|ms| ms >= HORIZON_MS),
+            tolerates_failure: toleration_ms.is_none_or(|ms| ms >= HORIZON_MS),
             awaits_termination: json::text(&workload, "spec.podReplacementPolicy") == "Failed",
             names_failed_node: failed.contains(json::text(&workload, "spec.template.spec.nodeName")),
         }

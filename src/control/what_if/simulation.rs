@@ -333,7 +333,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             let intent = if pod.header.deletion_ms != 0 {
                 pod_deletion::force_delete(&key, pod, &cx)
             } else {
-                let mut object = record::parse(pod);
+                // The status of an unreadable pod is never updated.
+                let Ok(mut object) = record::parse(pod) else { continue };
                 json::set(&mut object, "status.phase", "Running".into());
                 let ready = StatusConditionFields { kind: "Ready", status: "True", reason: "", message: "" };
                 conditions::set_on_pod(&mut object, &ready, cx.now);

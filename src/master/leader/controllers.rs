@@ -306,7 +306,8 @@ mod tests {
         wait_until_reconciled(&replica, "a", "later").await;
         for name in ["breaks-plan", "breaks-keys"] {
             wait_for(&replica, |state| {
-                let mut events = state.list("", "events", Some("a")).map(|(_, event)| record::parse(event));
+                let mut events =
+                    state.list("", "events", Some("a")).map(|(_, event)| record::parse(event).expect("readable"));
                 events.any(|event| event["involvedObject"]["name"] == name && event["reason"] == "InternalError")
             })
             .await;
@@ -340,7 +341,9 @@ mod tests {
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let running = tokio::spawn(run(&all[at..=at], leader, 1, CancellationToken::new()));
         let any = |state: &State, group, resource, text| {
-            state.list(group, resource, Some("a")).any(|(_, one)| record::parse(one).to_string().contains(text))
+            state
+                .list(group, resource, Some("a"))
+                .any(|(_, one)| record::parse(one).expect("readable").to_string().contains(text))
         };
         wait_for(&replica, |state| {
             any(state, "", "pods", "system:kube-controller-manager")

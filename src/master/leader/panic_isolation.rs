@@ -43,7 +43,7 @@ pub fn panic_event(
     let current = state.get(key).filter(|_| key.resource != "events")?;
     let message = "An internal error occurred while this object was processed, and it will be retried. This is a bug \
                    in hactl; the log of the leading master has the details";
-    let event = || event::warn_once(state, &record::parse(current), (source, "InternalError"), message, cx);
+    let event = || event::warn_once(state, &record::parse(current).ok()?, (source, "InternalError"), message, cx);
     catch_panic("leader", key, event).flatten()
 }
 

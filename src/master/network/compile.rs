@@ -235,7 +235,7 @@ impl ProxyNetworkConfigCompiler {
     }
 
     /// Compiles one object. After a panic it counts as absent, except for a policy, which then allows nothing.
-    /// So does a quarantined object, unless its header is enough to compile it.
+    /// So does a quarantined or damaged object, unless its header is enough to compile it.
     fn compile(&mut self, state: &State, key: &Key) {
         let mut current = state.get(key).map(|current| &**current);
         if current.is_some_and(quarantine::contains) && !matches!(key.resource.as_str(), "pods" | "networkpolicies") {
@@ -254,7 +254,7 @@ impl ProxyNetworkConfigCompiler {
     fn compile_version(&mut self, state: &State, key: &Key, current: Option<&Record>) {
         match key.resource.as_str() {
             "nodes" => {
-                let node = current.map(|node| Item::Node(items::node(&record::parse(node))));
+                let node = current.and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
             "services" => self.compile_service(key, current),
@@ -282,7 +282,7 @@ impl ProxyNetworkConfigCompiler {
     fn compile_service(&mut self, key: &Key, current: Option<&Record>) {
         self.services.remove(key);
         let item = current.and_then(|current| {
-            let item = items::service(&record::parse(current), &self.settings.network);
+            let item = items::service(&record::parse(current).ok()?, &self.settings.network);
             let rules = ServiceNftablesRuleCost::estimate(&item);
             if rules.max_endpoints() == 0 {
                 let message = format!(
@@ -324,7 +324,7 @@ impl ProxyNetworkConfigCompiler {
     fn compile_slice(&mut self, key: &Key, current: Option<&Record>) {
         let new = current.and_then(|current| {
             let name = current.header.labels.get("kubernetes.io/service-name")?;
-            Some((Key::new("", "services", &key.namespace, name), items::slice(&record::parse(current))))
+            Some((Key::new("", "services", &key.namespace, name), items::slice(&record::parse(current).ok()?)))
         });
         let charge = current.zip(new.as_ref()).map(|(current, (_, item))| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);
@@ -405,7 +405,7 @@ impl ProxyNetworkConfigCompiler {
             let decrypted = decrypted
                 .inspect_err(|reason| tracing::error!(%key, %reason, "failed to decrypt a TLS Secret"))
                 .ok()?;
-            items::key_pair(&record::parse(&decrypted))
+            items::key_pair(&record::parse(&decrypted).ok()?)
         });
         let charge = current.zip(item.as_ref()).map(|(current, item)| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);

@@ -119,7 +119,9 @@ impl NetworkPolicyPeerGroup {
 
 /// Parses a pod's named container ports. If two have the same name and protocol, the first one wins.
 pub fn named_ports(pod: &Record) -> NamedPorts {
-    let (pod, mut all) = (record::parse(pod), NamedPorts::new());
+    let mut all = NamedPorts::new();
+    // No rule for a named port allows traffic to an unreadable pod.
+    let Ok(pod) = record::parse(pod) else { return all };
     let containers = items(&pod, "spec.containers").iter().chain(items(&pod, "spec.initContainers"));
     for port in containers.flat_map(|container| items(container, "ports")) {
         let (name, number) = (text(port, "name"), number(port, "containerPort"));

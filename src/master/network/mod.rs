@@ -168,7 +168,7 @@ impl ProxyNetworkConfigPublisher {
             let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
             let event = tokio::task::spawn_blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
-                event::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)
+                event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
             });
             if let Ok(Some(event)) = event.await
                 && let Err(error) = self.shared.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
@@ -296,5 +296,5 @@ fn problem_event(
     let [reason, message] =
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);
     let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message };
-    event::record_event_once(state, &record::parse(state.get(&key)?), &notice, cx)
+    event::record_event_once(state, &record::parse(state.get(&key)?).ok()?, &notice, cx)
 }

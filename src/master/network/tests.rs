@@ -60,7 +60,7 @@ impl ProxyConfigCompilerFixture {
         let (kind, mut object) =
             (objects::ServedKindSet::builtin().by_resource(GROUP, "ingresses").expect("a kind"), named(name, ingress));
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
-        let old = self.root.get(&key).map(|old| record::parse(old));
+        let old = self.root.get(&key).map(|old| record::parse(old).expect("readable"));
         let mut request = admission::AdmissionRequest {
             kind,
             subresource: "",

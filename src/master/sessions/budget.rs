@@ -232,14 +232,14 @@ pub fn is_config_map_or_secret(key: &Key) -> bool {
 }
 
 /// Returns the RuntimeClass, CSIDrivers, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit
-/// its budget. Of a quarantined pod, only the claims are known.
+/// its budget. Of an unreadable pod, only the claims are known.
 fn references(pod: &Key, record: &Record) -> Vec<Key> {
-    if quarantine::contains(record) {
-        return storage::claims_of(&pod.namespace, record).collect();
-    }
-
     let _scope = quarantine::suspect(record).enter();
-    let found = objects::kinds::pod_references(&control::object::record::parse(record));
+    let Ok(object) = control::object::record::parse(record) else {
+        return storage::claims_of(&pod.namespace, record).collect();
+    };
+
+    let found = objects::kinds::pod_references(&object);
     let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
     let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));
     let claims = found.claims.into_iter().map(key(storage::CLAIMS));

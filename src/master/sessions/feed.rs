@@ -109,7 +109,7 @@ impl NodePodAssignmentFeed {
         );
         let new = withheld.into_iter().filter(|key| reported.insert((*key).clone())).take(MAX_EVENTS_PER_RECHECK);
         let events = Vec::from_iter(new.filter_map(|key| {
-            let pod = record::parse(state.get(key)?);
+            let pod = record::parse(state.get(key)?).ok()?;
             event::warn_once(&state, &pod, ("node-controller", "AssignmentDelayed"), &message, &mut cx)
         }));
         for event in events {

@@ -14,12 +14,12 @@ use state::{CompactStringMap, Record};
 const NODE_FAILURE_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 /// Checks a pod against its node. `reported_labels` are the labels in the kubelet's Hello, which may not be stored yet.
-/// Returns `None` for a pod that is past admission.
+/// Returns `None` for a pod that is past admission, and if a record is unreadable, which must not fail the pod.
 pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactStringMap) -> Option<pb::NodeFit> {
     if !matches!(PodHeader::new(pod).phase(), None | Some(PodPhase::Pending)) {
         return None;
     }
-    let pod = record::parse(pod);
+    let pod = record::parse(pod).ok()?;
     let rejection = |reason: &str, cause: &str| pb::NodeFit {
         reason: reason.to_owned(),
         message: format!("Predicate {reason} failed: {cause}"),
@@ -46,7 +46,7 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactS
     let mut requested = objects::kinds::pod_amounts(&pod, "requests");
     requested.retain(|resource, _| names::is_extended_resource(resource));
     if !requested.is_empty() {
-        let node = record::parse(node);
+        let node = record::parse(node).ok()?;
         // The allocatable amount replaces the capacity where both are listed, as in the scheduler.
         let listed = ["capacity", "allocatable"].into_iter().flat_map(|list| meta::strings(&node, &["status", list]));
         let listed = listed.filter(|(resource, _)| requested.contains_key(resource));

@@ -201,7 +201,8 @@ fn is_other_boot(node: &serde_json::Value, reported_json: &[u8]) -> bool {
 
 /// Returns whether a session that was admitted with the annotation `machine` may continue.
 pub(super) fn is_holder(state: &State, name: &str, machine: Option<&str>) -> bool {
-    let is_recorded = |node: &Record| json::entry(&record::parse(node), ANNOTATIONS, MACHINE) == machine;
+    let is_recorded =
+        |node: &Record| record::parse(node).is_ok_and(|node| json::entry(&node, ANNOTATIONS, MACHINE) == machine);
     machine.is_none() || state.get(&Key::node(name)).is_some_and(|node| is_recorded(node))
 }
 
@@ -225,7 +226,7 @@ impl NodeSessionManager {
         let (key, machine) = (Key::node(name), format!("{}@{}", claim.id, claim.address));
         let current = state.get(&key).ok_or_else(|| Status::unavailable(format!("node {name} does not exist yet")))?;
         quarantine::check(state, &key).map_err(|error| Status::unavailable(error.to_string()))?;
-        let mut node = record::parse(current);
+        let mut node = record::parse(current).map_err(|error| Status::unavailable(format!("{key} {error}")))?;
         let holder = json::entry(&node, ANNOTATIONS, MACHINE).map(str::to_owned);
         if holder.as_ref() == Some(&machine) {
             self.0.claims.remove(name, &machine);

@@ -72,8 +72,10 @@ impl CsiVolumeCache {
             selection.watched.insert(attachment);
         }
         // A volume that the Node lists is not detached, so the node may rely on the attachment that it gets.
-        if let Some(node) = state.get(&Key::node(node)).filter(|_| !attached.is_empty()) {
-            let node = record::parse(node);
+        if !attached.is_empty()
+            && let Some(node) = state.get(&Key::node(node))
+            && let Ok(node) = record::parse(node)
+        {
             let in_use = BTreeSet::from_iter(csi::volumes_in_use(&node));
             let listed = attached.into_iter().filter(|(_, name)| in_use.contains(name.as_str()));
             selection.objects.extend(listed.map(|(attachment, _)| attachment));
@@ -83,7 +85,8 @@ impl CsiVolumeCache {
 
 /// Returns the fields of a PersistentVolumeClaim that the kubelet reads, because a tenant can inflate the rest.
 pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
-    let stored = record::parse(claim);
+    // The header of an unreadable claim still names its volume, which running pods must keep.
+    let stored = record::parse(claim).unwrap_or(Value::Null);
     let owner = json::items(&stored, "metadata.ownerReferences").iter().find(|owner| owner["controller"] == true);
     let owner = owner.filter(|owner| owner["kind"] == "Pod").map(|owner| {
         let [name, uid] = ["name", "uid"].map(|field| json::truncated(json::text(owner, field)));
@@ -139,7 +142,7 @@ pub(super) fn csi_drivers(
 ) -> NodeWriteDecision {
     check_count("CSI drivers", reported.drivers.len(), MAX_DRIVERS)?;
     let current = own_node(state, (name, uid))?;
-    let old = record::parse(current);
+    let old = record::parse(current)?;
     let (mut node, mut ids, mut drivers) = (old.clone(), Map::new(), BTreeMap::new());
     for driver in &reported.drivers {
         check_count("topology keys per driver", driver.topology.len(), MAX_TOPOLOGY_KEYS)?;
@@ -169,7 +172,7 @@ pub(super) fn csi_drivers(
 
     let key = csi::key(csi::NODES, name);
     let stored = state.get(&key);
-    let mut object = stored.map_or_else(|| json!({"metadata": {"name": name}}), |stored| record::parse(stored));
+    let mut object = stored.map_or_else(|| Ok(json!({"metadata": {"name": name}})), |stored| record::parse(stored))?;
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
     meta::set(&mut object, &["metadata", "ownerReferences"], json!([owner]));
     meta::set(&mut object, &["spec", "drivers"], Value::from_iter(drivers.into_values()));
@@ -209,7 +212,7 @@ pub(super) fn keep_volume_status(node: &mut Value, old: &Value) {
 pub(super) fn volumes_in_use(state: &State, node: (&str, &str), reported: &pb::VolumesInUse) -> NodeWriteDecision {
     check_count("volumes in use", reported.names.len(), MAX_VOLUMES_IN_USE)?;
     let current = own_node(state, node)?;
-    let old = record::parse(current);
+    let old = record::parse(current)?;
     let mut node = old.clone();
     let others = reported.names.iter().map(String::as_str).filter(|name| !is_cloud_disk(name));
     set_volumes_in_use(&mut node, csi::volumes_in_use(&old).filter(|name| is_cloud_disk(name)).chain(others));
@@ -232,12 +235,12 @@ pub(super) fn claim_expansion(
         return Err(KubeletWriteRejection(403, format!("no pod on node {node} uses {key}")));
     }
     let volume = storage::volume_of(current).and_then(|volume| state.get(&volume));
-    let volume = volume.map_or(Value::Null, |volume| record::parse(volume));
+    let volume = volume.map_or(Ok(Value::Null), |volume| record::parse(volume))?;
     let size = json::text(&volume, "spec.capacity.storage");
     if reported.size_bytes > quantity::value(size) {
         return Err(KubeletWriteRejection(409, format!("the volume of {key} is smaller than the reported size")));
     }
-    let mut claim = record::parse(current);
+    let mut claim = record::parse(current)?;
     let has_size = reported.size_bytes <= quantity::value(json::text(&claim, "status.capacity.storage"));
     let awaits_node = json::entry(&claim, RESIZE_STATUS, "storage").is_some_and(|status| status.starts_with("Node"));
     // The report is outdated if the volume has grown again, or if its expansion is complete.

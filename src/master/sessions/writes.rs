@@ -97,6 +97,13 @@ impl From<WriteAdmissionError> for KubeletWriteRejection {
     }
 }
 
+impl From<objects::typed::DecodeError> for KubeletWriteRejection {
+    /// Rejects a write that needs an unreadable record. Repeating the write does not help.
+    fn from(error: objects::typed::DecodeError) -> Self {
+        Self(422, format!("a stored object {error}"))
+    }
+}
+
 /// The intent for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to be written.
 pub type NodeWriteDecision = Result<Option<PreAdmissionWriteBatch>, KubeletWriteRejection>;
 
@@ -342,7 +349,7 @@ impl NodeSessionManager {
     pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<PreAdmissionWriteBatch> {
         let (state, key) = (self.state(), Key::node(node));
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
-        let mut object = record::parse(current);
+        let mut object = record::parse(current).ok()?;
         if meta::annotation(&object, node_restriction::WIREGUARD_KEY) == public_key
             || !self.try_charge(node, NodeWriteRateLimitClass::Node, current.body.len())
         {
@@ -412,7 +419,7 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
         meta::set(&mut event, &["involvedObject", "uid"], pod.header.uid.as_str().into());
     }
     let current = state.get(&key);
-    let old = current.map(|current| record::parse(current));
+    let old = current.map(|current| record::parse(current)).transpose()?;
     let (uid, created) = match &old {
         Some(old) => (meta::uid(old).to_owned(), meta::text(old, &["metadata", "creationTimestamp"]).to_owned()),
         None => (cx.uid(), cx.time()),
@@ -504,7 +511,7 @@ fn node_status(
             format!("node {name} has another uid: this machine's certificate is of a deleted node"),
         ));
     }
-    let old = record::parse(current);
+    let old = record::parse(current)?;
     let mut node = old.clone();
     let mut metadata = json!({"metadata": reported["metadata"]});
     kind.decode(&mut metadata).map_err(invalid)?;
@@ -573,7 +580,7 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDec
     }
 
     let _scope = quarantine::suspect(current).enter();
-    let pod = record::parse(current);
+    let pod = record::parse(current)?;
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
         return Err(KubeletWriteRejection(
@@ -609,7 +616,10 @@ fn pod_gone(state: &State, node: &str, gone: &pb::PodGone, cx: &ReconcileContext
         return Err(KubeletWriteRejection(409, format!("{key} is not being deleted")));
     }
     if !current.header.finalizers.is_empty() {
-        let mut pod = record::parse(current);
+        if quarantine::contains(current) {
+            return Ok(None);
+        }
+        let mut pod = record::parse(current)?;
         meta::set(&mut pod, &["metadata", "deletionGracePeriodSeconds"], 0.into());
         return Ok(write::update(&key, current, &pod, cx));
     }
@@ -807,7 +817,7 @@ mod tests {
     fn conditions_of_others_and_users_labels_stay() {
         let state = fixture_state();
         let object = |command: Command| match command.ops.into_iter().next().unwrap().kind {
-            Some(state::op::OpKind::Put(put)) => record::parse(&record::from_put(put, 1)),
+            Some(state::op::OpKind::Put(put)) => record::parse(&record::from_put(put, 1)).expect("readable"),
             other => panic!("{other:?}"),
         };
         let conditions = [

@@ -16,7 +16,7 @@ const MAX_NAMES: usize = 10;
 /// Returns the lines of `cluster status` about node address problems. In a cluster with one master, `only_master` is
 /// its API address and the Unix time in seconds at which it got that address.
 pub fn describe(state: &State, only_master: Option<(&str, i64)>) -> Vec<String> {
-    let nodes = state.list("", "nodes", None).map(|(_, record)| control::object::record::parse(record));
+    let nodes = state.list("", "nodes", None).filter_map(|(_, record)| control::object::record::parse(record).ok());
     find_address_problems(nodes, only_master)
 }
 

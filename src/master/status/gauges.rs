@@ -56,8 +56,10 @@ fn export_nodes(state: Option<&State>) {
             *count += u32::from(*ready == header.readiness().as_str());
         }
         // The conditions of a node that does not report are out of date.
-        if !header.is_unknown() {
-            count_conditions(&control::object::record::parse(record), &mut problems);
+        if !header.is_unknown()
+            && let Ok(node) = control::object::record::parse(record)
+        {
+            count_conditions(&node, &mut problems);
         }
     }
     for (ready, count) in readiness {

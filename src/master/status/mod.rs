@@ -250,7 +250,7 @@ fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, rec
 fn node_problems(state: &State) -> Vec<String> {
     let (mut lines, mut summary) = (Vec::new(), NodeProblemSummary::default());
     for (key, record) in state.list("", "nodes", None) {
-        let node = control::object::record::parse(record);
+        let node = control::object::quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
         lines.extend(pressure_problem(&key.name, &node));
         summary.add(&key.name, &node);
     }
@@ -343,7 +343,7 @@ pub fn node_summaries(state: &State) -> Vec<pb::NodeSummary> {
     state
         .list("", "nodes", None)
         .map(|(key, record)| {
-            let node = control::object::record::parse(record);
+            let node = control::object::quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
             let certificate = node_certificate(&key.name, &node);
             pb::NodeSummary {
                 name: key.name.clone(),

@@ -6,7 +6,7 @@ use apiserver::NodeUsageSample;
 use bytes::Bytes;
 use control::node::placement::ZONE;
 use control::object::header::{NodeHeader, NodeReadiness, PodHeader};
-use control::object::record;
+use control::object::quarantine;
 use objects::{meta, quantity};
 use serde_json::json;
 use state::State;
@@ -39,7 +39,8 @@ pub fn document(state: &State, masters: &BTreeSet<String>, usages: &[NodeUsageSa
     let usages: BTreeMap<_, _> = usages.iter().map(|sample| ((&sample.node, &sample.uid), sample.usage)).collect();
     let mut entries = Vec::new();
     for (key, record) in state.list("", "nodes", None) {
-        let (header, node) = (NodeHeader::new(record), record::parse(record));
+        let header = NodeHeader::new(record);
+        let node = quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
         // As in the scheduler, the capacity counts where no allocatable amount is listed.
         let allocatable = |resource: &str| match meta::text(&node, &["status", "allocatable", resource]) {
             "" => meta::text(&node, &["status", "capacity", resource]).to_owned(),

@@ -20,11 +20,20 @@ async fn quarantine(api: &TestApiServer, resource: &str, name: &str) {
     let uid = format!("quarantined-{}", COUNT.fetch_add(1, Ordering::Relaxed));
     objects::quarantine::load(&format!("{uid}  \n").repeat(2));
 
+    overwrite(api, resource, name, |put| put.header.uid = uid).await;
+}
+
+/// Cuts the last byte off a stored body.
+async fn damage(api: &TestApiServer, resource: &str, name: &str) {
+    overwrite(api, resource, name, |put| put.body.truncate(put.body.len() - 1)).await;
+}
+
+async fn overwrite(api: &TestApiServer, resource: &str, name: &str, edit: impl FnOnce(&mut PutObjectOp)) {
     let state = api.replica.local_state();
     let (key, record) = state.iter().find(|(key, _)| key.resource == resource && key.name == name).expect("stored");
-    let state::Record { mut header, body, split, managed_fields, .. } = (**record).clone();
-    header.uid = uid;
-    let put = PutObjectOp { key: key.clone(), header, body, split, managed_fields };
+    let state::Record { header, body, split, managed_fields, .. } = (**record).clone();
+    let mut put = PutObjectOp { key: key.clone(), header, body, split, managed_fields };
+    edit(&mut put);
     let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
     assert_eq!(api.replica.propose(command).await.expect("a leader").rejection, None);
 }
@@ -101,7 +110,32 @@ async fn skipping_a_finalizer_or_a_policy_needs_the_verb_for_unsafe_deletion() {
 }
 
 #[tokio::test]
+async fn a_damaged_object_is_listed_and_deleted_but_not_changed() {
+    let api = TestApiServer::new().await;
+    api.config_map("broken", json!({})).await;
+    api.config_map("harmless", json!({})).await;
+    damage(&api, "configmaps", "broken").await;
+    let path = format!("{MAPS}/broken");
+
+    let table = api.send("GET", MAPS, &[("accept", TABLE)], Vec::new()).await.text;
+    assert!(table.contains("broken") && table.contains("harmless"), "{table}");
+    assert_rejected(&api.patch(&path, "merge-patch+json", json!({"data": {"a": "b"}})).await, "broken is damaged");
+
+    assert_eq!(api.delete(&path, Value::Null).await.status, 200);
+    assert_eq!(api.get(&path).await.status, 404);
+}
+
+#[tokio::test]
 async fn admission_rejects_writes_until_a_quarantined_input_is_deleted() {
+    assert_admission_fails_closed(quarantine, "/a is quarantined").await;
+}
+
+#[tokio::test]
+async fn admission_rejects_writes_until_a_damaged_input_is_deleted() {
+    assert_admission_fails_closed(damage, "a is damaged").await;
+}
+
+async fn assert_admission_fails_closed(make_unreadable: impl AsyncFn(&TestApiServer, &str, &str), message: &str) {
     for (prefix, resource) in [
         (ADMISSION, "validatingadmissionpolicies"),
         (ADMISSION, "validatingadmissionpolicybindings"),
@@ -120,8 +154,8 @@ async fn admission_rejects_writes_until_a_quarantined_input_is_deleted() {
             create(&api, &format!("{prefix}/{resource}"), json!({"metadata": {"name": "a"}})).await;
         }
 
-        quarantine(&api, resource, "a").await;
-        assert_rejected(&api.pod("p").await, "/a is quarantined");
+        make_unreadable(&api, resource, "a").await;
+        assert_rejected(&api.pod("p").await, message);
         assert_eq!(api.delete(&format!("{prefix}/{resource}/a"), Value::Null).await.status, 200, "{resource}");
         assert_eq!(api.pod("p").await.status, 201, "{resource}");
     }

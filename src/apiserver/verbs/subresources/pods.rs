@@ -65,7 +65,8 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         let record = state.get(&key).ok_or_else(|| StatusError::not_found(&call.kind, name))?;
         call.work.reserve(record_bytes(record)).await?;
         let cx = call.server.context();
-        let pod = apply_binding(&state, control::object::record::parse(record), &binding, &cx)
+        let pod = control::object::record::parse(record).map_err(StatusError::internal)?;
+        let pod = apply_binding(&state, pod, &binding, &cx)
             .map_err(|error| StatusError::conflict_on("pods/binding", name, &error.to_string()))?;
         let Some(bound) = control::object::write::bind(&key, record, &pod, &cx) else { break };
         let admitted = admission::admit_intent(bound, WriteBatchAuthor::User(&call.user), &state, &cx).await;

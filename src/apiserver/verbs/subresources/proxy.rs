@@ -204,9 +204,11 @@ async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'
     let node = state
         .get(&control::object::record::key(&call.kind, "", name.name))
         .ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
-    let reported_port =
-        || control::object::record::parse(node)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].to_string();
-    if !matches!(name.port, "" | KUBELET_PORT) && name.port != reported_port() {
+    let reported_port = || {
+        control::object::record::parse(node)
+            .map(|node| node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].to_string())
+    };
+    if !matches!(name.port, "" | KUBELET_PORT) && name.port != reported_port().map_err(StatusError::internal)? {
         let reason = format!("only the kubelet of node {} can be reached, not port {}", name.name, name.port);
         return Err(StatusError::bad_request(reason));
     }
@@ -246,8 +248,8 @@ async fn resolve_service(
     let namespace = &call.resource.namespace;
     let key = control::object::record::key(&call.kind, namespace, name.name);
     let record = state.get(&key).ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
-    let port =
-        call.work.run(record_bytes(record), || service_port(&control::object::record::parse(record), name.port)).await;
+    let find_port = || control::object::record::parse(record).map(|service| service_port(&service, name.port));
+    let port = call.work.run(record_bytes(record), find_port).await.map_err(StatusError::internal)?;
     let port = port.ok_or_else(|| {
         StatusError::backend_unavailable(format!("no service port {:?} found for service {:?}", name.port, name.name))
     })?;
@@ -257,7 +259,9 @@ async fn resolve_service(
     let bytes = slices.iter().map(|(_, slice)| record_bytes(slice)).sum();
     let collect = || {
         for (_, slice) in slices {
-            ready.extend(ready_endpoints(&control::object::record::parse(slice), &port));
+            // An unreadable slice gives the proxies no endpoints either.
+            let Ok(slice) = control::object::record::parse(slice) else { continue };
+            ready.extend(ready_endpoints(&slice, &port));
         }
     };
     call.work.run(bytes, collect).await;

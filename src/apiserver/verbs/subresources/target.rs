@@ -47,7 +47,8 @@ impl ResolvedStreamTargetPod {
             uid: PodHeader::new(record).uid_on_node().to_owned(),
             node: record.header.node.clone(),
         };
-        let object = call.work.run(record_bytes(record), || summary(&control::object::record::parse(record))).await;
+        let summarize = || control::object::record::parse(record).map(|pod| summary(&pod));
+        let object = call.work.run(record_bytes(record), summarize).await.map_err(StatusError::internal)?;
         Ok(Self { pod, object })
     }
 

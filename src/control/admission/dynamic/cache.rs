@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use objects::typed::DecodeError;
 use parking_lot::Mutex;
 use serde_json::Value;
 use state::{Record, State};
@@ -19,11 +20,13 @@ struct CompiledObjectSet<T> {
     /// The [`State::resource_hash`] of the objects.
     hash: u128,
     by_name: BTreeMap<String, (Arc<Record>, Arc<T>)>,
+    /// The error of an object whose record is damaged, if there is one.
+    damaged: Option<DecodeError>,
 }
 
 impl<T> Default for CompiledObjectCache<T> {
     fn default() -> Self {
-        Self(Mutex::new(Arc::new(CompiledObjectSet { hash: 0, by_name: BTreeMap::new() })))
+        Self(Mutex::new(Arc::new(CompiledObjectSet { hash: 0, by_name: BTreeMap::new(), damaged: None })))
     }
 }
 
@@ -35,28 +38,51 @@ impl<T> fmt::Debug for CompiledObjectCache<T> {
 
 impl<T> CompiledObjectCache<T> {
     /// Returns the objects of `resource` in a state, compiled and in name order. It takes no lock if there are none.
-    pub fn list(&self, state: &State, resource: &str, compile: impl Fn(&Value) -> T) -> Vec<Arc<T>> {
+    /// Quarantined objects are left out; the caller checks for those on every request.
+    ///
+    /// # Errors
+    /// Fails if an object is damaged, because its rules are then unknown.
+    pub fn list(
+        &self,
+        state: &State,
+        resource: &str,
+        compile: impl Fn(&Value) -> T,
+    ) -> Result<Vec<Arc<T>>, DecodeError> {
         let hash = state.resource_hash(GROUP, resource);
         if hash == 0 {
-            return Vec::new();
+            return Ok(Vec::new());
         }
+
         // The lock only guards the replacement of a pointer, so no write waits while another one compiles.
         let mut set = self.0.lock().clone();
         if set.hash != hash {
-            let compiled = state.list(GROUP, resource, None).map(|(key, stored)| {
+            let mut by_name = BTreeMap::new();
+            let mut damaged = None;
+            for (key, stored) in state.list(GROUP, resource, None) {
                 let is_same = |known: &Record| known.revision == stored.revision && known.body == stored.body;
                 let compiled = match set.by_name.get(&key.name) {
                     Some((known, compiled)) if is_same(known) => compiled.clone(),
                     _ => {
                         let _scope = quarantine::suspect(stored).enter();
-                        Arc::new(compile(&record::parse(stored)))
+                        match record::parse(stored) {
+                            Ok(object) => Arc::new(compile(&object)),
+                            Err(_) if quarantine::contains(stored) => continue,
+                            Err(error) => {
+                                damaged = Some(error);
+                                continue;
+                            }
+                        }
                     }
                 };
-                (key.name.clone(), (stored.clone(), compiled))
-            });
-            set = Arc::new(CompiledObjectSet { hash, by_name: compiled.collect() });
+                by_name.insert(key.name.clone(), (stored.clone(), compiled));
+            }
+            set = Arc::new(CompiledObjectSet { hash, by_name, damaged });
             *self.0.lock() = set.clone();
         }
-        set.by_name.values().map(|(_, compiled)| compiled.clone()).collect()
+
+        if let Some(error) = &set.damaged {
+            return Err(error.clone());
+        }
+        Ok(set.by_name.values().map(|(_, compiled)| compiled.clone()).collect())
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use objects::cel::{Activation, AuthorizationCheck, CelValue};
+use objects::typed::DecodeError;
 use objects::{Kind, ServedKindSet, meta};
 use serde_json::{Value, json};
 use state::{Key, State};
@@ -170,9 +171,14 @@ impl<'a> DynamicAdmissionRequest<'a> {
     }
 
     /// Parses the Namespace of the addressed object. Returns `None` if the object is cluster-scoped.
-    pub fn namespace_object(&self) -> Option<Value> {
-        let stored = self.state.get(&Key::namespace(&self.namespace)).filter(|_| self.target.kind.namespaced)?;
-        Some(record::parse(stored))
+    ///
+    /// # Errors
+    /// Fails if the Namespace is unreadable.
+    pub fn namespace_object(&self) -> Result<Option<Value>, DecodeError> {
+        if !self.target.kind.namespaced {
+            return Ok(None);
+        }
+        self.state.get(&Key::namespace(&self.namespace)).map(|stored| record::parse(stored)).transpose()
     }
 
     /// Returns the authorizer behind the CEL variable `authorizer`.

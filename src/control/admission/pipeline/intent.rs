@@ -63,7 +63,7 @@ pub struct WriteAdmissionRejection {
 
 impl WriteAdmissionRejection {
     /// Returns the Warning Event that reports the rejection, unless it exists. The Event is about `subject` if that
-    /// object is stored, and otherwise about the rejected object.
+    /// object is stored and readable, and otherwise about the rejected object.
     pub(super) fn event(
         &self,
         state: &State,
@@ -77,7 +77,7 @@ impl WriteAdmissionRejection {
             (error, _) => ("FailedUpdate", format!("Error updating: {error}")),
         };
         let Key { group, resource, namespace, name } = &*self.key;
-        let object = state.get(subject).map(|stored| record::parse(stored)).unwrap_or_else(|| {
+        let object = state.get(subject).and_then(|stored| record::parse(stored).ok()).unwrap_or_else(|| {
             let kind = cx.kinds.by_resource(group, resource);
             json!({
                 "apiVersion": kind.map(Kind::api_version),
@@ -224,7 +224,7 @@ impl SingleWriteAdmitter<'_> {
         if annotations.is_empty() {
             return Ok(put);
         }
-        let old = record::parse(&record::from_put(put, 0));
+        let old = record::parse(&record::from_put(put, 0)).map_err(WriteAdmissionError::unreadable)?;
         let mut pod = old.clone();
         for (key, value) in annotations {
             meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
@@ -299,7 +299,7 @@ impl SingleWriteAdmitter<'_> {
     /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.
     fn parse(&self, stored: &Record) -> Result<Value, WriteAdmissionError> {
         let plaintext = encryption::decrypt_record(stored, self.cx.settings.encryptor.as_deref());
-        Ok(record::parse(&*plaintext.map_err(encryption_error)?))
+        record::parse(&*plaintext.map_err(encryption_error)?).map_err(WriteAdmissionError::unreadable)
     }
 
     /// Returns whether a webhook or policy may match. None sees hactl's internal records, which are of no served kind.

@@ -3,6 +3,7 @@
 //! **Invariant:** an error that the stored object has as well never blocks the control plane or a kubelet, so objects
 //! that an earlier version accepted can still be scaled, reported on and deleted.
 
+use objects::typed::DecodeError;
 use objects::{FieldError, Kind, RequestingUser, UpdateTargetSubresource, apply, meta};
 use serde_json::Value;
 use state::{PutObjectOp, QuotaExceeded, State};
@@ -51,6 +52,13 @@ pub enum WriteAdmissionError {
     /// A webhook must be awaited, but the caller cannot wait.
     #[error("an admission webhook cannot be awaited here")]
     WebhookPending,
+}
+
+impl WriteAdmissionError {
+    /// Returns the rejection of a write that needs the content of an unreadable record.
+    pub fn unreadable(error: DecodeError) -> Self {
+        AdmissionError::unreadable(error).into()
+    }
 }
 
 /// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.

@@ -178,9 +178,14 @@ fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String>
     // Group the pods by their violations, with the first pod name and a count for each group.
     let mut violating: BTreeMap<String, (&str, usize)> = BTreeMap::new();
     for (key, pod) in pods.iter().take(MAX_CHECKED_PODS) {
-        let found = violations(now, PodSecurityCheckInput::from_object(&record::parse(pod)));
-        if !found.is_empty() {
-            let reasons: Vec<&str> = found.iter().map(|violation| violation.reason).collect();
+        let reasons: Vec<&str> = match record::parse(pod) {
+            Ok(pod) => violations(now, PodSecurityCheckInput::from_object(&pod))
+                .iter()
+                .map(|violation| violation.reason)
+                .collect(),
+            Err(_) => vec!["cannot be read"],
+        };
+        if !reasons.is_empty() {
             let (first, count) = violating.entry(reasons.join(", ")).or_insert((key.name.as_str(), 0));
             *first = (*first).min(key.name.as_str());
             *count += 1;

@@ -481,7 +481,8 @@ pub fn are_stored(state: &State) -> bool {
 pub fn missing(state: &State) -> Vec<(Key, Value)> {
     let changes = all().iter().filter_map(|(key, default)| {
         let object = match state.get(key) {
-            Some(current) => repair(&record::parse(current), default)?,
+            // An unreadable one is created again once it has been deleted.
+            Some(current) => repair(&record::parse(current).ok()?, default)?,
             None => default.clone(),
         };
         Some((key.clone(), object))
@@ -573,7 +574,7 @@ mod tests {
     }
 
     fn edit(state: &mut State, path: &str, change: impl FnOnce(&mut Value)) {
-        let mut object = record::parse(state.get(&key(path)).expect("present"));
+        let mut object = record::parse(state.get(&key(path)).expect("present")).expect("readable");
         change(&mut object);
         put(state, path, object);
     }
@@ -646,7 +647,7 @@ mod tests {
         remove(&mut state, "clusterroles/view");
         assert_eq!(reconcile(&mut state), 5);
         assert_eq!(reconcile(&mut state), 0);
-        let object = |path: &str| record::parse(state.get(&key(path)).expect("present"));
+        let object = |path: &str| record::parse(state.get(&key(path)).expect("present")).expect("readable");
         let role = object(discovery);
         assert_eq!(role["metadata"]["labels"], json!({"x": "y", LABEL.0: LABEL.1}));
         assert_eq!(role.get("aggregationRule"), None);

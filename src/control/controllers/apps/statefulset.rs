@@ -266,7 +266,8 @@ impl StatefulSetReconciler<'_, '_> {
         if pod.header.labels.get(POD_NAME_LABEL) == Some(key.name.as_str()) || !self.workload.has_budget() {
             return;
         }
-        let mut object = record::parse(pod);
+        // An unreadable pod keeps its labels, and does not hold up the others.
+        let Ok(mut object) = record::parse(pod) else { return };
         meta::set(&mut object, &["metadata", "labels", POD_NAME_LABEL], key.name.as_str().into());
         meta::set(&mut object, &["metadata", "labels", POD_INDEX_LABEL], ordinal.to_string().into());
         if let Some(update) = write::update(key, pod, &object, self.workload.cx) {

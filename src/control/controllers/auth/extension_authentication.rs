@@ -52,7 +52,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         "requestheader-username-headers": list(USER_HEADER),
     });
     if let Some(current) = state.get(key) {
-        let mut map = record::parse(current);
+        let mut map = record::parse(current)?;
         if map["data"] != data {
             meta::set(&mut map, &["data"], data);
             plan.update(key, current, &map, cx);

@@ -40,7 +40,7 @@ pub const CONTROLLER: Controller = Controller {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
-    let mut policy = record::parse(current);
+    let mut policy = record::parse(current)?;
     let generation = meta::generation(&policy);
     if meta::int(&policy, &["status", "observedGeneration"]).unwrap_or(0) >= generation {
         return Ok(plan);

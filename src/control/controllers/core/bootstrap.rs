@@ -148,7 +148,9 @@ fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut R
     if !cx.settings.builtin_storage_class {
         // Its volumes stay usable, because they name their driver themselves.
         let key = Key::new(storage::CLASSES.0, storage::CLASSES.1, "", name);
-        if let Some(class) = state.get(&key).filter(|class| record::parse(class)["provisioner"] == provisioner) {
+        if let Some(class) = state.get(&key)
+            && record::parse(class).is_ok_and(|class| class["provisioner"] == provisioner)
+        {
             plan.delete(&key, class, cx);
         }
     } else if state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_none() {

@@ -91,7 +91,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         definition_status::set_condition(&mut new, &condition, cx.now);
     }
     if !meta::semantic_eq(&new["status"], &old["status"]) {
-        let mut object = record::parse(current);
+        let mut object = record::parse(current)?;
         for field in ["acceptedNames", "conditions"] {
             meta::copy(&mut object, &new, &["status", field]);
         }

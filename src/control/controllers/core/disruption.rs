@@ -141,6 +141,9 @@ enum PdbExpectedPodCountError {
     /// A pod's controller belongs to the named resource, which has no replica count.
     #[error("{0} does not implement the scale subresource")]
     NotScalable(String),
+    /// The record of a pod's controller is unreadable.
+    #[error("a controller {0}")]
+    Unreadable(#[from] DecodeError),
     /// `minAvailable` or `maxUnavailable` is a string other than a percentage.
     #[error("invalid value for IntOrString: not a percentage")]
     InvalidPercentage,
@@ -259,7 +262,7 @@ fn expected_scale(
             continue;
         }
         let kind = kinds.by_resource(&owner_key.group, &owner_key.resource).ok_or_else(none)?;
-        let scaled = record::parse(state.get(owner_key).ok_or_else(none)?);
+        let scaled = record::parse(state.get(owner_key).ok_or_else(none)?)?;
         let kind = kinds.version_of(kind, &scaled);
         if kind.scale.is_none() {
             return Err(PdbExpectedPodCountError::NotScalable(kind.qualified_plural()));

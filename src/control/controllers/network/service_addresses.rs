@@ -43,10 +43,10 @@ fn address_keys(service: &Record) -> impl Iterator<Item = Key> {
     addresses.map(|address| Key::new(ADDRESSES.0, ADDRESSES.1, "", address))
 }
 
-/// Returns whether this controller has created an IPAddress for a Service other than `parent`.
+/// Returns whether this controller has created an IPAddress for a Service other than `parent`. An unreadable one stays.
 fn is_outdated(address: &Record, parent: Option<&Value>) -> bool {
     address.header.labels.get(MANAGED_BY.0) == Some(MANAGED_BY.1)
-        && meta::at(&record::parse(address), &["spec", "parentRef"]) != parent
+        && record::parse(address).is_ok_and(|address| meta::at(&address, &["spec", "parentRef"]) != parent)
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -106,7 +106,10 @@ mod tests {
                 previous = Some(world.create("", "services", service));
             }
             world.settle_and_verify();
-            let parent = world.state.get(&address).map(|one| record::parse(one)["spec"]["parentRef"]["name"].clone());
+            let parent = world
+                .state
+                .get(&address)
+                .map(|one| record::parse(one).expect("readable")["spec"]["parentRef"]["name"].clone());
             assert_eq!(parent, name.map(Into::into));
         }
         assert!(world.state.get(&foreign).is_some());

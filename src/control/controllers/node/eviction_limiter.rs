@@ -106,16 +106,13 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
                 plan.update(key, current, &node.to_json(), cx);
             }
         }
-        if let Some((_, node)) = failed.iter().filter(|_| is_halted).find(has_pods) {
+        if is_halted
+            && let Some((key, node)) = failed.iter().find(has_pods)
+            && let Some(node) = event::subject(key, node, cx)
+        {
             let why = "Most nodes of its zone are not Ready: no pod is evicted there until they are back, \
                        or their Nodes are deleted";
-            plan.writes.extend(event::warn_once(
-                state,
-                &record::parse(node),
-                ("node-controller", "EvictionsStopped"),
-                why,
-                cx,
-            ));
+            plan.writes.extend(event::warn_once(state, &node, ("node-controller", "EvictionsStopped"), why, cx));
         }
     }
     Ok(plan)

@@ -147,7 +147,9 @@ fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileCont
     if pod_header.is_finished() || pod_header.is_ready() != is_down {
         return None;
     }
-    let mut object = record::parse(pod);
+
+    // An unreadable pod cannot be changed, and must not hold up the other pods of its node.
+    let mut object = record::parse(pod).ok()?;
     let can_restore = || {
         let [ready, containers] = ["Ready", "ContainersReady"].map(|kind| conditions::find_on_pod(&object, kind));
         ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
@@ -176,12 +178,13 @@ fn evict(
         return;
     }
     for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if !PodHeader::new(pod).is_active() || quarantine::contains(pod) {
+        if !PodHeader::new(pod).is_active() {
             continue;
         }
         // A crash on a tenant's pod must not be attributed to the Node.
         let _scope = quarantine::suspect(pod).enter();
-        let object = record::parse(pod);
+        // An unreadable pod may tolerate the taints.
+        let Ok(object) = record::parse(pod) else { continue };
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
         let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
         let deadlines = taints.iter().filter_map(|(taint, since_ms)| {

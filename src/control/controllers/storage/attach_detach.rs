@@ -150,10 +150,14 @@ fn attach(
                 since = attachment.created;
                 (("Normal", "SuccessfulAttachVolume"), format!("AttachVolume.Attach succeeded {subject} "))
             }
-            (Some(attachment), _) => match json::text(&record::parse(attachment), "status.attachError.message") {
-                "" => continue,
-                error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
-            },
+            (Some(attachment), _) => {
+                // An unreadable attachment must not hold up the other nodes.
+                let Ok(attachment) = record::parse(attachment) else { continue };
+                match json::text(&attachment, "status.attachError.message") {
+                    "" => continue,
+                    error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
+                }
+            }
             (None, _) if !accepts_attachments(state, node)? => continue,
             (None, Some(holder)) if !volume.allows_multi_attach => {
                 let blocking = pods.get(holder).into_iter().flatten().take(MAX_NOTIFIED_PODS);
@@ -174,8 +178,9 @@ fn attach(
         let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
         // A pod that came after the attachment did not wait for it.
         let waiting = users.iter().filter(|(_, pod)| PodHeader::new(pod).is_pending() && pod.created <= since);
-        for (_, pod) in waiting.take(MAX_NOTIFIED_PODS) {
-            plan.writes.extend(event::record_event_once(state, &record::parse(pod), &spec, cx));
+        for (pod_key, pod) in waiting.take(MAX_NOTIFIED_PODS) {
+            let Some(pod) = event::subject(pod_key, pod, cx) else { continue };
+            plan.writes.extend(event::record_event_once(state, &pod, &spec, cx));
         }
     }
     Ok(())
@@ -201,8 +206,9 @@ fn detach(
         None if is_needed(state, current, &volume)? => return Ok(()),
         None => Precondition::absent(node_key),
         Some(node) => {
-            let is_mounted = || csi::volumes_in_use(&record::parse(node)).any(|name| name == volume.unique_name());
-            if is_needed(state, current, &volume)? || (!is_out_of_service(node) && is_mounted()) {
+            let is_mounted =
+                || record::parse(node).map(|node| csi::volumes_in_use(&node).any(|name| name == volume.unique_name()));
+            if is_needed(state, current, &volume)? || (!is_out_of_service(node) && is_mounted()?) {
                 return Ok(());
             }
             Precondition::revision(node_key, node.revision)
@@ -240,7 +246,7 @@ fn report_attached(
             names.extend(read_volume(state, &volume_of(attachment))?.map(|volume| volume.unique_name()));
         }
     }
-    let mut node = record::parse(current);
+    let mut node = record::parse(current)?;
     let listed = json::items(&node, "status.volumesAttached").iter().map(|volume| json::text(volume, "name"));
     if listed.eq(names.iter().map(String::as_str)) || !is_managed(current)? {
         return Ok(());

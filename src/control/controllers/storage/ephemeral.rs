@@ -47,7 +47,7 @@ const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|pod| pod.header.deletion_ms == 0) else { return Ok(plan) };
-    let pod = record::parse(current);
+    let pod = record::parse(current)?;
     for (claim_key, volume) in storage::ephemeral_volumes(&pod) {
         let problem = match (state.get(&claim_key), cx.rejected_create(("", CLAIMS))) {
             (Some(claim), _) => match storage::check_ephemeral_owner(&pod, &claim_key, claim) {

@@ -76,10 +76,12 @@ impl<'a> NodeHeader<'a> {
         text(self.0, node_fields::TAINTS)
     }
 
-    /// Decodes the Node's taints, from the body if the header lacks them.
+    /// Decodes the Node's taints, from the body if the header lacks them. An unreadable body yields none, so it
+    /// evicts no pod.
     pub fn taints(self) -> Vec<Taint> {
         let taints = serde_json::from_str::<Vec<Value>>(self.taints_json())
-            .unwrap_or_else(|_| meta::list(&record::parse(self.0), &["spec", "taints"]).to_vec());
+            .or_else(|_| record::parse(self.0).map(|node| meta::list(&node, &["spec", "taints"]).to_vec()));
+        let Ok(taints) = taints else { return Vec::new() };
         // Every stored taint has passed this decoder when the Node was written.
         taints.iter().filter_map(|taint| Taint::from_json(taint).ok()).collect()
     }

@@ -60,11 +60,12 @@ impl<'a> PodHeader<'a> {
     }
 
     /// Returns whether the pod may still be running: it is bound to a node, has not finished, and was not
-    /// force-deleted. This parses the body of a pod that is being deleted.
+    /// force-deleted. This parses the body of a pod that is being deleted. An unreadable one may run.
     pub fn may_run(self) -> bool {
         let is_force_deleted = || {
             self.0.header.deletion_ms != 0
-                && meta::int(&record::parse(self.0), &["metadata", "deletionGracePeriodSeconds"]) == Some(0)
+                && record::parse(self.0)
+                    .is_ok_and(|pod| meta::int(&pod, &["metadata", "deletionGracePeriodSeconds"]) == Some(0))
         };
         !self.0.header.node.is_empty() && !self.is_finished() && !is_force_deleted()
     }

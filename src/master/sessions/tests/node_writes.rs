@@ -33,6 +33,7 @@ fn node(node: &Value) -> Write {
 
 fn stored(sessions: &NodeSessionManager, resource: &str, namespace: &str, name: &str) -> Value {
     control::object::record::parse(sessions.state().get(&Key::new("", resource, namespace, name)).expect("an object"))
+        .expect("readable")
 }
 
 #[tokio::test(start_paused = true)]

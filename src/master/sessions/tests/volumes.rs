@@ -47,7 +47,7 @@ async fn write(sessions: &NodeSessionManager, node: &str, write: Write) -> u32 {
 }
 
 fn stored(sessions: &NodeSessionManager, key: &Key) -> Value {
-    record::parse(sessions.state().get(key).expect("an object"))
+    record::parse(sessions.state().get(key).expect("an object")).expect("readable")
 }
 
 fn assigned_resources(sessions: &NodeSessionManager, node: &str) -> String {

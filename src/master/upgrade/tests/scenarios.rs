@@ -136,7 +136,8 @@ impl UpgradeSimulation {
 
     fn event_reasons(&self) -> Vec<String> {
         let state = self.state();
-        let events = state.list("", "events", None).map(|(_, event)| control::object::record::parse(event));
+        let events =
+            state.list("", "events", None).map(|(_, event)| control::object::record::parse(event).expect("readable"));
         let mut reasons: Vec<_> = events.map(|event| event["reason"].as_str().unwrap_or_default().to_owned()).collect();
         reasons.sort();
         reasons.dedup();

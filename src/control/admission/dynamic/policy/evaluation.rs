@@ -4,8 +4,6 @@
 //! messages, one for its audit annotations and one for each mutation. Kubernetes limits their sum only by the timeout
 //! of the request; here it is limited by [`MAX_PHASE_COST`], because evaluation has no clock.
 
-use std::sync::OnceLock;
-
 use objects::cel::{Activation, CelValue, CompileError, CostBudget, EvaluationError};
 
 use super::PolicyInvocation;
@@ -34,26 +32,22 @@ pub(super) struct PolicyEvaluator {
     /// Whether an expression was skipped because of [`MAX_PHASE_COST`]. No failure policy ignores this, or a request
     /// could bypass one policy by making others expensive.
     pub is_exhausted: bool,
-    /// The request's Namespace, which is parsed at most once.
-    namespace: OnceLock<CelValue>,
 }
 
-impl PolicyEvaluator {
-    /// Returns the variables of an invocation's validations, audit annotations and mutations.
-    pub fn activation<'a>(
-        &self,
-        invocation: &'a PolicyInvocation,
+impl PolicyInvocation {
+    /// Returns the variables of the invocation's validations, audit annotations and mutations.
+    pub(super) fn activation<'a>(
+        &'a self,
         attributes: &VersionedAdmissionAttributes,
         request: &'a DynamicAdmissionRequest<'_>,
     ) -> Activation<'a> {
-        let namespace = self.namespace.get_or_init(|| {
-            request.namespace_object().map_or_else(CelValue::null, |namespace| CelValue::from_json(&namespace))
-        });
-        condition_activation(invocation, attributes, request)
-            .bind("namespaceObject", namespace.clone())
-            .with_variables(&invocation.policy.expressions().variables)
+        condition_activation(self, attributes, request)
+            .bind("namespaceObject", self.namespace.clone())
+            .with_variables(&self.policy.expressions().variables)
     }
+}
 
+impl PolicyEvaluator {
     /// Evaluates one expression, and takes its cost from `budget`.
     pub fn evaluate(
         &mut self,

@@ -20,7 +20,9 @@ mod validating;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use objects::cel::CelValue;
 use objects::meta;
+use objects::typed::DecodeError;
 use serde_json::{Value, json};
 use state::{Key, State};
 
@@ -62,7 +64,9 @@ impl Default for AdmissionPolicies {
 impl AdmissionPolicies {
     /// Returns whether the rules of a policy that has a binding cover such writes. It compiles no expression.
     pub(crate) fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
-        [&self.mutating, &self.validating].iter().any(|cache| !cache.candidates(target, state).is_empty())
+        [&self.mutating, &self.validating]
+            .iter()
+            .any(|cache| !cache.candidates(target, state).is_ok_and(|found| found.is_empty()))
     }
 
     /// Applies the matching MutatingAdmissionPolicies to the request's object, in the order of their names.
@@ -73,7 +77,7 @@ impl AdmissionPolicies {
         if request.object().is_none() {
             return Ok(());
         }
-        let invocations = self.mutating.invocations(request).await;
+        let invocations = self.mutating.invocations(request).await.map_err(AdmissionError::unreadable)?;
         mutating::dispatch(invocations, request).await
     }
 
@@ -83,7 +87,7 @@ impl AdmissionPolicies {
     /// # Errors
     /// Returns the first denial.
     pub(crate) async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
-        let invocations = self.validating.invocations(request).await;
+        let invocations = self.validating.invocations(request).await.map_err(AdmissionError::unreadable)?;
         validating::dispatch(invocations, request).await
     }
 }
@@ -107,6 +111,8 @@ struct PolicyInvocation {
     /// The API version in which the policy sees the object.
     version: GroupVersion,
     parameter: PolicyParameter,
+    /// The request's Namespace, or null for a cluster-scoped object.
+    namespace: CelValue,
 }
 
 /// A policy's rejection of a request.
@@ -132,31 +138,34 @@ impl CompiledPolicyCache {
     }
 
     /// Returns the policies whose rules cover such writes and that have a binding, in the order of their names.
-    fn candidates(&self, target: &AdmissionTarget<'_>, state: &State) -> Vec<PolicyWithBindings> {
+    fn candidates(&self, target: &AdmissionTarget<'_>, state: &State) -> Result<Vec<PolicyWithBindings>, DecodeError> {
         if is_exempt(target) {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        let mut policies = self.policies.list(state, self.policy_resource, CompiledPolicy::new);
+        let mut policies = self.policies.list(state, self.policy_resource, CompiledPolicy::new)?;
         policies.retain(|policy| policy.matcher.may_match(target));
         if policies.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        let bindings = self.bindings.list(state, self.binding_resource, CompiledPolicyBinding::new);
+        let bindings = self.bindings.list(state, self.binding_resource, CompiledPolicyBinding::new)?;
         let mut by_policy: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for binding in &bindings {
             by_policy.entry(&binding.policy_name).or_default().push(binding.clone());
         }
-        policies
-            .into_iter()
-            .filter_map(|policy| by_policy.remove(policy.name.as_str()).map(|of| (policy, of)))
-            .collect()
+        let bound =
+            policies.into_iter().filter_map(|policy| by_policy.remove(policy.name.as_str()).map(|of| (policy, of)));
+        Ok(bound.collect())
     }
 
     /// Returns the invocations that match a request. A misconfigured policy or binding yields a denial in its place,
-    /// unless the failure policy is `Ignore`. One that needs a quarantined object or exceeds a limit always does.
-    async fn invocations(&self, request: &DynamicAdmissionRequest<'_>) -> Vec<Result<PolicyInvocation, PolicyDenial>> {
+    /// unless the failure policy is `Ignore`. One that needs an unreadable object or exceeds a limit always does.
+    async fn invocations(
+        &self,
+        request: &DynamicAdmissionRequest<'_>,
+    ) -> Result<Vec<Result<PolicyInvocation, PolicyDenial>>, DecodeError> {
         let (mut found, mut loader) = (Vec::new(), PolicyParameterLoader::default());
-        for (policy, bindings) in self.candidates(&request.target, request.state) {
+        let mut parsed_namespace = None;
+        for (policy, bindings) in self.candidates(&request.target, request.state)? {
             let denial = |binding: Option<&CompiledPolicyBinding>, error: &dyn std::fmt::Display| {
                 let part = if binding.is_some() { "binding" } else { "policy" };
                 let binding = binding.map(|binding| binding.name.clone());
@@ -193,20 +202,33 @@ impl CompiledPolicyCache {
             for binding in bindings {
                 let limit = MAX_INVOCATIONS.saturating_sub(found.len());
                 match loader.parameters(kind.as_ref(), &binding, request, limit).await {
-                    Ok(parameters) => found.extend(parameters.into_iter().map(|parameter| {
-                        let (policy, binding, version) = (policy.clone(), binding.clone(), version.clone());
-                        Ok(PolicyInvocation { policy, binding, version, parameter })
-                    })),
-                    Err(parameters::PolicyParameterError::Quarantined(error)) => {
+                    Ok(parameters) => {
+                        for parameter in parameters {
+                            let namespace =
+                                parsed_namespace.get_or_insert_with(|| namespace_variable(request)).clone()?;
+                            found.push(Ok(PolicyInvocation {
+                                policy: policy.clone(),
+                                binding: binding.clone(),
+                                version: version.clone(),
+                                parameter,
+                                namespace,
+                            }));
+                        }
+                    }
+                    Err(error) if error.is_unreadable() || error.is_limit() => {
                         found.push(denial(Some(&*binding), &error))
                     }
-                    Err(error) if error.is_limit() => found.push(denial(Some(&*binding), &error)),
                     Err(error) => found.extend(misconfigured(Some(&*binding), &error)),
                 }
             }
         }
-        found
+        Ok(found)
     }
+}
+
+/// Returns the CEL variable `namespaceObject` of a request.
+fn namespace_variable(request: &DynamicAdmissionRequest<'_>) -> Result<CelValue, DecodeError> {
+    Ok(request.namespace_object()?.map_or_else(CelValue::null, |namespace| CelValue::from_json(&namespace)))
 }
 
 /// Returns whether a request is for a policy or a binding, which no policy sees.

@@ -121,7 +121,7 @@ fn mutate(
     evaluator: &mut PolicyEvaluator,
 ) -> Result<Option<Value>, PolicyMutationError> {
     let (PolicyMutation::ApplyConfiguration(expression) | PolicyMutation::JsonPatch(expression)) = mutation;
-    let activation = evaluator.activation(invocation, attributes, request);
+    let activation = invocation.activation(attributes, request);
     let patch = evaluator.evaluate(expression, &activation, &mut CostBudget::per_request())?;
     let patch = patch.to_json().map_err(PolicyMutationError::TypeMismatch)?;
     let (object, schema) = (&attributes.object, MutatedObjectSchema::of(invocation, request));

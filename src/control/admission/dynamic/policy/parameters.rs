@@ -53,6 +53,9 @@ pub(crate) enum PolicyParameterError {
     /// A parameter object must not be parsed.
     #[error(transparent)]
     Quarantined(#[from] Quarantined),
+    /// The record of a parameter object is damaged.
+    #[error("a parameter {0}")]
+    Damaged(#[from] objects::typed::DecodeError),
     /// Neither the binding nor the request has the namespace in which to look.
     #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
     MissingNamespace,
@@ -74,6 +77,11 @@ pub(crate) enum PolicyParameterError {
 }
 
 impl PolicyParameterError {
+    /// Returns whether a parameter exists, but its record cannot be parsed.
+    pub(super) fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Quarantined(_) | Self::Damaged(_) | Self::Encrypted(EncryptionError::Unreadable(_)))
+    }
+
     /// Returns whether the cause is a limit that Kubernetes does not have, which a client can reach on purpose.
     pub(super) fn is_limit(&self) -> bool {
         matches!(self, Self::TooMany | Self::Conversion(ConversionError::Overloaded(_)))
@@ -227,7 +235,7 @@ async fn read(
     let mut objects = Vec::with_capacity(records.len());
     for (key, stored) in records {
         quarantine::check(request.state, key)?;
-        let mut object = record::parse(&*encryption::decrypt_record(stored, request.settings.encryptor.as_deref())?);
+        let mut object = record::parse(&*encryption::decrypt_record(stored, request.settings.encryptor.as_deref())?)?;
         if let Some(served) = resource.served_version {
             served.convert_from_storage(&mut object);
         }

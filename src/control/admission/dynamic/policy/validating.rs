@@ -62,8 +62,7 @@ fn evaluate(
         Ok(false) => return,
         Err(error) => return report.add_error(invocation, 0, &error),
     }
-    let (expressions, activation) =
-        (invocation.policy.expressions(), evaluator.activation(invocation, attributes, request));
+    let (expressions, activation) = (invocation.policy.expressions(), invocation.activation(attributes, request));
     let mut budget = CostBudget::per_request();
     for (index, validation) in expressions.validations.iter().enumerate() {
         match evaluator.evaluate(&validation.expression, &activation, &mut budget) {

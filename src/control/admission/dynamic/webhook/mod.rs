@@ -165,27 +165,29 @@ impl AdmissionWebhooks {
         phase: AdmissionWebhookPhase,
         target: &AdmissionTarget<'_>,
         state: &State,
-    ) -> Vec<Arc<Vec<AdmissionWebhook>>> {
+    ) -> Result<Vec<Arc<Vec<AdmissionWebhook>>>, AdmissionError> {
         if target.kind.group == GROUP {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let cache = if phase == AdmissionWebhookPhase::Mutating { &self.mutating } else { &self.validating };
-        cache.list(state, phase.resource(), |configuration| {
+        let configurations = cache.list(state, phase.resource(), |configuration| {
             let webhooks = meta::list(configuration, &["webhooks"]).iter();
             webhooks.map(|webhook| AdmissionWebhook::compile(phase, configuration, webhook)).collect()
-        })
+        });
+        configurations.map_err(AdmissionError::unreadable)
     }
 
     /// Returns whether the rules of any webhook may select such a request.
     pub fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
         [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating].into_iter().any(|phase| {
-            flatten(&self.configurations(phase, target, state)).iter().any(|webhook| webhook.matcher.may_match(target))
+            let Ok(configurations) = self.configurations(phase, target, state) else { return true };
+            flatten(&configurations).iter().any(|webhook| webhook.matcher.may_match(target))
         })
     }
 
     /// Calls the mutating webhooks that are due in this pass, and applies their patches.
     pub async fn mutate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
-        let configurations = self.configurations(AdmissionWebhookPhase::Mutating, &request.target, request.state);
+        let configurations = self.configurations(AdmissionWebhookPhase::Mutating, &request.target, request.state)?;
         for (index, webhook) in flatten(&configurations).into_iter().enumerate() {
             let AdmissionWebhookId { configuration, name, .. } = &webhook.id;
             if !webhook.matcher.may_match(&request.target) {
@@ -213,7 +215,7 @@ impl AdmissionWebhooks {
 
     /// Calls the matching validating webhooks concurrently.
     pub async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
-        let configurations = self.configurations(AdmissionWebhookPhase::Validating, &request.target, request.state);
+        let configurations = self.configurations(AdmissionWebhookPhase::Validating, &request.target, request.state)?;
         let mut matching = Vec::new();
         for webhook in flatten(&configurations) {
             if let Some(matched) = webhook.matches(request).await? {
