@@ -3,9 +3,11 @@
 
 use std::sync::LazyLock;
 
+use k8s_openapi::api::core::v1::ServiceAccount;
 use objects::kinds::annotations::{
     AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS_RANGE, FENCING_OPT_IN, MIRROR,
 };
+use objects::typed::items;
 use objects::{meta, names};
 use serde_json::{Value, json};
 use state::{Key, Record, State};
@@ -41,23 +43,23 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     let key = Key::new("", "serviceaccounts", namespace, &name);
     quarantine::check(state, &key)?;
     let account = match state.get(&key) {
-        Some(account) if may_affect_pods(account) => record::parse(account).map_err(AdmissionError::unreadable)?,
-        Some(_) => Value::Null,
-        None if name == DEFAULT_ACCOUNT => Value::Null,
+        Some(account) if may_affect_pods(account) => record::decode(account).map_err(AdmissionError::unreadable)?,
+        Some(_) => ServiceAccount::default(),
+        None if name == DEFAULT_ACCOUNT => ServiceAccount::default(),
         None => {
             return Err(AdmissionError::Forbidden(format!(
                 "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
             )));
         }
     };
-    let secrets = meta::list(&account, &["imagePullSecrets"]);
+
+    let secrets = items(&account.image_pull_secrets);
     if !secrets.is_empty() && meta::list(pod, &["spec", "imagePullSecrets"]).is_empty() {
-        meta::set(pod, &["spec", "imagePullSecrets"], secrets.to_vec().into());
+        meta::set(pod, &["spec", "imagePullSecrets"], json!(secrets));
     }
-    let optional_flag = |object: &Value, path: &[&str]| meta::at(object, path).and_then(Value::as_bool);
-    let automount = optional_flag(pod, &["spec", "automountServiceAccountToken"])
-        .or_else(|| optional_flag(&account, &["automountServiceAccountToken"]))
-        .unwrap_or(true);
+
+    let of_pod = meta::at(pod, &["spec", "automountServiceAccountToken"]).and_then(Value::as_bool);
+    let automount = of_pod.or(account.automount_service_account_token).unwrap_or(true);
     if automount && request.settings.mount_tokens {
         mount_token(pod, request.seed);
     }

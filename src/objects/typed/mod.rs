@@ -98,7 +98,7 @@ typed_json! {
     core::v1 { ConfigMap, Endpoints, Event, LimitRange, Namespace, Node, PersistentVolume, PersistentVolumeClaim }
     core::v1 { Pod, ReplicationController, ResourceQuota, Secret, Service, ServiceAccount }
     core::v1 { PodSpec, PodStatus, PodTemplateSpec }
-    core::v1 { Affinity, NodeSelector, NodeStatus, PodCondition, Taint, Toleration }
+    core::v1 { Affinity, NodeSelector, NodeSpec, NodeStatus, PodCondition, Taint, Toleration }
     discovery::v1 { EndpointSlice }
     metav1 { LabelSelector, ObjectMeta, OwnerReference }
     networking::v1 { Ingress, IngressClass, NetworkPolicy }

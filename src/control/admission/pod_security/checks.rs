@@ -2,17 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use objects::{meta, names};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Capabilities, Volume};
+use objects::names;
+use objects::typed::{items, text};
 
+use super::input::{AnyContainer, CheckedPod, CommonContext};
 use super::policy::{PodSecurityLevel, PodSecurityLevelAndVersion};
-
-/// The metadata and spec of a pod or pod template, as the Pod Security checks read them.
-#[derive(Clone, Copy)]
-pub struct PodSecurityCheckInput<'a> {
-    metadata: &'a Value,
-    spec: &'a Value,
-}
 
 /// A pod's violation of one Pod Security check.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,20 +25,14 @@ struct PodSecurityCheck {
     /// The minor version from which the `restricted` level replaces this check with a stricter one.
     replaced_from: Option<u32>,
     /// Evaluates a pod under the rules of the given minor version.
-    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
+    evaluate: fn(&CheckedPod, u32) -> Option<PodSecurityViolation>,
 }
 
-const fn baseline(
-    since: u32,
-    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
-) -> PodSecurityCheck {
+const fn baseline(since: u32, evaluate: fn(&CheckedPod, u32) -> Option<PodSecurityViolation>) -> PodSecurityCheck {
     PodSecurityCheck { level: PodSecurityLevel::Baseline, since, replaced_from: None, evaluate }
 }
 
-const fn restricted(
-    since: u32,
-    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
-) -> PodSecurityCheck {
+const fn restricted(since: u32, evaluate: fn(&CheckedPod, u32) -> Option<PodSecurityViolation>) -> PodSecurityCheck {
     PodSecurityCheck { level: PodSecurityLevel::Restricted, since, replaced_from: None, evaluate }
 }
 
@@ -76,7 +65,7 @@ const WINDOWS_EXEMPT_SINCE: u32 = 25;
 const USER_NAMESPACES_RELAXED_SINCE: u32 = 35;
 
 /// Returns a pod's violations of a Pod Security Standard.
-pub fn violations(standard: PodSecurityLevelAndVersion, pod: PodSecurityCheckInput<'_>) -> Vec<PodSecurityViolation> {
+pub fn violations(standard: PodSecurityLevelAndVersion, pod: &CheckedPod) -> Vec<PodSecurityViolation> {
     let PodSecurityLevelAndVersion { level, minor } = standard;
     let minor = minor.unwrap_or(u32::MAX);
     let applies = |check: &&PodSecurityCheck| {
@@ -86,51 +75,44 @@ pub fn violations(standard: PodSecurityLevelAndVersion, pod: PodSecurityCheckInp
     CHECKS.iter().filter(applies).filter_map(|check| (check.evaluate)(pod, minor)).collect()
 }
 
-impl<'a> PodSecurityCheckInput<'a> {
-    /// Borrows the `metadata` and `spec` of a pod or pod template.
-    pub fn from_object(object: &'a Value) -> Self {
-        Self { metadata: &object["metadata"], spec: &object["spec"] }
-    }
-
-    fn containers(self) -> impl Iterator<Item = &'a Value> {
-        ["initContainers", "containers", "ephemeralContainers"]
-            .into_iter()
-            .flat_map(move |of| meta::list(self.spec, &[of]))
-    }
-
+impl CheckedPod {
     /// Returns the names of the containers that match a predicate.
-    fn matching_containers(self, mut predicate: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
-        self.containers()
-            .filter(|container| predicate(container))
-            .map(|container| meta::text(container, &["name"]))
-            .collect()
+    fn matching_containers<'a>(&'a self, mut predicate: impl FnMut(AnyContainer<'a>) -> bool) -> Vec<&'a str> {
+        self.containers().filter(|container| predicate(*container)).map(|container| container.name).collect()
+    }
+
+    /// Returns the names of the containers that neither set a field of the security context nor inherit it.
+    fn containers_without(&self, is_set: impl Fn(CommonContext<'_>) -> bool) -> Vec<&str> {
+        if is_set(self.context()) {
+            return Vec::new();
+        }
+        self.matching_containers(|container| !is_set(container.context()))
     }
 
     /// Describes whose security context matches a predicate: `pod`, `containers "a", "b"`, both or neither.
-    fn matching_contexts(self, mut predicate: impl FnMut(&'a Value) -> bool) -> Vec<String> {
+    fn matching_contexts<'a>(&'a self, mut predicate: impl FnMut(CommonContext<'a>) -> bool) -> Vec<String> {
         let mut setters = Vec::new();
-        if predicate(security_context(self.spec)) {
+        if predicate(self.context()) {
             setters.push("pod".to_owned());
         }
-        let containers = self.matching_containers(|container| predicate(security_context(container)));
+        let containers = self.matching_containers(|container| predicate(container.context()));
         if !containers.is_empty() {
             setters.push(format_names("container", &containers));
         }
         setters
     }
 
-    fn is_windows(self, minor: u32) -> bool {
-        minor >= WINDOWS_EXEMPT_SINCE && meta::text(self.spec, &["os", "name"]) == "windows"
+    fn is_windows(&self, minor: u32) -> bool {
+        minor >= WINDOWS_EXEMPT_SINCE && self.spec.os.as_ref().is_some_and(|os| os.name == "windows")
     }
 
-    fn has_user_namespace(self, minor: u32) -> bool {
-        minor >= USER_NAMESPACES_RELAXED_SINCE && self.spec["hostUsers"] == false
+    fn has_user_namespace(&self, minor: u32) -> bool {
+        minor >= USER_NAMESPACES_RELAXED_SINCE && self.spec.host_users == Some(false)
     }
 }
 
-/// Returns the `securityContext` of a pod spec or a container.
-fn security_context(of: &Value) -> &Value {
-    &of["securityContext"]
+fn capabilities(container: AnyContainer<'_>) -> Option<&Capabilities> {
+    container.security_context?.capabilities.as_ref()
 }
 
 fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
@@ -160,11 +142,11 @@ fn context_violation(reason: &'static str, setters: &[String], what: &str) -> Op
 
 /// Returns whether an AppArmor or seccomp profile is neither `RuntimeDefault` nor `Localhost`, and if so adds its type
 /// to `types`.
-fn is_forbidden_profile<'a>(profile: &'a Value, types: &mut BTreeSet<&'a str>) -> bool {
+fn is_forbidden_profile<'a>(kind: &'a str, localhost_profile: &str, types: &mut BTreeSet<&'a str>) -> bool {
     // Kubernetes accepts `localhostProfile: unconfined`, although it has the effect of the type `Unconfined`.
-    let is_unconfined = names::is_unconfined_profile(meta::text(profile, &["localhostProfile"]));
-    let kind = if is_unconfined { "Unconfined" } else { meta::text(profile, &["type"]) };
-    let is_forbidden = !profile.is_null() && !matches!(kind, "RuntimeDefault" | "Localhost");
+    let is_unconfined = names::is_unconfined_profile(localhost_profile);
+    let kind = if is_unconfined { "Unconfined" } else { kind };
+    let is_forbidden = !matches!(kind, "RuntimeDefault" | "Localhost");
     if is_forbidden {
         types.insert(kind);
     }
@@ -173,12 +155,11 @@ fn is_forbidden_profile<'a>(profile: &'a Value, types: &mut BTreeSet<&'a str>) -
 
 /// Returns the pod's relevant annotations that have a forbidden value, formatted as `name="value"`.
 fn forbidden_annotations(
-    pod: PodSecurityCheckInput<'_>,
+    pod: &CheckedPod,
     is_relevant: impl Fn(&str) -> bool,
     is_allowed: impl Fn(&str) -> bool,
 ) -> Vec<String> {
-    let all = meta::strings(pod.metadata, &["annotations"]);
-    let bad = all.iter().filter(|(name, value)| is_relevant(name) && !is_allowed(value));
+    let bad = pod.annotations.iter().filter(|(name, value)| is_relevant(name) && !is_allowed(value));
     bad.map(|(name, value)| format!("{name}={value:?}")).collect()
 }
 
@@ -187,10 +168,13 @@ fn is_local_profile(value: &str) -> bool {
     value.strip_prefix("localhost/").is_some_and(|name| !names::is_unconfined_profile(name))
 }
 
-fn app_armor(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn app_armor(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
     const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
     let mut types = BTreeSet::new();
-    let mut setters = pod.matching_contexts(|context| is_forbidden_profile(&context["appArmorProfile"], &mut types));
+    let mut setters = pod.matching_contexts(|context| {
+        let Some(profile) = context.app_armor_profile else { return false };
+        is_forbidden_profile(&profile.type_, text(&profile.localhost_profile), &mut types)
+    });
     let is_allowed = |value: &str| matches!(value, "" | "runtime/default") || is_local_profile(value);
     let annotations = forbidden_annotations(pod, |name| name.starts_with(ANNOTATION), is_allowed);
     if !annotations.is_empty() {
@@ -202,10 +186,11 @@ fn app_armor(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolat
 }
 
 /// Describes the capabilities that containers add beyond the allowed ones.
-fn forbidden_capabilities(pod: PodSecurityCheckInput<'_>, allowed: &[&str]) -> Option<String> {
+fn forbidden_capabilities(pod: &CheckedPod, allowed: &[&str]) -> Option<String> {
     let mut added = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
-        let all = meta::list(security_context(container), &["capabilities", "add"]).iter().filter_map(Value::as_str);
+        let Some(capabilities) = capabilities(container) else { return false };
+        let all = items(&capabilities.add).iter().map(String::as_str);
         let forbidden: Vec<&str> = all.filter(|capability| !allowed.contains(capability)).collect();
         added.extend(forbidden.iter().copied());
         !forbidden.is_empty()
@@ -214,7 +199,7 @@ fn forbidden_capabilities(pod: PodSecurityCheckInput<'_>, allowed: &[&str]) -> O
     container_violation("", &containers, &what).map(|violation| violation.detail)
 }
 
-fn added_capabilities(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn added_capabilities(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
     const DEFAULT: &[&str] = &[
         "AUDIT_WRITE",
         "CHOWN",
@@ -234,12 +219,12 @@ fn added_capabilities(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecur
         .map(|detail| PodSecurityViolation { reason: "non-default capabilities", detail })
 }
 
-fn dropped_capabilities(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn dropped_capabilities(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
     let keeping = pod.matching_containers(|container| {
-        !meta::list(security_context(container), &["capabilities", "drop"]).iter().any(|capability| capability == "ALL")
+        !capabilities(container).is_some_and(|capabilities| items(&capabilities.drop).iter().any(|name| name == "ALL"))
     });
     let kept = container_violation("", &keeping, "must set securityContext.capabilities.drop=[\"ALL\"]");
     let details: Vec<String> = kept
@@ -251,60 +236,69 @@ fn dropped_capabilities(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<Po
         .then(|| PodSecurityViolation { reason: "unrestricted capabilities", detail: details.join("; ") })
 }
 
-fn host_namespaces(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    let shared = ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| meta::flag(pod.spec, &[*field]));
-    let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
+fn host_namespaces(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
+    let fields =
+        [("hostNetwork", pod.spec.host_network), ("hostPID", pod.spec.host_pid), ("hostIPC", pod.spec.host_ipc)];
+    let shared = fields.into_iter().filter(|(_, is_shared)| *is_shared == Some(true));
+    let shared: Vec<String> = shared.map(|(field, _)| format!("{field}=true")).collect();
     (!shared.is_empty()).then(|| PodSecurityViolation { reason: "host namespaces", detail: shared.join(", ") })
 }
 
-fn host_paths(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    let volumes = meta::list(pod.spec, &["volumes"]).iter().filter(|volume| meta::at(volume, &["hostPath"]).is_some());
-    let names: Vec<&str> = volumes.map(|volume| meta::text(volume, &["name"])).collect();
+fn host_paths(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
+    let volumes = items(&pod.spec.volumes).iter().filter(|volume| volume.host_path.is_some());
+    let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
     (!names.is_empty())
         .then(|| PodSecurityViolation { reason: "hostPath volumes", detail: format_names("volume", &names) })
 }
 
-fn volume_types(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    const ALLOWED: &[&str] = &[
-        "configMap",
-        "csi",
-        "downwardAPI",
-        "emptyDir",
-        "ephemeral",
-        "image",
-        "persistentVolumeClaim",
-        "projected",
-        "secret",
+/// Returns the type of a volume, unless the `restricted` level allows it.
+fn restricted_type(volume: &Volume) -> Option<&'static str> {
+    let is_allowed = volume.config_map.is_some()
+        || volume.csi.is_some()
+        || volume.downward_api.is_some()
+        || volume.empty_dir.is_some()
+        || volume.ephemeral.is_some()
+        || volume.image.is_some()
+        || volume.persistent_volume_claim.is_some()
+        || volume.projected.is_some()
+        || volume.secret.is_some();
+    if is_allowed {
+        return None;
+    }
+
+    let known = [
+        ("hostPath", volume.host_path.is_some()),
+        ("gcePersistentDisk", volume.gce_persistent_disk.is_some()),
+        ("awsElasticBlockStore", volume.aws_elastic_block_store.is_some()),
+        ("gitRepo", volume.git_repo.is_some()),
+        ("nfs", volume.nfs.is_some()),
+        ("iscsi", volume.iscsi.is_some()),
+        ("glusterfs", volume.glusterfs.is_some()),
+        ("rbd", volume.rbd.is_some()),
+        ("flexVolume", volume.flex_volume.is_some()),
+        ("cinder", volume.cinder.is_some()),
+        ("cephfs", volume.cephfs.is_some()),
+        ("flocker", volume.flocker.is_some()),
+        ("fc", volume.fc.is_some()),
+        ("azureFile", volume.azure_file.is_some()),
+        ("vsphereVolume", volume.vsphere_volume.is_some()),
+        ("quobyte", volume.quobyte.is_some()),
+        ("azureDisk", volume.azure_disk.is_some()),
+        ("photonPersistentDisk", volume.photon_persistent_disk.is_some()),
+        ("portworxVolume", volume.portworx_volume.is_some()),
+        ("scaleIO", volume.scale_io.is_some()),
+        ("storageos", volume.storageos.is_some()),
     ];
-    const KNOWN: &[&str] = &[
-        "hostPath",
-        "gcePersistentDisk",
-        "awsElasticBlockStore",
-        "gitRepo",
-        "nfs",
-        "iscsi",
-        "glusterfs",
-        "rbd",
-        "flexVolume",
-        "cinder",
-        "cephfs",
-        "flocker",
-        "fc",
-        "azureFile",
-        "vsphereVolume",
-        "quobyte",
-        "azureDisk",
-        "photonPersistentDisk",
-        "portworxVolume",
-        "scaleIO",
-        "storageos",
-    ];
-    let (mut names, mut types) = (Vec::new(), BTreeSet::new());
-    for volume in meta::list(pod.spec, &["volumes"]) {
-        let has = |kind: &str| meta::at(volume, &[kind]).is_some();
-        if !ALLOWED.iter().any(|kind| has(kind)) {
-            names.push(meta::text(volume, &["name"]));
-            types.insert(KNOWN.iter().copied().find(|kind| has(kind)).unwrap_or("unknown"));
+    Some(known.into_iter().find(|(_, is_set)| *is_set).map_or("unknown", |(kind, _)| kind))
+}
+
+fn volume_types(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
+    let mut names = Vec::new();
+    let mut types = BTreeSet::new();
+    for volume in items(&pod.spec.volumes) {
+        if let Some(kind) = restricted_type(volume) {
+            names.push(volume.name.as_str());
+            types.insert(kind);
         }
     }
     let detail = || {
@@ -314,10 +308,10 @@ fn volume_types(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityVio
     (!names.is_empty()).then(|| PodSecurityViolation { reason: "restricted volume types", detail: detail() })
 }
 
-fn host_ports(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn host_ports(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
     let mut ports = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
-        let all = meta::list(container, &["ports"]).iter().filter_map(|port| meta::int(port, &["hostPort"]));
+        let all = container.ports.iter().filter_map(|port| port.host_port);
         let taken: Vec<String> = all.filter(|port| *port != 0).map(|port| port.to_string()).collect();
         let takes = !taken.is_empty();
         ports.extend(taken);
@@ -328,22 +322,31 @@ fn host_ports(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViola
     container_violation("hostPort", &containers, &format!("{uses} {what} {ports}"))
 }
 
+/// Returns the hosts that a container's probes and lifecycle hooks name.
+fn handler_hosts(container: AnyContainer<'_>) -> Vec<&str> {
+    let probes = container.probes.into_iter().flatten().map(|probe| (&probe.http_get, &probe.tcp_socket));
+    let hooks = container.lifecycle.into_iter().flat_map(|lifecycle| [&lifecycle.post_start, &lifecycle.pre_stop]);
+    let hooks = hooks.flatten().map(|hook| (&hook.http_get, &hook.tcp_socket));
+
+    let mut hosts = Vec::new();
+    for (http_get, tcp_socket) in probes.chain(hooks) {
+        if let Some(action) = http_get {
+            hosts.push(text(&action.host));
+        }
+        if let Some(action) = tcp_socket {
+            hosts.push(text(&action.host));
+        }
+    }
+    hosts.retain(|host| !host.is_empty());
+    hosts
+}
+
 /// Forbids a `host` in probes and lifecycle hooks, which would let the pod's author send requests from the node's
 /// network.
-fn probed_hosts(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    const HANDLERS: [&[&str]; 5] = [
-        &["livenessProbe"],
-        &["readinessProbe"],
-        &["startupProbe"],
-        &["lifecycle", "postStart"],
-        &["lifecycle", "preStop"],
-    ];
+fn probed_hosts(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
     let mut hosts = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
-        let handlers = HANDLERS.iter().filter_map(|path| meta::at(container, path));
-        let named =
-            handlers.flat_map(|handler| ["httpGet", "tcpSocket"].map(|how| meta::text(handler, &[how, "host"])));
-        let named: Vec<&str> = named.filter(|host| !host.is_empty()).collect();
+        let named = handler_hosts(container);
         hosts.extend(named.iter().copied());
         !named.is_empty()
     });
@@ -353,20 +356,27 @@ fn probed_hosts(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityVio
     container_violation("probe or lifecycle host", &containers, &what)
 }
 
-fn privileged(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    let containers = pod.matching_containers(|container| meta::flag(security_context(container), &["privileged"]));
+fn privileged(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
+    let containers = pod.matching_containers(|container| {
+        container.security_context.is_some_and(|context| context.privileged == Some(true))
+    });
     container_violation("privileged", &containers, "must not set securityContext.privileged=true")
 }
 
-fn proc_mount(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn proc_mount(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if pod.has_user_namespace(minor) { None } else { masked_proc(pod, minor) }
 }
 
-fn masked_proc(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn masked_proc(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
     let mut types = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
-        let kind = meta::at(security_context(container), &["procMount"]).and_then(Value::as_str);
-        kind.filter(|kind| *kind != "Default").map(|kind| types.insert(kind)).is_some()
+        match container.security_context.and_then(|context| context.proc_mount.as_deref()) {
+            None | Some("Default") => false,
+            Some(kind) => {
+                types.insert(kind);
+                true
+            }
+        }
     });
     container_violation(
         "procMount",
@@ -375,17 +385,18 @@ fn masked_proc(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViol
     )
 }
 
-fn selinux(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn selinux(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     let (mut types, mut user, mut role) = (BTreeSet::new(), false, false);
     let setters = pod.matching_contexts(|context| {
-        let option = |name| meta::text(context, &["seLinuxOptions", name]);
-        let kind = option("type");
+        let Some(options) = context.se_linux_options else { return false };
+        let kind = text(&options.type_);
         let known = matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
             || (minor >= 31 && kind == "container_engine_t");
         if !known {
             types.insert(kind);
         }
-        let (sets_user, sets_role) = (!option("user").is_empty(), !option("role").is_empty());
+        let sets_user = !text(&options.user).is_empty();
+        let sets_role = !text(&options.role).is_empty();
         user |= sets_user;
         role |= sets_role;
         !known || sets_user || sets_role
@@ -405,7 +416,7 @@ fn selinux(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViol
 
 /// Requires a seccomp profile, if set, to be the runtime's default or a local one. Before v1.19 the check reads
 /// annotations.
-fn seccomp(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn seccomp(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if minor >= 19 {
         return forbidden_seccomp(pod);
     }
@@ -421,21 +432,23 @@ fn seccomp(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViol
     (!bad.is_empty()).then(|| PodSecurityViolation { reason: "seccompProfile", detail: detail() })
 }
 
-fn forbidden_seccomp(pod: PodSecurityCheckInput<'_>) -> Option<PodSecurityViolation> {
+fn forbidden_seccomp(pod: &CheckedPod) -> Option<PodSecurityViolation> {
     let mut types = BTreeSet::new();
-    let setters = pod.matching_contexts(|context| is_forbidden_profile(&context["seccompProfile"], &mut types));
+    let setters = pod.matching_contexts(|context| {
+        let Some(profile) = context.seccomp_profile else { return false };
+        is_forbidden_profile(&profile.type_, text(&profile.localhost_profile), &mut types)
+    });
     let what = format!("must not set securityContext.seccompProfile.type to {}", quoted(types));
     context_violation("seccompProfile", &setters, &what)
 }
 
-fn seccomp_required(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn seccomp_required(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
-    let unset = |of: &Value| security_context(of)["seccompProfile"].is_null();
     let rule = "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
     forbidden_seccomp(pod).or_else(|| {
-        let containers = if unset(pod.spec) { pod.matching_containers(unset) } else { Vec::new() };
+        let containers = pod.containers_without(|context| context.seccomp_profile.is_some());
         pod_or(container_violation("seccompProfile", &containers, rule))
     })
 }
@@ -448,7 +461,7 @@ fn pod_or(violation: Option<PodSecurityViolation>) -> Option<PodSecurityViolatio
     })
 }
 
-fn sysctls(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn sysctls(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     /// The sysctls that affect only the pod, each with the minor version from which it is allowed.
     const SAFE: &[(&str, u32)] = &[
         ("kernel.shm_rmid_forced", 0),
@@ -464,45 +477,46 @@ fn sysctls(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViol
         ("net.ipv4.tcp_rmem", 32),
         ("net.ipv4.tcp_wmem", 32),
     ];
-    let all = meta::list(security_context(pod.spec), &["sysctls"]).iter().map(|sysctl| meta::text(sysctl, &["name"]));
+    let all = items(&pod.spec.security_context.as_ref()?.sysctls).iter().map(|sysctl| sysctl.name.as_str());
     let unsafe_ones = all.filter(|name| !SAFE.iter().any(|(safe, since)| safe == name && *since <= minor));
     let unsafe_ones: Vec<&str> = unsafe_ones.collect();
     (!unsafe_ones.is_empty())
         .then(|| PodSecurityViolation { reason: "forbidden sysctls", detail: unsafe_ones.join(", ") })
 }
 
-fn host_process(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
-    let setters = pod.matching_contexts(|context| meta::flag(context, &["windowsOptions", "hostProcess"]));
+fn host_process(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
+    let setters = pod
+        .matching_contexts(|context| context.windows_options.is_some_and(|options| options.host_process == Some(true)));
     context_violation("hostProcess", &setters, "must not set securityContext.windowsOptions.hostProcess=true")
 }
 
-fn privilege_escalation(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn privilege_escalation(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
-    let containers =
-        pod.matching_containers(|container| security_context(container)["allowPrivilegeEscalation"] != false);
+    let containers = pod.matching_containers(|container| {
+        container.security_context.and_then(|context| context.allow_privilege_escalation) != Some(false)
+    });
     let what = "must set securityContext.allowPrivilegeEscalation=false";
     container_violation("allowPrivilegeEscalation != false", &containers, what)
 }
 
-fn non_root(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn non_root(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     const REASON: &str = "runAsNonRoot != true";
     if pod.has_user_namespace(minor) {
         return None;
     }
-    let setters = pod.matching_contexts(|context| context["runAsNonRoot"] == false);
+    let setters = pod.matching_contexts(|context| context.run_as_non_root == Some(false));
     context_violation(REASON, &setters, "must not set securityContext.runAsNonRoot=false").or_else(|| {
-        let unset = |of: &Value| security_context(of)["runAsNonRoot"].is_null();
-        let containers = if unset(pod.spec) { pod.matching_containers(unset) } else { Vec::new() };
+        let containers = pod.containers_without(|context| context.run_as_non_root.is_some());
         pod_or(container_violation(REASON, &containers, "must set securityContext.runAsNonRoot=true"))
     })
 }
 
-fn root_user(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn root_user(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
     if pod.has_user_namespace(minor) {
         return None;
     }
-    let setters = pod.matching_contexts(|context| context["runAsUser"] == 0);
+    let setters = pod.matching_contexts(|context| context.run_as_user == Some(0));
     context_violation("runAsUser=0", &setters, "must not set runAsUser=0")
 }

@@ -13,17 +13,19 @@
 //! are not affected.
 
 mod checks;
+mod input;
 mod policy;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::input::CheckedPod;
 use objects::{FieldError, meta};
 use serde_json::Value;
 use state::{Key, State};
 
-use self::checks::{PodSecurityCheckInput, PodSecurityViolation, violations};
+use self::checks::{PodSecurityViolation, violations};
 use self::policy::{NamespacePodSecurityModes, PodSecurityLevel, PodSecurityLevelAndVersion};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
 use crate::object::record;
@@ -68,7 +70,7 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
     if enforced.level == PodSecurityLevel::Privileged {
         return Ok(());
     }
-    match describe_violations(enforced, PodSecurityCheckInput::from_object(request.object)) {
+    match describe_violations(enforced, &CheckedPod::decode(request.object)?) {
         None => Ok(()),
         Some(reason) => Err(AdmissionError::Forbidden(format!("violates {reason}"))),
     }
@@ -79,7 +81,7 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let (group, resource) = request.kind.resource();
     let object = &*request.object;
     if (group, resource) == ("", "pods") {
-        return pod_diagnostics(request, PodSecurityCheckInput::from_object(object), true, state);
+        return pod_diagnostics(request, object, true, state);
     }
     if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
         return AdmissionWarningsAndAnnotations::default();
@@ -92,14 +94,14 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     }
     let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
     match template.and_then(|(_, path)| meta::at(object, path)) {
-        Some(template) => pod_diagnostics(request, PodSecurityCheckInput::from_object(template), false, state),
+        Some(template) => pod_diagnostics(request, template, false, state),
         None => AdmissionWarningsAndAnnotations::default(),
     }
 }
 
 fn pod_diagnostics(
     request: &AdmissionRequest<'_>,
-    pod: PodSecurityCheckInput<'_>,
+    pod: &Value,
     enforced: bool,
     state: &State,
 ) -> AdmissionWarningsAndAnnotations {
@@ -116,15 +118,26 @@ fn pod_diagnostics(
     if enforced {
         result.audit_annotations.push((ENFORCE_POLICY_ANNOTATION.into(), policy.enforce.to_string()));
     }
-    let violates = |standard| describe_violations(standard, pod).map(|reason| format!("would violate {reason}"));
-    result.audit_annotations.extend(violates(policy.audit).map(|reason| (AUDIT_VIOLATIONS_ANNOTATION.into(), reason)));
-    result.warnings.extend(violates(policy.warn));
+
+    let pod = match CheckedPod::decode(pod) {
+        Ok(pod) => pod,
+        Err(error) => {
+            result.audit_annotations.push((ERROR_ANNOTATION.into(), format!("The pod's spec {error}")));
+            return result;
+        }
+    };
+    if let Some(reason) = describe_violations(policy.audit, &pod) {
+        result.audit_annotations.push((AUDIT_VIOLATIONS_ANNOTATION.into(), format!("would violate {reason}")));
+    }
+    if let Some(reason) = describe_violations(policy.warn, &pod) {
+        result.warnings.push(format!("would violate {reason}"));
+    }
     result
 }
 
 /// Describes a pod's violations of a standard, such as `PodSecurity "baseline:latest": host namespaces
 /// (hostNetwork=true)`. Returns `None` if there are none.
-fn describe_violations(standard: PodSecurityLevelAndVersion, pod: PodSecurityCheckInput<'_>) -> Option<String> {
+fn describe_violations(standard: PodSecurityLevelAndVersion, pod: &CheckedPod) -> Option<String> {
     let found = violations(standard, pod);
     let messages: Vec<String> =
         found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
@@ -178,11 +191,8 @@ fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String>
     // Group the pods by their violations, with the first pod name and a count for each group.
     let mut violating: BTreeMap<String, (&str, usize)> = BTreeMap::new();
     for (key, pod) in pods.iter().take(MAX_CHECKED_PODS) {
-        let reasons: Vec<&str> = match record::parse(pod) {
-            Ok(pod) => violations(now, PodSecurityCheckInput::from_object(&pod))
-                .iter()
-                .map(|violation| violation.reason)
-                .collect(),
+        let reasons: Vec<&str> = match record::parse(pod).and_then(|pod| CheckedPod::decode(&pod)) {
+            Ok(pod) => violations(now, &pod).iter().map(|violation| violation.reason).collect(),
             Err(_) => vec!["cannot be read"],
         };
         if !reasons.is_empty() {

@@ -141,7 +141,7 @@ fn each_standard_reports_its_violations() {
         ),
     ] {
         let want = if want.is_empty() { None } else { Some(format!("PodSecurity \"{by}\": {want}")) };
-        assert_eq!(describe_violations(standard(by), PodSecurityCheckInput::from_object(&pod)), want, "{by} {pod}");
+        assert_eq!(describe_violations(standard(by), &CheckedPod::decode(&pod).expect("a pod")), want, "{by} {pod}");
     }
 }
 
@@ -224,6 +224,18 @@ fn pods_are_rejected_and_templates_get_warnings() {
 }
 
 #[test]
+fn a_pod_that_cannot_be_decoded_is_rejected_only_where_a_standard_is_enforced() {
+    for (level, is_allowed) in [("baseline", false), ("privileged", true)] {
+        let mut world = ControllerTestHarness::new();
+        world.create("", "namespaces", shop(&[("enforce", level)]));
+
+        let (result, _) = admit(&world, ("", "pods", ""), pod(json!({"hostPID": "true"}), json!({})), None);
+
+        assert_eq!(result.is_ok(), is_allowed, "{level}: {result:?}");
+    }
+}
+
+#[test]
 fn pods_of_controllers_are_rejected_with_a_condition() {
     let mut world = ControllerTestHarness::with_nodes(1);
     world.create("", "namespaces", shop(&[("enforce", "baseline")]));
@@ -287,7 +299,7 @@ fn namespace_labels_are_validated_and_violating_pods_reported() {
 fn a_localhost_profile_named_unconfined_is_forbidden() {
     for level in [PodSecurityLevel::Baseline, PodSecurityLevel::Restricted] {
         let is_allowed = |pod: &Value| {
-            violations(PodSecurityLevelAndVersion { level, minor: None }, PodSecurityCheckInput::from_object(pod))
+            violations(PodSecurityLevelAndVersion { level, minor: None }, &CheckedPod::decode(pod).expect("a pod"))
                 .is_empty()
         };
         for (name, expected) in [("unconfined", false), (":ns:unconfined", false), ("profiles/web", true)] {

@@ -4,7 +4,9 @@
 //! Every create and update of the four RBAC kinds is checked after validation. Deletions only remove permissions and
 //! are not checked.
 
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use objects::meta;
+use objects::typed::{DecodeError, JsonConvertibleApiType as _, items};
 use serde_json::Value;
 
 use super::rule::{WILDCARD, quoted};
@@ -12,7 +14,6 @@ use super::{
     CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES, RbacIndex, RbacPolicyRule, RoleRef, covers,
 };
 use crate::auth::authorizer::{AuthorizationAttributes, MASTERS_GROUP, UserIdentity};
-use crate::object::json;
 
 /// A create or update of a role or binding, as input to the escalation check.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +42,13 @@ pub enum RbacEscalationError {
     NotFound(String),
 }
 
+impl From<DecodeError> for RbacEscalationError {
+    /// Rejects an object whose permissions are unknown.
+    fn from(error: DecodeError) -> Self {
+        Self::Forbidden(error.to_string())
+    }
+}
+
 /// Checks that a write of a role or binding grants no permission that its user lacks.
 ///
 /// # Errors
@@ -61,9 +69,13 @@ fn check_role(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), Rba
     if is_allowed(write.user, index, "escalate", (write.resource, namespace, write.name)) {
         return Ok(());
     }
-    confirm_no_escalation(write.user, namespace, &rules(write.object), index)?;
-    let aggregates = |role: &Value| !json::items(role, "aggregationRule.clusterRoleSelectors").is_empty();
-    if aggregates(write.object) || write.old.is_some_and(aggregates) {
+
+    let role = decode_role(write.resource, write.object)?;
+    let rules = Vec::from_iter(items(&role.rules).iter().map(RbacPolicyRule::from));
+    confirm_no_escalation(write.user, namespace, &rules, index)?;
+
+    let old = write.old.map(|old| decode_role(write.resource, old)).transpose()?;
+    if is_aggregated(&role) || old.as_ref().is_some_and(is_aggregated) {
         // An aggregated role could gain any permission, so the user must hold all of them.
         confirm_no_escalation(write.user, namespace, &full_authority(), index).map_err(|_| {
             RbacEscalationError::Forbidden("must have cluster-admin privileges to use the aggregationRule".to_owned())
@@ -74,7 +86,12 @@ fn check_role(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), Rba
 
 fn check_binding(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), RbacEscalationError> {
     let namespace = meta::namespace(write.object);
-    let role: RoleRef = serde_json::from_value(write.object["roleRef"].clone()).unwrap_or_default();
+    let reference = match write.resource {
+        ROLE_BINDINGS => RoleBinding::from_json(write.object)?.role_ref,
+        _ => ClusterRoleBinding::from_json(write.object)?.role_ref,
+    };
+    let role = RoleRef { kind: reference.kind, name: reference.name };
+
     let resource = match role.kind.as_str() {
         "Role" => Some(ROLES),
         "ClusterRole" => Some(CLUSTER_ROLES),
@@ -131,8 +148,17 @@ fn confirm_no_escalation(
     Err(RbacEscalationError::Forbidden(message))
 }
 
-fn rules(role: &Value) -> Vec<RbacPolicyRule> {
-    serde_json::from_value(role["rules"].clone()).unwrap_or_default()
+/// Decodes a ClusterRole, or a Role as a ClusterRole without an aggregation rule.
+fn decode_role(resource: &str, object: &Value) -> Result<ClusterRole, DecodeError> {
+    if resource == CLUSTER_ROLES {
+        return ClusterRole::from_json(object);
+    }
+    let Role { metadata, rules } = Role::from_json(object)?;
+    Ok(ClusterRole { metadata, rules, aggregation_rule: None })
+}
+
+fn is_aggregated(role: &ClusterRole) -> bool {
+    role.aggregation_rule.as_ref().is_some_and(|rule| !items(&rule.cluster_role_selectors).is_empty())
 }
 
 fn full_authority() -> [RbacPolicyRule; 2] {
@@ -259,6 +285,16 @@ mod tests {
         ] {
             let found = check_as(user, resource, &object(namespace, body), None);
             assert_eq!(found.err(), expected, "{user} {resource} {namespace}");
+        }
+    }
+
+    #[test]
+    fn a_null_or_malformed_list_does_not_hide_the_rules_of_a_role() {
+        for (names, expected) in [(Value::Null, GRANT), (json!(1), "cannot be decoded as Role")] {
+            let rule = json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"], "resourceNames": names});
+            let role = object("ns", &json!({"rules": [rule]}));
+            let error = check_as("editor", ROLES, &role, None).expect_err("rejected");
+            assert!(error.contains(expected), "{error}");
         }
     }
 

@@ -1,5 +1,7 @@
 //! An RBAC policy rule, which allows verbs on resources or on non-resource URLs.
 
+use k8s_openapi::api::rbac::v1::PolicyRule;
+use objects::typed::items;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::authorizer::AuthorizationAttributes;
@@ -26,6 +28,19 @@ pub struct RbacPolicyRule {
     pub resource_names: Vec<String>,
     /// The verbs that the rule allows.
     pub verbs: Vec<String>,
+}
+
+impl From<&PolicyRule> for RbacPolicyRule {
+    /// Converts a rule to the form in which an empty list equals a missing one.
+    fn from(rule: &PolicyRule) -> Self {
+        Self {
+            api_groups: items(&rule.api_groups).to_vec(),
+            resources: items(&rule.resources).to_vec(),
+            non_resource_urls: items(&rule.non_resource_urls).to_vec(),
+            resource_names: items(&rule.resource_names).to_vec(),
+            verbs: rule.verbs.clone(),
+        }
+    }
 }
 
 impl RbacPolicyRule {

@@ -1,11 +1,14 @@
 //! Signer permissions for CertificateSigningRequests. Approving or signing a request also needs a permission on its
 //! signer, by name or by domain.
 
-use objects::{Kind, meta};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use objects::Kind;
+use objects::typed::{DecodeError, JsonConvertibleApiType as _};
 use serde_json::Value;
 
 use crate::auth::authorizer::AuthorizationAttributes;
 use crate::auth::csr::{CSR_RESOURCE, GROUP};
+use crate::object::conditions;
 
 /// Returns the verb (`approve` or `sign`) that a write needs on the request's signer, or `None` if it needs none.
 pub fn required_verb(kind: &Kind, subresource: &str, new: &Value, old: &Value) -> Option<&'static str> {
@@ -14,17 +17,20 @@ pub fn required_verb(kind: &Kind, subresource: &str, new: &Value, old: &Value) -
     }
     match subresource {
         "approval" => Some("approve"),
-        "status" => {
-            let signed = |object: &Value| {
-                let failed = meta::list(object, &["status", "conditions"])
-                    .iter()
-                    .any(|condition| meta::text(condition, &["type"]) == "Failed");
-                (meta::text(object, &["status", "certificate"]).to_owned(), failed)
-            };
-            (signed(new) != signed(old)).then_some("sign")
-        }
+        "status" => match (signing_result(new), signing_result(old)) {
+            (Ok(new), Ok(old)) if new == old => None,
+            // A request that cannot be decoded may have been signed.
+            _ => Some("sign"),
+        },
         _ => None,
     }
+}
+
+/// Returns what only a signer may set: the certificate, and whether the request has a `Failed` condition.
+fn signing_result(request: &Value) -> Result<(Vec<u8>, bool), DecodeError> {
+    let status = CertificateSigningRequest::from_json(request)?.status.unwrap_or_default();
+    let has_failed = conditions::find(&status.conditions, "Failed").is_some();
+    Ok((status.certificate.unwrap_or_default().0, has_failed))
 }
 
 /// Returns the permissions for a verb on a signer, by its name and by its domain. Either one is enough.
@@ -59,6 +65,7 @@ mod tests {
             (csr, "status", &old, None),
             (csr, "status", &signed, Some("sign")),
             (csr, "status", &failed, Some("sign")),
+            (csr, "status", &json!({"status": {"certificate": 1}}), Some("sign")),
             (csr, "", &signed, None),
             (kind("", "pods"), "status", &signed, None),
         ] {

@@ -57,23 +57,12 @@ fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<
         let selected = query::selected(state, (GROUP, CLUSTER_ROLES), "", &LabelSelector::from_typed(Some(selector)));
         for (_, part) in selected.into_iter().filter(|(part, _)| *part != key) {
             let part: ClusterRole = record::decode(part)?;
-            rules.extend(items(&part.rules).iter().map(normalized).filter(|rule| seen.insert(rule.clone())));
+            rules.extend(items(&part.rules).iter().map(RbacPolicyRule::from).filter(|rule| seen.insert(rule.clone())));
         }
     }
-    let is_current = items(&role.rules).iter().map(normalized).eq(rules.iter().cloned());
+    let is_current = items(&role.rules).iter().map(RbacPolicyRule::from).eq(rules.iter().cloned());
     let fits = serde_json::to_vec(&rules).is_ok_and(|bytes| bytes.len() <= MAX_RULES_BYTES);
     Ok((!is_current && fits).then_some(rules))
-}
-
-/// Converts a rule to the form in which an empty list equals a missing one.
-fn normalized(rule: &PolicyRule) -> RbacPolicyRule {
-    RbacPolicyRule {
-        api_groups: items(&rule.api_groups).to_vec(),
-        resources: items(&rule.resources).to_vec(),
-        non_resource_urls: items(&rule.non_resource_urls).to_vec(),
-        resource_names: items(&rule.resource_names).to_vec(),
-        verbs: rule.verbs.clone(),
-    }
 }
 
 fn policy_rule(rule: RbacPolicyRule) -> PolicyRule {

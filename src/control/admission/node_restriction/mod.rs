@@ -3,11 +3,18 @@
 //!
 //! **Invariant:** on an update, only values that change are checked, so a stored object never blocks its node.
 
+mod views;
+
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use self::views::{NodeMachine, PodAddresses, PodHost, PodProgress};
 use ipnet::{IpNet, Ipv4Net};
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Event, NodeSpec, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::annotations::MIRROR;
+use objects::typed::{JsonConvertibleApiType, PartialObjectMetadata, items, text};
 use objects::{meta, names};
 use serde_json::Value;
 use state::{Key, Record, State};
@@ -16,7 +23,7 @@ use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
 use crate::network;
 use crate::object::header::NodeHeader;
-use crate::object::{json, record};
+use crate::object::record;
 
 /// Node annotation: the kubelet's report on its certificate. It is the only `hactl.io/` annotation that a node sets
 /// itself.
@@ -51,7 +58,11 @@ pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), Adm
     {
         return check_mirror_pod(request, state).map_err(AdmissionError::Forbidden);
     }
-    let Some(node) = request.user.as_node().filter(|_| !request.user.is_in_group(MASTERS_GROUP)) else { return Ok(()) };
+    let Some(node) = request.user.as_node() else { return Ok(()) };
+    if request.user.is_in_group(MASTERS_GROUP) {
+        return Ok(());
+    }
+
     let checked = match request.kind.resource() {
         ("", "nodes") => check_node(request, node, state),
         ("", "pods") => check_pod(request, node, state),
@@ -66,10 +77,25 @@ pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), Adm
     checked.map_err(AdmissionError::Forbidden)
 }
 
+fn decode<T: JsonConvertibleApiType>(object: &Value) -> Result<T, String> {
+    T::from_json(object).map_err(|error| error.to_string())
+}
+
+fn metadata(object: &Value) -> Result<ObjectMeta, String> {
+    Ok(decode::<PartialObjectMetadata>(object)?.metadata)
+}
+
+/// Returns the entries of an optional map, such as an object's labels.
+fn entries(map: &Option<BTreeMap<String, String>>) -> &BTreeMap<String, String> {
+    static EMPTY: BTreeMap<String, String> = BTreeMap::new();
+    map.as_ref().unwrap_or(&EMPTY)
+}
+
 fn check_mirror_pod(request: &AdmissionRequest<'_>, state: &State) -> Result<(), String> {
     let pod = &*request.object;
+    let host: PodHost = views::spec(pod)?;
     // A mirror pod gives access to the logs and exec of the pod that its annotation names.
-    if request.user.as_node() != Some(json::text(pod, "spec.nodeName")) {
+    if request.user.as_node() != Some(host.node_name.unwrap_or_default()) {
         return Err(format!("only the pod's node may create a pod with the annotation {MIRROR}"));
     }
     // Resource usage is reported under this UID.
@@ -102,34 +128,44 @@ fn check_pod(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resul
     if request.operation == AdmissionOperation::Create {
         return Err(format!("node {node:?} is not allowed to create pods"));
     }
+
     let new = &*request.object;
     let old = request.old.unwrap_or(new);
-    if json::text(old, "spec.nodeName") != node {
+    let host: PodHost = views::spec(old)?;
+    if host.node_name != Some(node) {
         return Err(format!("node {node:?} can only modify pods with spec.nodeName set to itself"));
     }
     if request.operation == AdmissionOperation::Delete {
         return Ok(());
     }
+
     // By changing labels, a node could attract the traffic of other Services.
-    if let Some(field) = first_change(old, new, &["metadata.labels", "metadata.annotations", "metadata.finalizers"]) {
+    let before = metadata(old)?;
+    let after = metadata(new)?;
+    let fixed = [
+        ("labels", entries(&before.labels) != entries(&after.labels)),
+        ("annotations", entries(&before.annotations) != entries(&after.annotations)),
+        ("finalizers", items(&before.finalizers) != items(&after.finalizers)),
+    ];
+    if let Some(field) = first_change(&fixed) {
         return Err(format!("node {node:?} cannot update {field} through pod status"));
     }
-    let phase = json::text(old, "status.phase");
-    if matches!(phase, "Succeeded" | "Failed") && json::text(new, "status.phase") != phase {
+
+    if let Some(phase @ ("Succeeded" | "Failed")) = views::stored_status::<PodProgress>(old).phase
+        && views::status::<PodProgress>(new)?.phase != Some(phase)
+    {
         return Err(format!("node {node:?} cannot change the phase of a pod that has ended as {phase}"));
     }
-    let host_network = meta::flag(old, &["spec", "hostNetwork"]);
-    let is_new = |ip: &&str| !pod_ips(old).any(|stored| stored == *ip);
-    match pod_ips(new).filter(is_new).find(|ip| !may_assign_pod_ip(state, node, host_network, ip)) {
+
+    let host_network = host.host_network == Some(true);
+    let stored: PodAddresses = views::stored_status(old);
+    let reported: PodAddresses = views::status(new)?;
+    let mut added = reported.iter().filter(|ip| !stored.iter().any(|stored| stored == *ip));
+    match added.find(|ip| !may_assign_pod_ip(state, node, host_network, ip)) {
         Some(ip) if host_network => Err(format!("status.podIP: {ip:?} is not the address of node {node:?}")),
         Some(ip) => Err(format!("status.podIP: {ip:?} is not in the pod CIDR of node {node:?}")),
         None => Ok(()),
     }
-}
-
-fn pod_ips(pod: &Value) -> impl Iterator<Item = &str> {
-    let listed = json::items(pod, "status.podIPs").iter().map(|entry| json::text(entry, "ip"));
-    listed.chain([json::text(pod, "status.podIP")]).filter(|ip| !ip.is_empty())
 }
 
 /// Returns whether a pod on `node` may have the address `ip`: the Node's InternalIP with `host_network`, otherwise an
@@ -151,37 +187,59 @@ fn is_hollow(node: &Record) -> bool {
 }
 
 fn check_event(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
-    let event = &*request.object;
-    let is_own = |event: &Value| json::text(event, "source.host") == node;
-    if !is_own(event) || !request.old.is_none_or(is_own) {
+    let event = decode_event(request.object)?;
+    let old = request.old.map(decode_event).transpose()?;
+    let is_own = |event: &Event| event.source.as_ref().is_some_and(|source| text(&source.host) == node);
+    if !is_own(&event) || !old.as_ref().is_none_or(is_own) {
         return Err(format!("node {node:?} can only write events with source.host set to itself"));
     }
-    let involved = |field| meta::text(event, &["involvedObject", field]);
-    let is_about_own = match involved("kind") {
-        "Node" => involved("name") == node && involved("namespace").is_empty(),
-        // A pod's last Events follow its deletion, and the first ones of a static pod precede its mirror.
-        "Pod" => match state.get(&Key::new("", "pods", involved("namespace"), involved("name"))) {
-            Some(pod) => pod.header.node == node,
-            None => !involved("uid").is_empty() && state.by_uid(involved("uid")).is_none(),
-        },
-        _ => false,
-    };
-    if !is_about_own {
+    if !is_node_or_its_pod(&event.involved_object, node, state) {
         return Err(format!("node {node:?} can only write events about itself and its pods"));
     }
-    let times = [&["firstTimestamp"][..], &["lastTimestamp"], &["eventTime"], &["series", "lastObservedTime"]];
-    if times.iter().any(|path| is_too_far_ahead(event, path, request.now)) || !meta::finalizers(event).is_empty() {
+
+    let times = [
+        event.first_timestamp.map(|time| time.0),
+        event.last_timestamp.map(|time| time.0),
+        event.event_time.map(|time| time.0),
+        event.series.and_then(|series| series.last_observed_time).map(|time| time.0),
+    ];
+    let is_in_future = times.into_iter().flatten().any(|time| exceeds_clock_skew(time, request.now));
+    if is_in_future || !items(&event.metadata.finalizers).is_empty() {
         return Err(format!("node {node:?} cannot write events with finalizers or with times in the future"));
     }
-    if event.to_string().len() > MAX_EVENT_BYTES {
+    if request.object.to_string().len() > MAX_EVENT_BYTES {
         return Err(format!("an event of a node may have at most {MAX_EVENT_BYTES} bytes"));
     }
     Ok(())
 }
 
+/// Decodes an Event in its storage form, whichever of the two API groups its `apiVersion` names.
+fn decode_event(event: &Value) -> Result<Event, String> {
+    let mut event = event.clone();
+    meta::remove(&mut event, &["apiVersion"]);
+    decode(&event)
+}
+
+fn is_node_or_its_pod(involved: &ObjectReference, node: &str, state: &State) -> bool {
+    let ObjectReference { kind, namespace, name, uid, .. } = involved;
+    match text(kind) {
+        "Node" => text(name) == node && text(namespace).is_empty(),
+        // A pod's last Events follow its deletion, and the first ones of a static pod precede its mirror.
+        "Pod" => match state.get(&Key::new("", "pods", text(namespace), text(name))) {
+            Some(pod) => pod.header.node == node,
+            None => !text(uid).is_empty() && state.by_uid(text(uid)).is_none(),
+        },
+        _ => false,
+    }
+}
+
 /// Returns whether the time at `path` in an Event is more than [`MAX_EVENT_CLOCK_SKEW`] after `now`.
 pub fn is_too_far_ahead(event: &Value, path: &[&str], now: Timestamp) -> bool {
-    meta::time(event, path).is_some_and(|time| time.duration_since(now) > MAX_EVENT_CLOCK_SKEW)
+    meta::time(event, path).is_some_and(|time| exceeds_clock_skew(time, now))
+}
+
+fn exceeds_clock_skew(time: Timestamp, now: Timestamp) -> bool {
+    time.duration_since(now) > MAX_EVENT_CLOCK_SKEW
 }
 
 fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
@@ -189,28 +247,54 @@ fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resu
     if meta::name(new) != node {
         return Err(format!("node {node:?} is not allowed to modify node {:?}", meta::name(new)));
     }
+
+    let before = request.old.map(metadata).transpose()?.unwrap_or_default();
+    let after = metadata(new)?;
+    let spec = node_spec(new)?;
+
     // By changing its taints or cordon, a node could attract pods. With a finalizer it could prevent its own deletion,
     // which is what revokes its certificate.
-    let fixed: &[&str] = match request.old {
-        Some(_) => &["spec.taints", "spec", "metadata.finalizers", "metadata.ownerReferences"],
-        None => &["spec.podCIDR", "spec.podCIDRs", "spec.providerID", "metadata.finalizers"],
+    let changes_finalizers = items(&before.finalizers) != items(&after.finalizers);
+    let fixed = if request.old.is_some() {
+        // Clients differ in whether they send zero values, which the structs would count as changes.
+        let changes_spec = !meta::semantic_eq(&old["spec"], &new["spec"]);
+        [
+            ("taints", changes_spec && items(&node_spec(old)?.taints) != items(&spec.taints)),
+            ("spec", changes_spec),
+            ("finalizers", changes_finalizers),
+            ("ownerReferences", items(&before.owner_references) != items(&after.owner_references)),
+        ]
+    } else {
+        [
+            ("podCIDR", !text(&spec.pod_cidr).is_empty()),
+            ("podCIDRs", !items(&spec.pod_cidrs).is_empty()),
+            ("providerID", !text(&spec.provider_id).is_empty()),
+            ("finalizers", changes_finalizers),
+        ]
     };
-    if let Some(field) = first_change(old, new, fixed) {
+    if let Some(field) = first_change(&fixed) {
         return Err(format!("node {node:?} is not allowed to modify {field}"));
     }
-    let labels = forbidden_changes(old, new, "labels", |key, value| may_set_label(node, key, value));
+
+    let labels = forbidden_changes(entries(&before.labels), entries(&after.labels), |key, value| {
+        may_set_label(node, key, value)
+    });
     if !labels.is_empty() {
         let what = if request.old.is_some() { "modify labels" } else { "set the following labels" };
         return Err(format!("node {node:?} is not allowed to {what}: {labels}"));
     }
+
     let is_free = |key: &str, value: Option<&str>| {
         !key.starts_with("hactl.io/") || key == CERTIFICATE_ANNOTATION || (key == WIREGUARD_KEY && value.is_none())
     };
-    let annotations = forbidden_changes(old, new, "annotations", is_free);
+    let annotations = forbidden_changes(entries(&before.annotations), entries(&after.annotations), is_free);
     if !annotations.is_empty() {
         return Err(format!("node {node:?} is not allowed to modify annotations: {annotations}"));
     }
-    if !addresses(old, "ExternalIP").eq(addresses(new, "ExternalIP")) {
+
+    let stored: NodeMachine = views::stored_status(old);
+    let reported: NodeMachine = views::status(new)?;
+    if stored.external_ips() != reported.external_ips() {
         return Err(format!("node {node:?} is not allowed to modify its ExternalIP"));
     }
     if moves_shared_key(state, old, new) {
@@ -235,24 +319,28 @@ pub fn may_set_label(node: &str, key: &str, value: Option<&str>) -> bool {
         && (key != "kubernetes.io/hostname" || value.is_none_or(|value| value == node))
 }
 
-/// Returns the keys of the map `metadata.<field>` that change although `is_allowed` rejects their new value, joined by
-/// commas.
-fn forbidden_changes(old: &Value, new: &Value, field: &str, is_allowed: impl Fn(&str, Option<&str>) -> bool) -> String {
-    let [old, new] = [old, new].map(|object| meta::strings(object, &["metadata", field]));
+/// Returns the keys of a map that change although `is_allowed` rejects their new value, joined by commas.
+fn forbidden_changes(
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+    is_allowed: impl Fn(&str, Option<&str>) -> bool,
+) -> String {
     let keys = new.keys().chain(old.keys().filter(|key| !new.contains_key(*key)));
     let forbidden =
         keys.filter(|key| old.get(*key) != new.get(*key) && !is_allowed(key, new.get(*key).map(String::as_str)));
     Vec::from_iter(forbidden.map(String::as_str)).join(", ")
 }
 
-/// Returns the last segment of the first of `paths` at which the objects differ.
-fn first_change<'a>(old: &Value, new: &Value, paths: &[&'a str]) -> Option<&'a str> {
-    paths.iter().find(|path| !meta::semantic_eq(json::at(old, path), json::at(new, path)))?.rsplit('.').next()
+/// Returns the name of the first field that has changed.
+fn first_change(fields: &[(&'static str, bool)]) -> Option<&'static str> {
+    fields.iter().find(|(_, has_changed)| *has_changed).map(|(name, _)| *name)
 }
 
-fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str> {
-    let listed = json::items(node, "status.addresses").iter().filter(move |address| address["type"] == kind);
-    listed.map(|address| json::text(address, "address"))
+fn node_spec(node: &Value) -> Result<NodeSpec, String> {
+    match &node["spec"] {
+        Value::Null => Ok(NodeSpec::default()),
+        spec => decode(spec),
+    }
 }
 
 /// Checks the InternalIPs of a Node if they differ from those of `old`. Only then does it read the other Nodes.
@@ -263,16 +351,18 @@ fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str
 /// # Errors
 /// A message that names the address and the reason.
 pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(), String> {
-    const BOOT_ID: &str = "status.nodeInfo.bootID";
-    if addresses(old, "InternalIP").eq(addresses(new, "InternalIP")) {
+    let reported: NodeMachine = views::status(new)?;
+    let addresses = reported.internal_ips();
+    if addresses == views::stored_status::<NodeMachine>(old).internal_ips() {
         return Ok(());
     }
-    if addresses(new, "InternalIP").count() > 2 {
+    if addresses.len() > 2 {
         return Err("status.addresses: a node may have at most 2 InternalIPs".to_owned());
     }
+
     let name = meta::name(new);
     let is_hollow_itself = state.get(&Key::node(name)).is_some_and(|node| is_hollow(node));
-    for address in addresses(new, "InternalIP") {
+    for address in addresses {
         let reject = |reason: String| Err(format!("status.addresses: the InternalIP {address:?} {reason}"));
         let ip = match address.parse::<IpAddr>() {
             Ok(ip) if ip.is_loopback() => continue,
@@ -282,6 +372,7 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
         if is_hollow_itself {
             continue;
         }
+
         let quoted = format!("\"{address}\"");
         for (key, other) in state.list("", "nodes", None).filter(|(key, _)| key.name != name) {
             if is_in_pod_cidr(other, ip) {
@@ -293,7 +384,8 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
             let Ok(other) = record::parse(other) else {
                 return reject(format!("may belong to node {:?}, which cannot be read", key.name));
             };
-            if network::internal_ip(&other) == address && json::text(&other, BOOT_ID) != json::text(new, BOOT_ID) {
+            let is_same_machine = views::stored_status::<NodeMachine>(&other).boot_id() == reported.boot_id();
+            if network::internal_ip(&other) == address && !is_same_machine {
                 return reject(format!(
                     "belongs to node {:?}, which is another machine: give each machine its own --node-ip",
                     key.name
