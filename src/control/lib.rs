@@ -189,7 +189,7 @@ impl ReconcileContext {
     pub fn rejected_create(&self, resource: (&str, &str)) -> Option<&admission::WriteAdmissionError> {
         let admission::WriteAdmissionRejection { key, operation, error } = self.rejection.as_ref()?;
         let is_create = *operation == admission::AdmissionOperation::Create;
-        (is_create && (key.group.as_str(), key.resource.as_str()) == resource).then_some(error)
+        if is_create && (key.group.as_str(), key.resource.as_str()) == resource { Some(error) } else { None }
     }
 
     /// Returns the next pseudo-random number of the seeded sequence (splitmix64).
@@ -245,7 +245,9 @@ impl ReconcilePlan {
 
     /// Adds the update of an object, unless nothing would change or the plan is full.
     pub fn update(&mut self, key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) {
-        self.writes.extend(write::update(key, current, object, cx));
+        if let Some(update) = write::update(key, current, object, cx) {
+            self.writes.push(update);
+        }
     }
 
     /// Adds the update of the reconciled object's status unless nothing would change, even to a full plan.
@@ -255,7 +257,9 @@ impl ReconcilePlan {
 
     /// Adds the deletion of an object, unless it is in progress or the plan is full.
     pub fn delete(&mut self, key: &Key, current: &Record, cx: &ReconcileContext) {
-        self.writes.extend(write::delete(key, current, cx));
+        if let Some(deletion) = write::delete(key, current, cx) {
+            self.writes.push(deletion);
+        }
     }
 
     /// Returns whether the time `at_ms`, in Unix milliseconds, has been reached. If not, requeues the key for that
@@ -307,6 +311,7 @@ impl Controller {
         if object::quarantine::check(state, key).is_err() {
             return ReconcilePlan::default();
         }
+
         let mut plan = (self.reconcile)(state, key, cx).unwrap_or_else(|error| self.report(&error, state, key, cx));
         if plan.writes.is_full() {
             plan.requeue_after(Duration::ZERO);
@@ -330,6 +335,7 @@ impl Controller {
                 "uid": state.get(key).map(|record| &record.header.uid),
             },
         });
+
         let message = format!("A stored object {error}");
         let warning = object::event::warn_once(state, &subject, (self.name, "FailedReconcile"), &message, cx);
         ReconcilePlan { writes: warning.into_iter().collect(), requeue_after: Some(DAMAGED_RECORD_RETRY_DELAY) }

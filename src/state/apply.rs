@@ -27,11 +27,14 @@ impl State {
     /// original outcome.
     pub fn apply(&mut self, entry: RaftEntryId, command: &Command) -> AppliedCommandEffects {
         self.applied = entry;
+
         let id = match proposal_id(&command.proposal) {
             Ok(id) => id,
             Err(rejection) => return self.rejected(rejection),
         };
-        if let Some(outcome) = id.and_then(|id| self.outcome_of(id)) {
+        if let Some(id) = id
+            && let Some(outcome) = self.outcome_of(id)
+        {
             let outcome = outcome.clone();
             return AppliedCommandEffects {
                 outcome,
@@ -40,11 +43,14 @@ impl State {
                 recorded_outcome: None,
             };
         }
+
         let mut applied = match self.execute(entry, command) {
             Ok(applied) => applied,
             Err(rejection) => self.rejected(rejection),
         };
-        applied.recorded_outcome = id.map(|id| self.record_outcome(id, &applied.outcome));
+        if let Some(id) = id {
+            applied.recorded_outcome = Some(self.record_outcome(id, &applied.outcome));
+        }
         applied
     }
 
@@ -66,6 +72,7 @@ impl State {
         for precondition in &command.preconditions {
             self.check_precondition(precondition)?;
         }
+
         let is_system = command.term != 0 || command.system;
         let mut events = Vec::new();
         let mut revisions = Vec::with_capacity(ops.len());
@@ -78,9 +85,11 @@ impl State {
                 }
             }
         }
+
         for event in &events {
             self.append_to_history(event);
         }
+
         let mut compacted_events = Vec::new();
         for op in ops {
             match op {
@@ -90,6 +99,7 @@ impl State {
                 op::OpKind::Put(_) | op::OpKind::Delete(_) => {}
             }
         }
+
         let outcome = StateMachineCommandOutcome { revision: self.revision, revisions, rejection: None };
         Ok(AppliedCommandEffects { outcome, events, compacted_events, recorded_outcome: None })
     }
@@ -121,9 +131,12 @@ impl State {
         let (key, new) = match op {
             op::OpKind::Put(put) => {
                 let (key, old) = self.get_entry(&put.key).unzip();
-                if let Some(old) = old.filter(|old| is_same(old, put)) {
+                if let Some(old) = old
+                    && is_same(old, put)
+                {
                     return Ok(old.revision);
                 }
+
                 self.check_put(put, old.map(|old| &old.header))?;
                 let revision = self.revision + 1;
                 let new = build_record(put, old.map_or(revision, |old| old.created), revision);
@@ -136,6 +149,7 @@ impl State {
             },
             op::OpKind::Compact(_) | op::OpKind::RaiseVersion(_) | op::OpKind::SetQuota(_) => return Ok(self.revision),
         };
+
         self.revision += 1;
         let old = self.replace(&key, new.clone());
         events.push(Arc::new(ObjectChangeEvent { revision: self.revision, key: Key::clone(&key), old, new }));
@@ -176,13 +190,17 @@ impl State {
         if self.quota == 0 || new.header.deletion_ms != 0 {
             return Ok(());
         }
+
         let (before, after) = (old.map_or(0, |old| size(old)), size(new));
         let headroom = self.quota / HEADROOM_DIVISOR;
-        let limit = match old {
-            _ if is_system => self.quota + headroom,
-            None => self.quota,
-            Some(_) => self.quota + headroom / 2,
+        let limit = if is_system {
+            self.quota + headroom
+        } else if old.is_some() {
+            self.quota + headroom / 2
+        } else {
+            self.quota
         };
+
         let projected_bytes = self.bytes - before + after;
         if after <= before || projected_bytes <= limit {
             return Ok(());
@@ -199,6 +217,7 @@ impl State {
         if key.namespace.is_empty() {
             return Ok(());
         }
+
         let namespace = Key::namespace(key.namespace.as_str());
         match self.get(&namespace) {
             None => Err(StateMachineRejection::NamespaceMissing(namespace)),
@@ -219,6 +238,7 @@ impl State {
         if old.is_some_and(|old| old.uid == header.uid && old.allocations == header.allocations) {
             return Ok(());
         }
+
         let other = |holder: Option<&Key>| holder.filter(|holder| *holder != key).cloned();
         for claim in &header.allocations {
             if let Some(holder) = other(self.allocation_holder(claim)) {

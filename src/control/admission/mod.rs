@@ -386,7 +386,9 @@ fn finish_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<
 /// Runs the mutating plugins that precede the mutating policies and webhooks.
 fn begin_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let (true, MutateOrValidateFn::Mutate(handler)) = (plugin.handles(request), &plugin.handler) {
+        if let MutateOrValidateFn::Mutate(handler) = &plugin.handler
+            && plugin.handles(request)
+        {
             handler(request, state)?;
         }
     }
@@ -399,7 +401,9 @@ fn begin_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(
 /// Returns the first plugin's rejection.
 pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let (true, MutateOrValidateFn::Validate(handler)) = (plugin.handles(request), &plugin.handler) {
+        if let MutateOrValidateFn::Validate(handler) = &plugin.handler
+            && plugin.handles(request)
+        {
             handler(request, state)?;
         }
     }

@@ -75,6 +75,7 @@ pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     if typed::annotation(&node.metadata, RESTARTING).is_some() {
         desired.push((RESTARTING, "NoSchedule"));
     }
+
     let is_managed =
         |key: &str| key == UNSCHEDULABLE || key == RESTARTING || CONDITION_TAINTS.iter().any(|rule| rule.key == key);
     let is = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
@@ -86,10 +87,12 @@ pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
             taints.push(Taint { key: key.into(), effect: effect.into(), time_added: Some(now.clone()), value: None });
         }
     }
+
     // `tolerationSeconds` count from `timeAdded`, also for taints that users set.
     for taint in taints.iter_mut().filter(|taint| taint.effect == "NoExecute") {
         taint.time_added.get_or_insert_with(|| now.clone());
     }
+
     if taints != taints_of(node) {
         node.spec.get_or_insert_default().taints = Some(taints).filter(|taints| !taints.is_empty());
     }

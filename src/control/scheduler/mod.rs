@@ -220,33 +220,38 @@ impl Scheduler {
         self.sync_cache(state);
         for (key, node) in held {
             let node = node.as_deref().and_then(|node| self.cache.by_name.get(node)).copied();
-            if let Some((node, pod)) = node.zip(state.get(key).filter(|pod| pod.header.node.is_empty())) {
+            if let Some(node) = node
+                && let Some(pod) = state.get(key)
+                && pod.header.node.is_empty()
+            {
                 self.cache.assume(state, node, Arc::new(PodInfo::from_record(key, pod)));
             }
         }
+
         let (mut pass, mut placements, mut to_retry) = (SchedulerBatchState::default(), Vec::new(), Vec::new());
         let mut bytes = 0;
         self.cache.cost = 0;
         self.queue.active.begin_pass();
+
         while pass.written < MAX_PODS_PER_PASS
             && bytes < budget::MAX_PLAN_BYTES
             && let Some(queued) = self.queue.active.pop()
         {
-            let Some(current) = state.get(&queued.key).filter(|_| self.progress.may_schedule(&queued.key)) else {
-                continue;
-            };
-            if quarantine::contains(current) {
+            let Some(current) = state.get(&queued.key) else { continue };
+            if !self.progress.may_schedule(&queued.key) || quarantine::contains(current) {
                 continue;
             }
             if held.contains_key(&queued.key) {
                 to_retry.push(queued);
                 continue;
             }
+
             self.progress.enter(&queued.key);
             let _scope = quarantine::suspect(current).enter();
             // A damaged pod cannot be bound. It is queued again if its record changes.
             let Ok(object) = record::parse(current) else { continue };
             let (placement, is_parked) = self.schedule_one(state, &queued, current, object, &mut pass, cx);
+
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
             // again.
             let is_free = !is_parked && placement.writes.is_empty();
@@ -255,10 +260,14 @@ impl Scheduler {
             self.queue.active.charge(&queued.key.namespace, cost);
             pass.written += placement.writes.len();
             bytes += placement.writes.iter().map(PreAdmissionWriteBatch::bytes).sum::<u64>();
+
             placements.push(placement);
             // The pod is queued again, in case its write fails.
-            to_retry.extend((!is_parked).then_some(queued));
+            if !is_parked {
+                to_retry.push(queued);
+            }
         }
+
         self.progress.current = None;
         self.has_backlog = !self.queue.active.is_empty();
         self.queue.active.extend(to_retry);
@@ -282,6 +291,7 @@ impl Scheduler {
             for event in events.filter(|event| is_relevant(event)) {
                 concerns_all |= self.handle_event(state, event, &mut changes);
             }
+
             let freed = std::mem::take(&mut self.freed_nodes);
             if concerns_all {
                 for (equivalence_class, _) in self.queue.unschedulable_classes() {
@@ -308,6 +318,7 @@ impl Scheduler {
         if freed.is_empty() {
             return;
         }
+
         let (mut cost, mut preemptions) = (0, PreemptionState::default());
         for (equivalence_class, key) in self.queue.unschedulable_classes() {
             // The rest are tried from the queue, which is fair between namespaces.
@@ -315,12 +326,14 @@ impl Scheduler {
                 self.queue.activate_next(&equivalence_class, true);
                 continue;
             }
+
             cost += attempt_cost(state, &key);
             self.progress.enter(&key);
             let Some(current) = state.get(&key) else { continue };
             // A pod that no node can take does not benefit from free capacity.
             let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, &key, current) else { continue };
             cost += std::mem::take(&mut self.cache.cost);
+
             let (preempts, cluster) = (self.may_preempt(&pod), &mut self.cache);
             let fits = |&node: &usize| {
                 filters::check_node(&pod.spec, &cluster.nodes[node]).is_none()
@@ -368,6 +381,7 @@ impl Scheduler {
                 .filter(|pod| cache::occupies(pod))
                 .map(|pod| (&pod.header.node, PodInfo::from_record(key, pod)))
         });
+
         // The pod may have had capacity reserved, or may have been activated on behalf of its equivalence class.
         let released_reservation = waited.is_some()
             && waits != waited
@@ -377,13 +391,17 @@ impl Scheduler {
         {
             self.freed_nodes.insert(node);
         }
-        waited.iter().for_each(|queued| self.queue.remove(queued));
+
+        if let Some(queued) = &waited {
+            self.queue.remove(queued);
+        }
         self.queue.active.extend(waits);
         if self.queue.has_unschedulable() {
             for (_, pod) in had.iter().chain(&has) {
                 changes.record(pod, || self.cache.affinity_terms(state, pod));
             }
         }
+
         let released_claims = had.as_ref().is_some_and(|(_, pod)| !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
             let node = self.cache.node_index(node);
@@ -418,10 +436,12 @@ impl Scheduler {
             let equivalence_class = pod::equivalence_class(&pod, object);
             self.queue.add_unschedulable(queued.clone(), &equivalence_class, Arc::default());
         }
+
         self.cache.add(state, node, pod);
         self.reservations.insert(key.clone(), node);
+
         let decision = SchedulingDecision::WaitForVolumes(self.cache.nodes[node].name.clone());
-        let writes = Vec::from_iter((!is_parked).then(|| writes.if_unchanged(key, current)));
+        let writes = if is_parked { Vec::new() } else { vec![writes.if_unchanged(key, current)] };
         (PodSchedulingOutcome { pod: key.clone(), decision, writes }, is_parked)
     }
 
@@ -437,8 +457,9 @@ impl Scheduler {
     ) -> (PodSchedulingOutcome, bool) {
         let key = &queued.key;
         let pod_info = Arc::new(PodInfo::from_record(key, current));
-        let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
-            .then(|| pod::equivalence_class(&pod_info, &object));
+        let has_unschedulable = self.queue.has_unschedulable() || !pass.unschedulable.is_empty();
+        let equivalence_class = if has_unschedulable { Some(pod::equivalence_class(&pod_info, &object)) } else { None };
+
         let reserved = self.release_reservation(key);
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
@@ -447,31 +468,38 @@ impl Scheduler {
                     self.select_node(state, (pod_info.clone(), current), (&object, reserved), &mut pass.preemptions, cx)
                 }
             };
-        let is_renewed = |node: &usize| matches!(&result, SchedulingAttemptResult::Fits(chosen, _) if chosen == node);
-        self.freed_nodes.extend(reserved.filter(|node| !is_renewed(node)));
+        if let Some(node) = reserved
+            && !matches!(result, SchedulingAttemptResult::Fits(chosen, _) if chosen == node)
+        {
+            self.freed_nodes.insert(node);
+        }
         let result = match result {
             SchedulingAttemptResult::Fits(node, claims) if claims.is_pending => {
                 return self.wait_for_volumes(state, (queued, current), (pod_info, &object), (node, claims.writes));
             }
             result => result,
         };
+
         let (decision, intent) =
             self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
         let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(..));
+
         match result {
             SchedulingAttemptResult::Fits(node, _)
             | SchedulingAttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
                 self.cache.assume(state, node, pod_info);
-                equivalence_class
-                    .iter()
-                    .filter(|_| intent.is_some())
-                    .for_each(|equivalence_class| self.queue.activate_next(equivalence_class, true));
+                if intent.is_some()
+                    && let Some(equivalence_class) = &equivalence_class
+                {
+                    self.queue.activate_next(equivalence_class, true);
+                }
             }
             SchedulingAttemptResult::Unschedulable(why, selectors) => {
                 let equivalence_class = equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object));
-                match is_parked {
-                    true => self.queue.add_unschedulable(queued.clone(), &equivalence_class, selectors.clone()),
-                    false => self.queue.activate_next(&equivalence_class, false),
+                if is_parked {
+                    self.queue.add_unschedulable(queued.clone(), &equivalence_class, selectors.clone());
+                } else {
+                    self.queue.activate_next(&equivalence_class, false);
                 }
                 pass.unschedulable.insert(equivalence_class, (why, selectors));
             }
@@ -495,24 +523,31 @@ impl Scheduler {
                 return SchedulingAttemptResult::Unschedulable(message, Arc::default());
             }
         };
+
         let nominated = PodHeader::new(current).nominated_node().and_then(|node| self.cache.by_name.get(node)).copied();
         let is_eligible = |node: &usize| filters::check_node(&pod.spec, &self.cache.nodes[*node]).is_none();
         let nominated = reserved.or(nominated).filter(is_eligible);
-        let chosen =
-            nominated.filter(|node| filters::check_against_pods(&pod, &self.cache, *node).is_none()).or_else(|| {
-                let fits = self.find_feasible_nodes(&pod);
-                scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
-            });
+        let chosen = if let Some(node) = nominated
+            && filters::check_against_pods(&pod, &self.cache, node).is_none()
+        {
+            Some(node)
+        } else {
+            let fits = self.find_feasible_nodes(&pod);
+            scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
+        };
         if let Some(node) = chosen {
             return SchedulingAttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node, cx));
         }
+
         let pending_preemption =
             nominated.and_then(|node| preemptions.select_victims_on_node(state, &mut self.cache, &pod, node));
-        if let Some(preemption) = pending_preemption.filter(|preemption| preemption.victims.is_empty())
+        if let Some(preemption) = pending_preemption
+            && preemption.victims.is_empty()
             && let Some(recorded) = conditions::find_on_pod(object, POD_SCHEDULED)
         {
             return SchedulingAttemptResult::Nominated(preemption, recorded.message.unwrap_or_default());
         }
+
         let why = UnschedulableSummary::new(&pod, &self.cache);
         if !self.may_preempt(&pod) {
             return SchedulingAttemptResult::Unschedulable(why.message(false), pod.required_selectors(&self.cache));
@@ -533,6 +568,7 @@ impl Scheduler {
         if let Some(name) = placement::named_node(&pod.spec) {
             return work(cluster, &mut cluster.tiers(&pod.spec, cluster.by_name.get(name).copied().into_iter()));
         }
+
         let known = cluster.shared.candidates.remove_entry(&pod.node_constraints_key);
         let (cache_key, mut tiers) =
             known.unwrap_or_else(|| (pod.node_constraints_key.clone(), cluster.tiers(&pod.spec, cluster.existing())));
@@ -554,11 +590,9 @@ impl Scheduler {
                         *next = at;
                         return fits;
                     }
-                    fits.extend(
-                        filters::check_against_pods(pod, cluster, nodes[at])
-                            .is_none()
-                            .then_some((nodes[at], *preference)),
-                    );
+                    if filters::check_against_pods(pod, cluster, nodes[at]).is_none() {
+                        fits.push((nodes[at], *preference));
+                    }
                 }
                 // Rotate the start, so that equally good nodes take turns.
                 *next = (*next + usize::from(!pod.profile.bin_packs)) % nodes.len();
@@ -605,6 +639,7 @@ impl Scheduler {
                 )
             }
         };
+
         let (status, reason, message) = match &decision {
             SchedulingDecision::WaitForVolumes(_) => return (decision, None),
             SchedulingDecision::Bind(_) => ("True", "", ""),
@@ -621,9 +656,12 @@ impl Scheduler {
                 write::update_status(key, current, object, cx)
             }
         };
-        let intent = update.or_else(|| (!extra.is_empty()).then(PreAdmissionWriteBatch::default));
+        if update.is_none() && extra.is_empty() {
+            return (decision, None);
+        }
+
         let recorded = match &decision {
-            _ if !records_event || intent.is_none() => None,
+            _ if !records_event => None,
             SchedulingDecision::WaitForVolumes(_) => None,
             SchedulingDecision::Bind(node) => {
                 let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
@@ -635,7 +673,7 @@ impl Scheduler {
                 event::record_action(state, object, &spec, "Scheduling", cx)
             }
         };
-        (decision, intent.map(|intent| intent.and(extra).and(recorded)))
+        (decision, Some(update.unwrap_or_default().and(extra).and(recorded)))
     }
 }
 
@@ -651,6 +689,7 @@ fn preempt(
     let condition = eviction::disruption_target("PreemptionByScheduler", &message);
     let mark = |pod: &mut Value| conditions::set_observed_on_pod(pod, &condition, current.header.generation, cx.now);
     let deleted = write::delete_with(victim, current, cx, mark)?;
+
     let message = format!("Preempted by pod {} on node {}", preemptor.header.uid, current.header.node);
     let spec = EventSpec { component: scheduler, event_type: "Normal", reason: "Preempted", message: &message };
     let event =

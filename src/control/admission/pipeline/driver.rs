@@ -18,8 +18,13 @@ const MAX_MUTATING_PASSES: usize = 2;
 /// Returns the first rejection by a plugin, a policy, a webhook or validation.
 pub async fn admit(write: &mut WriteUnderAdmission<'_>) -> Result<(), WriteAdmissionError> {
     if !write.needs_dynamic_admission() {
-        return write.mutate().and_then(|()| write.validate()).inspect_err(|_| write.diagnostics.warnings.clear());
+        let admitted = write.mutate().and_then(|()| write.validate());
+        if admitted.is_err() {
+            write.diagnostics.warnings.clear();
+        }
+        return admitted;
     }
+
     write.begin_mutation()?;
     let mut request = Box::new(write.dynamic_request());
     // The boxes keep the future of every other write small.
@@ -27,6 +32,7 @@ pub async fn admit(write: &mut WriteUnderAdmission<'_>) -> Result<(), WriteAdmis
     if admitted.is_err() {
         write.diagnostics.warnings.clear();
     }
+
     write.diagnostics.is_webhook_rejection = request.diagnostics.is_webhook_rejection;
     write.diagnostics.warnings.append(&mut request.diagnostics.warnings);
     write.diagnostics.audit_annotations.append(&mut request.diagnostics.audit_annotations);
@@ -45,6 +51,7 @@ async fn admit_dynamically(
         write.accept_mutation(request)?;
         write.refresh(request);
     }
+
     write.finish_mutation()?;
     write.validate()?;
     write.refresh(request);

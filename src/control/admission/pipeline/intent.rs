@@ -76,6 +76,7 @@ impl WriteAdmissionRejection {
             (error, AdmissionOperation::Delete) => ("FailedDelete", format!("Error deleting: {error}")),
             (error, _) => ("FailedUpdate", format!("Error updating: {error}")),
         };
+
         let Key { group, resource, namespace, name } = &*self.key;
         let object = state.get(subject).and_then(|stored| record::parse(stored).ok()).unwrap_or_else(|| {
             let kind = cx.kinds.by_resource(group, resource);
@@ -104,6 +105,7 @@ pub async fn admit_intent(
         WriteBatchAuthor::ControlPlane => controller_user(),
         WriteBatchAuthor::User(user) => user,
     };
+
     let mut ops = Vec::with_capacity(intent.writes.len());
     for write in intent.writes {
         let (operation, is_event) = (write.operation(), write.is_event());
@@ -111,11 +113,17 @@ pub async fn admit_intent(
             ObjectWriteAction::Create { object, .. } => meta::text(object, &["metadata", "generateName"]).to_owned(),
             _ => String::new(),
         };
+
         let admission = SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx };
-        let admitted = admission.run(write.action).await.and_then(|put| match (put, author) {
-            (Some(put), WriteBatchAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
-            (put, _) => Ok(put),
+        let admitted = admission.run(write.action).await.and_then(|put| {
+            if let WriteBatchAuthor::User(_) = author
+                && let Some(put) = &put
+            {
+                stages::check_size(put)?;
+            }
+            Ok(put)
         });
+
         match admitted {
             Ok(Some(put)) => ops.push(StoreTransactionOp::put(put)),
             Ok(None) => ops.push(StoreTransactionOp::delete(write.key)),
@@ -131,6 +139,7 @@ pub async fn admit_intent(
             }
         }
     }
+
     Ok(Command { preconditions: intent.preconditions, ops, ..Command::default() })
 }
 
@@ -183,6 +192,7 @@ impl SingleWriteAdmitter<'_> {
         if !self.has_webhooks("", operation) {
             return Ok(());
         }
+
         let old = self.parse(stored)?;
         let mut object = old.clone();
         if is_finalized {
@@ -200,6 +210,7 @@ impl SingleWriteAdmitter<'_> {
         if matches!(self.author, WriteBatchAuthor::User(_)) || !self.has_webhooks(subresource, operation) {
             return Ok(put);
         }
+
         let (kind, settings, Key { name, namespace, .. }) = (self.kind()?, &*self.cx.settings, self.key);
         let binding = json!({
             "metadata": {"name": name, "namespace": namespace, "uid": put.header.uid},
@@ -214,12 +225,14 @@ impl SingleWriteAdmitter<'_> {
             (self.state, settings, self.cx.seed),
         ));
         Box::pin(settings.dynamic_admission.admit(&mut request)).await?;
+
         let Some(binding) = request.object() else { return Ok(put) };
         if meta::text(binding, &["target", "name"]) != put.header.node {
             return Err(
                 AdmissionError::Forbidden("admission may not change the scheduler's choice of node".into()).into()
             );
         }
+
         let annotations = meta::annotations(binding);
         if annotations.is_empty() {
             return Ok(put);
@@ -229,6 +242,7 @@ impl SingleWriteAdmitter<'_> {
         for (key, value) in annotations {
             meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
         }
+
         let errors = kind.validate_update(&pod, &old, objects::UpdateTargetSubresource::Main);
         if errors.is_empty() { stages::encode(kind, &pod) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
@@ -242,6 +256,7 @@ impl SingleWriteAdmitter<'_> {
         let stored = self.state.get(self.key);
         let has_webhooks =
             self.has_webhooks(subresource, if stored.is_some() { self.operation } else { AdmissionOperation::Create });
+
         let (may_change_content, is_report) = match purpose {
             ObjectWriteCategory::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
                 self.admit(WriteOrigin::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
@@ -256,12 +271,14 @@ impl SingleWriteAdmitter<'_> {
         if !may_change_content && !has_webhooks {
             return Ok(put);
         }
+
         let mut old = stored.map(|stored| self.parse(stored)).transpose()?;
         if let (Some(old), Some(schema)) = (&mut old, self.kind()?.fixed_schema()) {
             // An earlier version stored zero values differently, which is no change.
             schema.normalize(old, objects::schema::QuantityNormalization::Unchanged);
         }
         let mut object = self.parse(&record::from_put(put.clone(), stored.map_or(0, |stored| stored.revision)))?;
+
         let writer = match &old {
             _ if is_report => WriteOrigin::NodeReport,
             Some(old) if may_change_content && !content(old).eq(content(&object)) => WriteOrigin::Controller,
@@ -269,6 +286,7 @@ impl SingleWriteAdmitter<'_> {
             _ => WriteOrigin::Trusted,
         };
         self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
+
         let admitted = stages::encode(self.kind()?, &object)?;
         match self.cx.settings.encryptor.as_deref() {
             Some(encryptor) if put.header.fields.contains_key(encryption::KEY_ID_FIELD) => {

@@ -53,6 +53,7 @@ pub async fn admit_plan(
     let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
     let mut rejected_resources = BTreeSet::new();
     let (mut intents, mut batch_size) = (std::mem::take(&mut plan.writes).into_iter(), 1);
+
     loop {
         let (mut batch, mut created_keys) = (Vec::new(), Vec::new());
         while batch.len() < batch_size
@@ -72,6 +73,7 @@ pub async fn admit_plan(
         if batch.is_empty() {
             break;
         }
+
         let results = admit_batch(batch, &mut batch_size, state, cx).await;
         for (admitted, created) in results.into_iter().zip(created_keys) {
             match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
@@ -85,16 +87,25 @@ pub async fn admit_plan(
                     return ReconcilePlanAdmissionResult { commands, requeue_after, rejection };
                 }
                 Err(rejection) => {
-                    rejected_resources.extend(created.filter(|_| limits.is_tenant).map(|created| created.resource));
+                    if limits.is_tenant
+                        && let Some(created) = created
+                    {
+                        rejected_resources.insert(created.resource);
+                    }
                     first_rejection.get_or_insert(rejection);
                 }
             }
         }
     }
+
     if let Some(rejection) = first_rejection {
-        commands.extend(report(&rejection, (controller, key), state, cx).await);
+        if let Some(event) = report(&rejection, (controller, key), state, cx).await {
+            commands.push(event);
+        }
         // The controller may have requested an immediate requeue for the very write that was rejected.
-        plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
+        if plan.requeue_after == Some(Duration::ZERO) {
+            plan.requeue_after = None;
+        }
         plan.requeue_after(REJECTED_RETRY_DELAY);
     }
     ReconcilePlanAdmissionResult { commands, requeue_after: plan.requeue_after, rejection: None }
@@ -113,10 +124,12 @@ async fn admit_batch(
     for intent in batch {
         admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
     }
+
     let mut admitting = std::pin::pin!(join_all(admitting));
     if let Some(results) = poll_once(&mut admitting) {
         return results;
     }
+
     *batch_size = MAX_CONCURRENT_INTENTS.min(*batch_size * 2);
     admitting.await
 }
@@ -137,9 +150,11 @@ impl ReconcilePlanQuotaChecker<'_> {
             let key = created.or_else(|| budget::puts(command).next().map(|put| &put.key));
             WriteAdmissionRejection { key: key.cloned().unwrap_or_default().into(), operation, error }
         };
+
         if self.is_tenant {
             budget::check(state, command).map_err(|limit| reject(limit.into()))?;
         }
+
         if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
             let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
             if let Some(StateMachineRejection::QuotaExceeded(exceeded)) = outcome.rejection {
@@ -177,7 +192,9 @@ pub async fn admit_all(
                 Ok(command) if command.ops.is_empty() => {}
                 Ok(command) => admitted.commands.push(command),
                 Err(rejection) => {
-                    admitted.commands.extend(report(&rejection, (component, &*rejection.key), state, cx).await);
+                    if let Some(event) = report(&rejection, (component, &*rejection.key), state, cx).await {
+                        admitted.commands.push(event);
+                    }
                     admitted.rejections.push(rejection);
                 }
             }

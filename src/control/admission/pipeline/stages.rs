@@ -120,11 +120,14 @@ impl<'a> WriteUnderAdmission<'a> {
 
     /// The part of the first stage that precedes the mutating policies and webhooks.
     pub(super) fn begin_mutation(&mut self) -> Result<(), WriteAdmissionError> {
-        let (target, AdmissionRequest { kind, old, now, operation, .. }) = (self.target(), &self.request);
-        let (kind, old, now, operation) = (*kind, *old, *now, *operation);
+        let AdmissionRequest { kind, old, now, operation, .. } = self.request;
+        if operation == AdmissionOperation::Delete {
+            return Ok(());
+        }
+
+        let target = self.target();
         let object = &mut *self.request.object;
         match &self.writer {
-            _ if operation == AdmissionOperation::Delete => return Ok(()),
             WriteOrigin::NodeReport | WriteOrigin::Trusted => return Ok(()),
             WriteOrigin::Controller if old.is_some() => {}
             WriteOrigin::Controller => kind.default(object),
@@ -143,6 +146,7 @@ impl<'a> WriteUnderAdmission<'a> {
                 self.managed_fields = meta::at(object, MANAGED_FIELDS).cloned();
             }
         }
+
         Ok(admission::begin_mutation(&mut self.request, self.state)?)
     }
 
@@ -174,9 +178,10 @@ impl<'a> WriteUnderAdmission<'a> {
         let subject = DynamicAdmissionSubject {
             name: meta::name(object).to_owned(),
             namespace: if kind.namespaced { meta::namespace(object).to_owned() } else { String::new() },
-            object: (operation != AdmissionOperation::Delete).then(|| self.as_requested(object)),
+            object: if operation == AdmissionOperation::Delete { None } else { Some(self.as_requested(object)) },
             old_object: old.map(|old| self.as_requested(old)),
         };
+
         let environment = (self.state, settings, seed ^ now.as_microsecond().unsigned_abs());
         let target = AdmissionTarget { kind, subresource, operation };
         DynamicAdmissionRequest::new(target, subject, self.options.clone(), user, environment)
@@ -268,6 +273,7 @@ impl<'a> WriteUnderAdmission<'a> {
             }
             errors
         };
+
         let mut errors = match (&self.writer, self.request.old) {
             (WriteOrigin::Client(_), Some(old)) => kind.validate_update(object, old, target),
             (WriteOrigin::Trusted, _) => Vec::new(),
@@ -281,6 +287,7 @@ impl<'a> WriteUnderAdmission<'a> {
             }
             _ => kind.validate(object, None),
         };
+
         if let (WriteOrigin::Trusted | WriteOrigin::Controller, Some(before)) = (&self.writer, &self.before_webhooks)
             && self.request.old.is_some()
         {
@@ -289,6 +296,7 @@ impl<'a> WriteUnderAdmission<'a> {
         if let WriteOrigin::Client(ApiWriteAdmissionContext { served_version: Some(version), .. }) = &self.writer {
             version.validate(object, self.request.old, &mut errors);
         }
+
         if errors.is_empty() { Ok(()) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
 
@@ -300,6 +308,7 @@ impl<'a> WriteUnderAdmission<'a> {
         };
         let AdmissionRequest { kind, subresource, user, old, .. } = self.request;
         let object = &*self.request.object;
+
         if kind.group == rbac::GROUP {
             let write = escalation::RbacWriteRequest { user, resource: &kind.plural, name: url_name, object, old };
             escalation::check(&write, &authorizer.index(self.state)).map_err(|rejection| match rejection {
@@ -307,8 +316,10 @@ impl<'a> WriteUnderAdmission<'a> {
                 RbacEscalationError::NotFound(reason) => WriteAdmissionError::RoleNotFound(reason),
             })?;
         }
+
         admission::dynamic::policy::authorize_parameters(&self.request, authorizer, self.state)
             .map_err(|error| WriteAdmissionError::Invalid(vec![error]))?;
+
         let Some(verb) = old.and_then(|old| signers::required_verb(kind, subresource, object, old)) else {
             return Ok(());
         };
@@ -328,6 +339,7 @@ impl<'a> WriteUnderAdmission<'a> {
             WriteOrigin::Client(_) => self.diagnostics = admission::diagnostics(&self.request, self.state),
             WriteOrigin::Controller | WriteOrigin::NodeReport => {}
         }
+
         let Err(denied) = admission::validate(&self.request, self.state) else { return Ok(()) };
         if let (WriteOrigin::Controller, Some(old)) = (&self.writer, self.request.old) {
             let unchanged = AdmissionRequest { object: &mut old.clone(), ..self.request };
@@ -399,7 +411,8 @@ pub fn check_size(put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
 /// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
 pub fn check_quota(state: &State, put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
     budget::check_share(state, put)?;
-    state
-        .exceeded_quota(&put.key, &put.header)
-        .map_or(Ok(()), |exceeded| Err(WriteAdmissionError::QuotaExceeded(exceeded)))
+    if let Some(exceeded) = state.exceeded_quota(&put.key, &put.header) {
+        return Err(WriteAdmissionError::QuotaExceeded(exceeded));
+    }
+    Ok(())
 }

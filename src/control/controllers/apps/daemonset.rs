@@ -63,9 +63,12 @@ fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTem
         workload::set_label(metadata, "pod-template-generation", &generation.to_string());
     }
     let spec = template.edit().spec.get_or_insert_default();
-    let of_host = (spec.host_network == Some(true)).then_some(("network-unavailable", "NoSchedule"));
+    let mut tolerated = TOLERATED.to_vec();
+    if spec.host_network == Some(true) {
+        tolerated.push(("network-unavailable", "NoSchedule"));
+    }
     let tolerations = spec.tolerations.get_or_insert_default();
-    for (key, effect) in TOLERATED.into_iter().chain(of_host) {
+    for (key, effect) in tolerated {
         let (key, effect) = (Some(format!("node.kubernetes.io/{key}")), Some(effect.to_owned()));
         tolerations.retain(|toleration| toleration.key != key || toleration.effect != effect);
         tolerations.push(Toleration { key, effect, operator: Some("Exists".into()), ..Toleration::default() });
@@ -162,9 +165,10 @@ fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, index: &'a DaemonSetNodeIndex
         .map(|limit| workload::resolve_int_or_percent(limit.as_ref(), desired, PercentRoundingDirection::Up) as usize);
     let surges = is_rolling && surge > 0 && !set.is_at_most_once();
     // A node's update begins with its new pod if the rollout surges, and otherwise with the deletion of its old one.
-    let (spare_creations, spare_deletions) = match surges {
-        true => (surge.saturating_sub(index.count(NodeClass::Surging)), 0),
-        false => (0, unavailable.max(1).saturating_sub(index.count(NodeClass::Disrupted))),
+    let (spare_creations, spare_deletions) = if surges {
+        (surge.saturating_sub(index.count(NodeClass::Surging)), 0)
+    } else {
+        (0, unavailable.max(1).saturating_sub(index.count(NodeClass::Disrupted)))
     };
     let with_updates = |class: NodeClass, spare: usize| -> Vec<(&'a str, &'a DaemonSetNode)> {
         let updates = index.members(NodeClass::AwaitsUpdate).take(spare.min(MAX_PLAN_COMMANDS));
@@ -173,7 +177,9 @@ fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, index: &'a DaemonSetNodeIndex
         nodes
     };
     let outdated = with_updates(NodeClass::NeedsOldPodDeleted, spare_deletions);
-    outdated.into_iter().filter_map(|(_, node)| node.old_pod()).for_each(|pod| set.delete(pod));
+    for pod in outdated.into_iter().filter_map(|(_, node)| node.old_pod()) {
+        set.delete(pod);
+    }
     with_updates(NodeClass::NeedsPod, spare_creations).into_iter().map(|(name, _)| name).collect()
 }
 

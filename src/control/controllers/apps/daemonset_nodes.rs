@@ -104,7 +104,9 @@ impl NodeAssessment {
     }
 
     fn add_if(&mut self, class: NodeClass, condition: bool) {
-        self.classes.extend(condition.then_some(class));
+        if condition {
+            self.classes.push(class);
+        }
     }
 }
 
@@ -182,11 +184,14 @@ impl DaemonSetNode {
             // The backoff grows with the age of the DaemonSet, so it needs no stored state.
             let wait_ms =
                 ((pod.header.creation_ms - inputs.creation_ms) / 2).clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
-            let is_obsolete = match PodHeader::new(pod).is_finished() {
-                true => pod.header.deletion_ms == 0 && result.is_due(pod.header.creation_ms + wait_ms, now_ms),
-                false => is_deletable(pod),
+            let is_obsolete = if PodHeader::new(pod).is_finished() {
+                pod.header.deletion_ms == 0 && result.is_due(pod.header.creation_ms + wait_ms, now_ms)
+            } else {
+                is_deletable(pod)
             };
-            result.obsolete.extend(is_obsolete.then_some(at));
+            if is_obsolete {
+                result.obsolete.push(at);
+            }
         }
         result.add_if(NodeClass::NeedsCleanup, !result.obsolete.is_empty());
         let oldest = pods().find(|pod| pod.header.deletion_ms == 0 || !PodHeader::new(pod).is_finished());

@@ -88,7 +88,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         if at < all.len() {
             let mut object = record::read::<ControllerRevision>(newest.owned.1)?;
             object.edit().revision = next;
-            self.plan.writes.extend(write::update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx));
+            self.plan.update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx);
         }
         Ok(Some(ControllerRevisionHistory { newest, older: all }))
     }

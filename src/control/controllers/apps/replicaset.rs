@@ -96,9 +96,12 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
     let Some(mut set) = WorkloadReconciler::<T>::read(state, key, T::COMPONENT, cx)? else {
         return Ok(ReconcilePlan::default());
     };
+
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
-    let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
+    let desired = typed::size(Some(desired));
     let counts = claim_and_count_pods(&mut set)?;
+
+    let mut created = Ok(());
     if set.is_alive() && counts.active > desired {
         for key in pods_to_delete(&set, (counts.active - desired).min(MAX_PLAN_COMMANDS)) {
             if let Some(pod) = state.get(&key) {
@@ -110,11 +113,13 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
         if others > 0 {
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
         }
+
         let mut missing = counts.active + counts.stopping + others..desired;
         while created.is_ok() && set.has_budget() && missing.next().is_some() {
             created = create_pod(&mut set);
         }
     }
+
     sync_failure_condition(&mut set, created.err());
     T::set_counts(&mut set.status, &counts, set.current.header.generation);
     Ok(set.finish())
@@ -127,6 +132,7 @@ fn claim_and_count_pods<T: PodTemplateWorkload>(
     let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let template_labels = LabelSelector::from_map(labels.into_iter().flatten());
     let inputs = ReplicaSetPodInputs { rule: set.claim_rule(), template_labels, min_ready_ms: set.min_ready_ms() };
+
     set.indexes().read::<ReplicaSetPodIndex, _>(inputs, |index, _| {
         if let Some(at_ms) = index.advance(set.cx.now_ms()) {
             set.plan.is_due(at_ms, set.cx);
@@ -140,8 +146,10 @@ fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>
     if !set.is_at_most_once() {
         return 0;
     }
+
     let mut selector = set.selector().clone();
     selector.requirements.retain(|requirement| requirement.key != HASH_LABEL);
+
     let find = |uid: &str| set.state.get(set.state.by_uid(uid)?);
     // A pod is abandoned if its ReplicaSet or that ReplicaSet's Deployment is gone.
     let has_abandoned = |uid: &str| {
@@ -156,7 +164,8 @@ fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>
 fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
     let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
-    let unchanged = set.is_at_most_once().then(|| Precondition::revision(set.key.clone(), set.current.revision));
+    let unchanged =
+        if set.is_at_most_once() { Some(Precondition::revision(set.key.clone(), set.current.revision)) } else { None };
     set.push_pod(pod, unchanged)
 }
 
@@ -167,6 +176,7 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
     failure: Option<WorkloadChildCreateError>,
 ) {
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
+
     // Each write of the status triggers another attempt, so the message must not change with every attempt.
     let (message, stable_part) = match (&error, &set.cx.rejection) {
         (WorkloadChildCreateError::Forbidden { resource, cause, .. }, Some(rejection))
@@ -183,6 +193,7 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
         ) => (error.to_string(), String::new()),
         _ => (error.to_string(), error.to_string()),
     };
+
     // Only the start is compared, because a long message is stored truncated.
     let stable_part = &stable_part[..stable_part.floor_char_boundary(MAX_COMPARED_MESSAGE_BYTES)];
     let all = T::conditions(&mut set.status);
@@ -191,6 +202,7 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
             StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message: &message };
         conditions::set(all, &failure, set.cx.now);
     }
+
     set.report_failed_create(&error);
 }
 
@@ -201,6 +213,7 @@ fn pods_to_delete(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>, count:
     let siblings = of_owner
         .filter(|(key, _)| query::is_builtin(key, REPLICA_SETS.1) && key.namespace == *namespace && *key != set.key)
         .map(|(_, sibling)| sibling.header.uid.clone());
+
     let inputs = PodDeletionOrderInputs { rule: set.claim_rule(), siblings: siblings.collect() };
     let names = set.indexes().read::<PodDeletionOrder, _>(inputs, |order, _| order.first(count));
     names.iter().map(|name| Key::new(PODS.0, PODS.1, namespace, &**name)).collect()

@@ -234,7 +234,10 @@ impl PodIndex for ExclusivePodCounts {
 
     fn apply(&mut self, selector: &LabelSelector, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
         let is_selected = query::is_selected(selector, pod);
-        if let Some(uid) = query::controller_of(pod).filter(|_| is_selected && fencing_lease::is_exclusive(pod)) {
+        if is_selected
+            && fencing_lease::is_exclusive(pod)
+            && let Some(uid) = query::controller_of(pod)
+        {
             change.count_in(&mut self.by_controller, uid.to_owned());
         }
         is_selected

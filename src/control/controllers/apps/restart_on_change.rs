@@ -89,7 +89,9 @@ fn restart<T: PodTemplateWorkload>(
         return Ok(ReconcilePlan::default());
     };
     let mut template = T::template(workload.spec()).cloned().unwrap_or_default();
-    template.spec.iter_mut().for_each(|spec| spec.image_pull_secrets = None);
+    if let Some(spec) = &mut template.spec {
+        spec.image_pull_secrets = None;
+    }
     let named = objects::kinds::pod_references(&template.to_json());
     // Users can overwrite the annotation. A malformed one counts as absent and is written again.
     let observed = typed::annotation(workload.object.metadata(), OBSERVED_DIGESTS).unwrap_or_default();
@@ -111,7 +113,7 @@ fn restart<T: PodTemplateWorkload>(
     let changed = Vec::from_iter(changed.map(|(source, _)| source.as_str()));
     typed::set_annotation(workload.object.edit().metadata_mut(), OBSERVED_DIGESTS, json!(now).to_string());
     if changed.is_empty() {
-        workload.plan.writes.extend(write::update(key, workload.current, &workload.object.as_json(), workload.cx));
+        workload.plan.update(key, workload.current, &workload.object.as_json(), workload.cx);
         return Ok(workload.plan);
     }
     let message = format!("{} changed by revision {}", changed.join(", "), state.revision());

@@ -134,7 +134,7 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
         let condition = StatusConditionFields { kind: STARTED, status, reason, message: &message };
         let changed = conditions::set(conditions, &condition, self.cx.now).is_some();
         if status == "False" {
-            if let Some(subject) = state.get(key).filter(|_| changed) {
+            if changed && let Some(subject) = state.get(key) {
                 let subject = record::read::<PartialObjectMetadata>(subject)?;
                 let warning = event::warn_once(state, subject.raw(), (self.component, reason), &message, self.cx);
                 self.plan.writes.extend(warning);

@@ -183,16 +183,20 @@ impl StatefulSetReconciler<'_, '_> {
         let left = left.filter(|key| key.namespace == self.workload.key.namespace);
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
-            let with_pod = (!self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled).then_some(&***pod);
+            let goes_with_pod = !self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled;
             for StatefulSetPodVolumeClaim { key, .. } in self.claims(*ordinal) {
                 let Some(claim) = state.get(&key) else { continue };
                 let is_handed_over = query::controller_of(claim) == Some(pod.header.uid.as_str());
-                owners.insert(key, (with_pod.filter(|_| may_shrink || is_handed_over).or(with_set), &***pod));
+                let owner = if goes_with_pod && (may_shrink || is_handed_over) { Some(&***pod) } else { with_set };
+                owners.insert(key, (owner, &***pod));
             }
         }
         let mut were_correct = true;
         for (key, (desired, pod)) in &owners {
-            let Some(current) = state.get(key).filter(|_| were_correct || self.workload.has_budget()) else { continue };
+            if !were_correct && !self.workload.has_budget() {
+                continue;
+            }
+            let Some(current) = state.get(key) else { continue };
             let is_managed_owner = |uid: &str| uid == set.header.uid || uid == pod.header.uid;
             let has = current.header.owners.iter().map(|owner| &owner.uid).filter(|uid| is_managed_owner(uid));
             if has.eq(desired.map(|owner| &owner.header.uid))
@@ -360,7 +364,9 @@ impl StatefulSetReconciler<'_, '_> {
         let condemned = self.pods.iter().filter(|(ordinal, _)| !self.ordinals.contains(ordinal));
         let condemned = Vec::from_iter(condemned.map(|(_, pod)| *pod));
         if !self.ordered {
-            condemned.into_iter().rev().for_each(|pod| self.workload.delete(pod));
+            for pod in condemned.into_iter().rev() {
+                self.workload.delete(pod);
+            }
             return true;
         }
         let Some((&highest, lower)) = condemned.split_last() else { return true };

@@ -50,9 +50,12 @@ pub fn keys(state: &State, event: &ObjectChangeEvent, (group, resource): (&str, 
     if event.key.resource == resource {
         return vec![event.key.clone()];
     }
+    if event.key.resource == "pods" && !query::changes(event, |pod| &pod.header) {
+        return Vec::new();
+    }
+
     let mut found = BTreeSet::new();
-    let matters = event.key.resource != "pods" || query::changes(event, |pod| &pod.header);
-    for one in event.old.iter().chain(&event.new).filter(|_| matters) {
+    for one in event.old.iter().chain(&event.new) {
         match query::controller_of(one) {
             Some(uid) => found.extend(state.by_uid(uid).filter(|key| query::is_builtin(key, resource))),
             None if query::changes(event, |one| (&one.header.labels, &one.header.owners)) => {
@@ -253,16 +256,20 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
 
     /// Adds the deletion of an owned object to the plan with an Event, unless the plan is full.
     pub fn delete(&mut self, (key, owned): KeyedRecord<'_>) {
-        if let Some(deletion) = self.has_budget().then(|| write::delete(key, owned, self.cx)).flatten() {
+        if self.has_budget()
+            && let Some(deletion) = write::delete(key, owned, self.cx)
+        {
             let message = self.success_message(("delete", "Deleted"), &key.name);
             self.push(deletion, "SuccessfulDelete", &message);
         }
     }
 
     /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
-    pub fn push(&mut self, intent: PreAdmissionWriteBatch, reason: &str, message: &str) {
-        let event = (self.plan.writes.len() < MAX_EVENTS_PER_SYNC).then(|| self.event("Normal", reason, message));
-        self.plan.writes.push(intent.and(event.flatten()));
+    pub fn push(&mut self, mut intent: PreAdmissionWriteBatch, reason: &str, message: &str) {
+        if self.plan.writes.len() < MAX_EVENTS_PER_SYNC {
+            intent = intent.and(self.event("Normal", reason, message));
+        }
+        self.plan.writes.push(intent);
     }
 
     /// Returns the write that records an Event of the type `Normal` or `Warning` about the workload.

@@ -62,7 +62,10 @@ fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<
     }
     let is_current = items(&role.rules).iter().map(RbacPolicyRule::from).eq(rules.iter().cloned());
     let fits = serde_json::to_vec(&rules).is_ok_and(|bytes| bytes.len() <= MAX_RULES_BYTES);
-    Ok((!is_current && fits).then_some(rules))
+    if is_current || !fits {
+        return Ok(None);
+    }
+    Ok(Some(rules))
 }
 
 fn policy_rule(rule: RbacPolicyRule) -> PolicyRule {

@@ -76,8 +76,8 @@ fn is_issued(status: &CertificateSigningRequestStatus) -> bool {
 /// waits for its signer.
 fn remaining_ttl(status: &CertificateSigningRequestStatus, created_ms: i64, cx: &ReconcileContext) -> Option<Duration> {
     let since = |kind: &str| typed::time_ms(&conditions::find(&status.conditions, kind)?.last_update_time);
-    let completed_ms =
-        since("Denied").or_else(|| since("Failed")).or_else(|| since("Approved").filter(|_| is_issued(status)));
+    let issued_ms = if is_issued(status) { since("Approved") } else { None };
+    let completed_ms = since("Denied").or_else(|| since("Failed")).or(issued_ms);
     let (since_ms, ttl) = match completed_ms {
         Some(since_ms) => (since_ms, COMPLETED_TTL),
         None if items(&status.conditions).is_empty() => (created_ms, PENDING_TTL),

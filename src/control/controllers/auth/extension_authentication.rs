@@ -39,8 +39,12 @@ fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let has_namespace = state.get(&Key::namespace(SYSTEM_NAMESPACE)).is_some_and(|one| one.header.deletion_ms == 0);
+    if !has_namespace {
+        return Ok(plan);
+    }
     // Servers exit if they start with an incomplete ConfigMap, so it appears only together with the CA.
-    let Some(front_proxy_ca) = aggregation::front_proxy_ca(state).filter(|_| has_namespace) else { return Ok(plan) };
+    let Some(front_proxy_ca) = aggregation::front_proxy_ca(state) else { return Ok(plan) };
+
     let list = |entry: &str| json!([entry]).to_string();
     let data = json!({
         "client-ca-file": cx.settings.root_ca_pem,
@@ -51,6 +55,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         "requestheader-uid-headers": list(UID_HEADER),
         "requestheader-username-headers": list(USER_HEADER),
     });
+
     if let Some(current) = state.get(key) {
         let mut map = record::parse(current)?;
         if map["data"] != data {
@@ -62,6 +67,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         plan.create(("", "configmaps"), map, cx);
     }
+
     if state.get(&Key::new(GROUP, "roles", SYSTEM_NAMESPACE, ROLE)).is_none() {
         let role = json!({
             "apiVersion": format!("{GROUP}/v1"),

@@ -25,7 +25,12 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
         None => Some(write::create((&key.group, &key.resource), object, cx)),
     });
     let all = intents.fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and);
-    Ok(ReconcilePlan { writes: (!all.is_empty()).then_some(all).into_iter().collect(), ..ReconcilePlan::default() })
+
+    let mut plan = ReconcilePlan::default();
+    if !all.is_empty() {
+        plan.writes.push(all);
+    }
+    Ok(plan)
 }
 
 #[cfg(test)]

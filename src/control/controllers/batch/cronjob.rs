@@ -65,7 +65,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     let status = &mut cron_job.status;
     let mut were_active = status.active.take().unwrap_or_default();
-    status.active = (!active.is_empty()).then(|| active.iter().rev().map(job_reference).collect());
+    if !active.is_empty() {
+        status.active = Some(active.iter().rev().map(job_reference).collect());
+    }
     for (_, job) in with_outcome(Some(JobOutcome::Complete)) {
         let completed = record::decode::<Job>(job)?.status.and_then(|status| status.completion_time);
         status.last_successful_time = status.last_successful_time.take().max(completed);
@@ -75,7 +77,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         let expired = Vec::from_iter(with_outcome(Some(outcome)).skip(typed::size(limit)));
         let names = BTreeSet::from_iter(expired.iter().map(|(key, _)| key.name.as_str()));
         were_active.retain(|job| !names.contains(typed::text(&job.name)));
-        expired.into_iter().for_each(|job| cron_job.delete(job));
+        for job in expired {
+            cron_job.delete(job);
+        }
     }
     let events = report_ended_jobs(&mut cron_job, &were_active);
     let started = due_schedule_time(&mut cron_job).and_then(|time| start_job(&mut cron_job, time, &active));
@@ -167,7 +171,9 @@ fn start_job(
     // These Jobs are too large to delete in the write that creates the new Job. They are deleted first, which
     // requeues the CronJob.
     if replaced.iter().map(|(_, job)| job.stored_bytes()).sum::<u64>() > budget::MAX_PLAN_BYTES {
-        replaced.into_iter().for_each(|job| cron_job.delete(*job));
+        for job in replaced {
+            cron_job.delete(*job);
+        }
         return None;
     }
     // The name has the time in minutes, as in Kubernetes, or in seconds if `@every` falls between two minutes.

@@ -71,8 +71,10 @@ fn expression_warnings(policy: &Value, kinds: &ServedKindSet) -> Vec<Value> {
         });
         let mut warning = findings.collect::<Vec<_>>().join("\n");
         warning.truncate(warning.floor_char_boundary(MAX_WARNING_BYTES));
-        (!warning.is_empty())
-            .then(|| json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}))
+        if warning.is_empty() {
+            return None;
+        }
+        Some(json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}))
     };
     let validations = meta::list(policy, &["spec", "validations"]).iter().enumerate();
     let checked = validations.flat_map(|item| [check(item, "expression"), check(item, "messageExpression")]);

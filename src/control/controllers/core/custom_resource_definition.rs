@@ -44,7 +44,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     }
     let definition = registry::definition_key(&format!("{resource}.{group}"));
     let is_terminating = state.get(&definition).is_some_and(|record| record.header.deletion_ms != 0);
-    Vec::from_iter(is_terminating.then_some(definition))
+    if is_terminating { vec![definition] } else { Vec::new() }
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {

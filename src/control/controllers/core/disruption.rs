@@ -227,14 +227,15 @@ impl PdbExpectedPodCounts {
             let message = "No matching pods found".to_owned();
             return Some(PdbMisconfigurationEvent { event_type: "Normal", reason: "NoPods", message });
         }
-        self.unmanaged.then(|| {
+        if self.unmanaged {
             let message = format!(
                 "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a \
                  result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
                  To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
             );
-            PdbMisconfigurationEvent { event_type: "Warning", reason: "UnmanagedPods", message }
-        })
+            return Some(PdbMisconfigurationEvent { event_type: "Warning", reason: "UnmanagedPods", message });
+        }
+        None
     }
 }
 
@@ -250,12 +251,11 @@ fn expected_scale(
     for (pod, owner) in BTreeMap::from_iter(controllers) {
         let none = || PdbExpectedPodCountError::NoController(pod.clone());
         let (mut owner_key, mut owner) = (state.by_uid(owner).ok_or_else(none)?, owner);
-        let parent = state
-            .get(owner_key)
-            .and_then(|set| query::controller_of(set))
-            .filter(|_| query::is_builtin(owner_key, "replicasets"));
         // A Deployment gives the total for all its ReplicaSets.
-        if let Some((parent, uid)) = parent.and_then(|uid| Some((state.by_uid(uid)?, uid))) {
+        if query::is_builtin(owner_key, "replicasets")
+            && let Some(uid) = state.get(owner_key).and_then(|set| query::controller_of(set))
+            && let Some(parent) = state.by_uid(uid)
+        {
             (owner_key, owner) = (parent, uid);
         }
         if sizes.contains_key(owner) {

@@ -35,7 +35,9 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         }
     }
     // Other changes of a dependent, such as of its status, do not concern its owners.
-    if let Some(old) = event.old.as_ref().filter(|_| query::changes(event, |record| &record.header.owners)) {
+    if let Some(old) = &event.old
+        && query::changes(event, |record| &record.header.owners)
+    {
         if event.kind() == ObjectChangeEventKind::Deleted {
             found.extend(state.owned_by(&old.header.uid).cloned());
         }

@@ -55,7 +55,11 @@ struct RemainingNamespaceContent {
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return Ok(plan) };
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    if !is_terminating(state, key) {
+        return Ok(plan);
+    }
+
     let mut remains = RemainingNamespaceContent::default();
     let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
     for kind in cx.kinds.all().filter(|kind| kind.namespaced && (!has_pods || kind.resource() == ("", "pods"))) {
@@ -67,7 +71,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 }
             }
             if !plan.writes.is_full() {
-                plan.writes.extend(write::delete(key, object, cx));
+                plan.delete(key, object, cx);
             }
         }
     }

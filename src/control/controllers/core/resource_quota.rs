@@ -35,8 +35,10 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let key = &event.key;
     if key.group.is_empty() && key.resource == RESOURCE {
         // A new quota must count the existing objects.
-        let new = event.old.is_none().then(|| namespace_wide_key(&key.namespace));
-        return new.into_iter().chain([key.clone()]).collect();
+        if event.old.is_none() {
+            return vec![namespace_wide_key(&key.namespace), key.clone()];
+        }
+        return vec![key.clone()];
     }
     let mut quotas = state.namespace_quotas(&key.namespace).map(|(quota, _)| quota.clone()).peekable();
     if quotas.peek().is_none() {
@@ -47,12 +49,12 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
             && ObjectHeader::new(old).quota_scope_tags() == ObjectHeader::new(new).quota_scope_tags()
     };
     let unchanged = event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| counts_alike(old, new));
-    let uncounted =
-        event.new.as_ref().is_some_and(|new| is_uncounted(key, new)).then(|| namespace_wide_key(&key.namespace));
-    match unchanged {
-        true => uncounted.into_iter().collect(),
-        false => quotas.chain(uncounted).collect(),
+
+    let mut found = if unchanged { Vec::new() } else { quotas.collect() };
+    if event.new.as_ref().is_some_and(|new| is_uncounted(key, new)) {
+        found.push(namespace_wide_key(&key.namespace));
     }
+    found
 }
 
 /// Returns whether an object consumes quota but its header does not record the usage.

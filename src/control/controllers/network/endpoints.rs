@@ -71,7 +71,10 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(plan);
     };
     let (header, service) = (&service.header, record::decode::<Service>(service)?);
-    let Some(selector) = backends::selector_of(&service).filter(|_| header.deletion_ms == 0) else { return Ok(plan) };
+    if header.deletion_ms != 0 {
+        return Ok(plan);
+    }
+    let Some(selector) = backends::selector_of(&service) else { return Ok(plan) };
     if let Some(current) = current
         && current.body.len() > LARGE_BYTES
         && let Some(left) = update_delay(&record::decode::<PartialObjectMetadata>(current)?.metadata, cx)
@@ -176,7 +179,10 @@ struct EndpointsSubsetAddresses {
 impl EndpointsSubsetAddresses {
     /// Converts the group to a subset, or returns `None` if it has no addresses.
     fn into_subset(self) -> Option<EndpointSubset> {
-        (!self.addresses.is_empty() || !self.not_ready.is_empty()).then(|| EndpointSubset {
+        if self.addresses.is_empty() && self.not_ready.is_empty() {
+            return None;
+        }
+        Some(EndpointSubset {
             addresses: non_empty(self.addresses),
             not_ready_addresses: non_empty(self.not_ready),
             ports: non_empty(self.ports),
@@ -199,8 +205,11 @@ fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: boo
     // For each port, the indexes of the pods that serve it.
     let mut pods_by_port = BTreeMap::<Option<&ServiceBackendPort>, Vec<usize>>::new();
     for (index, backend) in order.iter().enumerate() {
-        for port in backend.ports.iter().map(Some).chain(portless.then_some(None)) {
-            pods_by_port.entry(port).or_default().push(index);
+        for port in &backend.ports {
+            pods_by_port.entry(Some(port)).or_default().push(index);
+        }
+        if portless {
+            pods_by_port.entry(None).or_default().push(index);
         }
     }
     let mut ports_by_pods = BTreeMap::<Vec<usize>, Vec<EndpointPort>>::new();

@@ -290,7 +290,7 @@ fn groups_by_ports<'a>(
         let endpoint = Endpoint {
             addresses: vec![backend.address.into()],
             zone: zone.map(str::to_owned),
-            hints: is_ready.then(|| hints(distribution, backend.node, zone)).flatten(),
+            hints: if is_ready { hints(distribution, backend.node, zone) } else { None },
             conditions: Some(EndpointConditions {
                 ready: Some(is_ready),
                 serving: Some(backend.ready),
@@ -321,8 +321,10 @@ pub(super) fn sorted_ports(mut ports: Vec<ServiceBackendPort>) -> Vec<ServiceBac
 fn traffic_distribution(service: &Service) -> &str {
     let annotations = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
     let mode = annotations.into_iter().find_map(|name| typed::annotation(&service.metadata, name));
-    let spec = service.spec.as_ref().filter(|_| !matches!(mode, Some("Auto" | "auto")));
-    spec.map_or("", |spec| text(&spec.traffic_distribution))
+    if matches!(mode, Some("Auto" | "auto")) {
+        return "";
+    }
+    service.spec.as_ref().map_or("", |spec| text(&spec.traffic_distribution))
 }
 
 /// Returns the hints of a ready endpoint for a traffic distribution. Upstream: `trafficdist.ReconcileHints`.
@@ -333,7 +335,10 @@ fn hints(distribution: &str, node: &str, zone: Option<&str>) -> Option<EndpointH
         _ => return None,
     };
     let for_zones = zone.map(|zone| vec![ForZone { name: zone.to_owned() }]);
-    (for_nodes.is_some() || for_zones.is_some()).then_some(EndpointHints { for_nodes, for_zones })
+    if for_nodes.is_none() && for_zones.is_none() {
+        return None;
+    }
+    Some(EndpointHints { for_nodes, for_zones })
 }
 
 /// Converts a port of a stored EndpointSlice to the form in which ports are compared.

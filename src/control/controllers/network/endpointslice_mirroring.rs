@@ -48,19 +48,26 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(current) = state.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return Ok(plan) };
     let slices = endpointslice::owned_slices(state, &current.header.uid, MANAGER);
     let Some(service) = state.get(&sibling_key(key, "services")) else {
-        plan.writes.extend(write::delete(key, current, cx).filter(|_| !slices.is_empty()));
+        if !slices.is_empty() {
+            plan.delete(key, current, cx);
+        }
         return Ok(plan);
     };
+
     // The selector of an ExternalName Service counts too, because its Endpoints are left over from its pods.
     let selector = record::decode::<Service>(service)?.spec.and_then(|spec| spec.selector);
     let may_mirror =
         selector.is_none_or(|pairs| pairs.is_empty()) && current.header.labels.get(SKIP_MIRROR) != Some("true");
-    let endpoints = may_mirror.then(|| record::read::<Endpoints>(current)).transpose()?;
+    let endpoints = if may_mirror { Some(record::read::<Endpoints>(current)?) } else { None };
     let desired = endpoints.as_deref().map(desired_slices).unwrap_or_default();
-    let Some(endpoints) = endpoints.filter(|_| !desired.is_empty()) else {
-        plan.writes.extend(slices.into_iter().map(|(key, slice)| write::remove(key, slice)));
-        return Ok(plan);
+    let endpoints = match endpoints {
+        Some(endpoints) if !desired.is_empty() => endpoints,
+        _ => {
+            plan.writes.extend(slices.into_iter().map(|(key, slice)| write::remove(key, slice)));
+            return Ok(plan);
+        }
     };
+
     if desired.len() > MAX_SLICES || budget::readable_count(slices.iter().map(|(_, slice)| &***slice)) < slices.len() {
         let message = format!(
             "subsets are not mirrored: the limit is {MAX_SLICES} EndpointSlices of {} bytes together",
@@ -74,6 +81,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|name, _| !UNMIRRORED_ANNOTATIONS.contains(&name.as_str()));
     let annotations = (!annotations.is_empty()).then_some(annotations);
+
     let mut stored = Vec::new();
     for (key, record) in slices {
         stored.push((key, record, record::decode::<EndpointSlice>(record)?));

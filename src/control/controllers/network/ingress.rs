@@ -48,12 +48,17 @@ struct IngressServingNode {
 impl IngressServingNode {
     /// Returns `None` for a node that serves no Ingress, which includes one whose record is damaged.
     fn read(node: &Record) -> Option<Self> {
-        let decoded = NodeHeader::new(node).is_ready().then(|| record::decode::<Node>(node));
-        let Some(Ok(Node { status: Some(status), .. })) = decoded else { return None };
+        if !NodeHeader::new(node).is_ready() {
+            return None;
+        }
+
+        let status = record::decode::<Node>(node).ok()?.status?;
         let problem = conditions::find(&status.conditions, "IngressPortProblem").filter(|one| one.status == "True");
         let address = &items(&status.addresses).iter().find(|one| one.type_ == "InternalIP")?.address;
-        (!address.is_empty() && problem.is_none_or(|problem| text(&problem.reason) == "HTTPSPortInUse"))
-            .then(|| Self { address: address.clone(), serves_tls: problem.is_none() })
+        if address.is_empty() || problem.is_some_and(|problem| text(&problem.reason) != "HTTPSPortInUse") {
+            return None;
+        }
+        Some(Self { address: address.clone(), serves_tls: problem.is_none() })
     }
 }
 

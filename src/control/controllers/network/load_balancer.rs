@@ -26,7 +26,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "loadbalancer",
     watches: &[("", "services")],
     keys: |_, event| {
-        Vec::from_iter(event.old.iter().chain(&event.new).any(|one| is_load_balancer(one)).then(Key::default))
+        let is_relevant = event.old.iter().chain(&event.new).any(|one| is_load_balancer(one));
+        if is_relevant { vec![Key::default()] } else { Vec::new() }
     },
     reconcile,
     resync: |_| vec![Key::default()],

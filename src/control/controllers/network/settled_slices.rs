@@ -117,7 +117,7 @@ impl PodIndex for SettledSlices {
 
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool {
         if key.resource == "nodes" {
-            let zone = zone_of(record).filter(|_| change == IndexChange::Remove);
+            let zone = if change == IndexChange::Remove { zone_of(record) } else { None };
             self.earlier_zones.entry(key.name.clone()).or_insert_with(|| zone.map(str::to_owned));
             return false;
         }

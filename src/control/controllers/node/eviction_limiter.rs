@@ -58,7 +58,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         }
         _ => false,
     };
-    Vec::from_iter(concerns.then(Key::default))
+    if concerns { vec![Key::default()] } else { Vec::new() }
 }
 
 fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {

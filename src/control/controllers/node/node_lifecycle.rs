@@ -47,8 +47,10 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.key.resource == "nodes" {
         return vec![event.key.clone()];
     }
+
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
     let key = Key::node(&pod.header.node);
+
     // On a Ready node, only a newly bound pod can need a new toleration timer.
     let is_newly_bound = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
     let is_unaffected = state.get(&key).is_some_and(|node| {
@@ -90,20 +92,26 @@ fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Re
     pods
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+/// Returns the plan that removes the pods of a Node that does not exist.
+fn remove_orphaned_pods(state: &State, key: &Key, cx: &ReconcileContext) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
-    let Some(current) = state.get(key) else {
-        let mut pods = small_pods_first(state, &key.name);
-        // Pods with a fencing lease may still be running. The fencing tracker removes them.
-        pods.retain(|(_, pod)| fencing_lease::duration(pod).is_none());
-        pods.retain(|(_, pod)| {
-            let deadline_ms = pod.header.creation_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
-            let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && cx.now_ms() < deadline_ms;
-            !is_new || query::was_deleted_after(state, key, pod.created) || plan.is_due(deadline_ms, cx)
-        });
-        plan.writes.extend(pods.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
-        return Ok(plan);
-    };
+    let mut pods = small_pods_first(state, &key.name);
+    // Pods with a fencing lease may still be running. The fencing tracker removes them.
+    pods.retain(|(_, pod)| fencing_lease::duration(pod).is_none());
+    pods.retain(|(_, pod)| {
+        let deadline_ms = pod.header.creation_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
+        let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && cx.now_ms() < deadline_ms;
+        !is_new || query::was_deleted_after(state, key, pod.created) || plan.is_due(deadline_ms, cx)
+    });
+
+    plan.writes.extend(pods.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
+    plan
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let Some(current) = state.get(key) else { return Ok(remove_orphaned_pods(state, key, cx)) };
+    let mut plan = ReconcilePlan::default();
+
     let mut node: TypedApiObject<Node> = record::read(current)?;
     let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
@@ -117,18 +125,25 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         typed::set_annotation(&mut node.edit().metadata, OBJECT_TTL, "0");
     }
     // Even without edits, this brings a header that an older version wrote up to date.
-    plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
+    if let Some(update) = write::update_spec(key, current, &mut node.to_json(), cx) {
+        plan.writes.push(update);
+    }
+
     let out_of_service = is_out_of_service(current);
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if plan.writes.is_full() {
             break;
         }
-        if out_of_service && pod.header.deletion_ms != 0 {
-            plan.writes.extend(force_delete(pod_key, pod, cx));
+        let intent = if out_of_service && pod.header.deletion_ms != 0 {
+            force_delete(pod_key, pod, cx)
         } else {
-            plan.writes.extend(sync_pod_readiness(pod_key, pod, current, cx));
+            sync_pod_readiness(pod_key, pod, current, cx)
+        };
+        if let Some(intent) = intent {
+            plan.writes.push(intent);
         }
     }
+
     evict(state, (key, current), &node, cx, &mut plan);
     Ok(plan)
 }
@@ -155,11 +170,14 @@ fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileCont
         ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
             && containers.is_some_and(|containers| containers.status == "True")
     };
-    let (status, reason) = match is_down {
-        true => ("False", STATUS_UNKNOWN_REASON),
-        false if can_restore() => ("True", ""),
-        false => return None,
+    let (status, reason) = if is_down {
+        ("False", STATUS_UNKNOWN_REASON)
+    } else if can_restore() {
+        ("True", "")
+    } else {
+        return None;
     };
+
     conditions::set_on_pod(&mut object, &StatusConditionFields { kind: "Ready", status, reason, message: "" }, cx.now);
     write::update_status(key, pod, &object, cx)
 }
@@ -177,16 +195,19 @@ fn evict(
     if taints.is_empty() {
         return;
     }
+
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if !PodHeader::new(pod).is_active() {
             continue;
         }
+
         // A crash on a tenant's pod must not be attributed to the Node.
         let _scope = quarantine::suspect(pod).enter();
         // An unreadable pod may tolerate the taints.
         let Ok(object) = record::parse(pod) else { continue };
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
         let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
+
         let deadlines = taints.iter().filter_map(|(taint, since_ms)| {
             let since_ms = typed::time_ms(&taint.time_added).unwrap_or_else(|| cx.now_ms()).max(*since_ms);
             let toleration_ms = toleration_ms(&pod_spec, taint)?;
@@ -205,11 +226,13 @@ fn evict(
         if plan.writes.is_full() {
             break;
         }
+
         let condition =
             eviction::disruption_target("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
         let mark =
             |object: &mut Value| conditions::set_observed_on_pod(object, &condition, pod.header.generation, cx.now);
         let Some(deleted) = write::delete_with(pod_key, pod, cx, mark) else { continue };
+
         let message = format!("Marking for deletion Pod {}/{}", pod_key.namespace, pod_key.name);
         let spec = EventSpec {
             component: "taint-eviction-controller",
@@ -234,6 +257,7 @@ fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_m
     if fencing_lease::duration(pod).is_some() {
         return since_ms;
     }
+
     let while_reachable = since_ms.saturating_add(node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
     let wait_ms = toleration_ms.min(cx.settings.default_toleration_seconds.saturating_mul(1000));
     NodeHeader::new(node)

@@ -71,7 +71,9 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         "nodes" if query::changes(event, |node| (is_out_of_service(node), may_be_managed(node))) => {
             volumes = csi::volumes_on_node(state, &key.name);
             found.extend(csi::attachments_of_node(state, &key.name).into_iter().map(|(key, _)| key.clone()));
-            found.extend((!found.is_empty()).then(|| key.clone()));
+            if !found.is_empty() {
+                found.push(key.clone());
+            }
         }
         "nodes" => {
             let attachments = csi::attachments_of_node(state, &key.name);
@@ -214,7 +216,10 @@ fn detach(
             Precondition::revision(node_key, node.revision)
         }
     };
-    plan.writes.extend(write::delete(key, current, cx).map(|deletion| deletion.require(precondition)));
+
+    if let Some(deletion) = write::delete(key, current, cx) {
+        plan.writes.push(deletion.require(precondition));
+    }
     Ok(())
 }
 

@@ -12,7 +12,7 @@
 //! **Invariant:** a claim is Bound only to a volume whose `claimRef` has its UID, and one atomic write changes both.
 
 use k8s_openapi::api::core::v1::{
-    ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
 use objects::kinds::CLOUD_DRIVER;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
@@ -69,7 +69,11 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         VOLUMES => {
             let is_free = event.new.as_ref().is_some_and(|volume| storage::claim_of(volume).is_none());
             let named = records().filter_map(|volume| storage::claim_of(volume));
-            changed.chain(named).chain(is_free.then_some(pending).into_iter().flatten()).collect()
+            let mut found = Vec::from_iter(changed.chain(named));
+            if is_free {
+                found.extend(pending);
+            }
+            found
         }
         _ => pending.collect(),
     }
@@ -205,7 +209,9 @@ fn sync_unbound_claim(
         || typed::annotation(&claim.metadata, BIND_COMPLETED).is_some();
     let names_volume = !storage::named_volume(&claim).is_empty();
     let may_bind = |candidate: &&CandidatePersistentVolume<'_>| candidate.is_reserved() || !waits;
-    if let Some(candidate) = candidates.first().filter(may_bind).filter(|_| names_volume || !was_bound) {
+    if (names_volume || !was_bound)
+        && let Some(candidate) = candidates.first().filter(may_bind)
+    {
         return Some(bind(key, current, claim, candidate, cx));
     }
     let may_provision = !waits || state.get(&Key::node(storage::selected_node(&claim))).is_some();
@@ -331,7 +337,10 @@ fn sync_volume(
     // The phase comes first, because an external provisioner removes its own finalizer only from a Released volume.
     if volume.status.as_ref().is_some_and(|status| text(&status.phase) == phase) {
         let is_unused = current.header.deletion_ms != 0 && !is_bound;
-        return Ok(is_unused.then(|| write::remove_finalizer(key, current, storage::VOLUME_PROTECTION, cx)).flatten());
+        if is_unused {
+            return Ok(write::remove_finalizer(key, current, storage::VOLUME_PROTECTION, cx));
+        }
+        return Ok(None);
     }
     let event = failure
         .as_ref()
@@ -350,7 +359,11 @@ fn unbind(volume: &mut PersistentVolume) {
     let is_by_controller = typed::annotation(&volume.metadata, storage::BOUND_BY_CONTROLLER).is_some();
     typed::remove_annotation(&mut volume.metadata, storage::BOUND_BY_CONTROLLER);
     let claim = &mut volume.spec.get_or_insert_default().claim_ref;
-    *claim = claim.take().filter(|_| !is_by_controller).map(|claim| ObjectReference { uid: None, ..claim });
+    if is_by_controller {
+        *claim = None;
+    } else if let Some(claim) = claim {
+        claim.uid = None;
+    }
 }
 
 /// Returns the Event reason and the message for a released volume whose reclaim policy nothing can carry out.

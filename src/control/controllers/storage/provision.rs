@@ -83,7 +83,11 @@ pub fn provision_volume(
         volume_attributes: (!attributes.is_empty()).then_some(attributes),
         ..CSIPersistentVolumeSource::default()
     };
-    let affinity = (!is_shared).then(|| VolumeNodeAffinity { required: Some(placement::single_node_selector(node)) });
+    let affinity = if is_shared {
+        None
+    } else {
+        Some(VolumeNodeAffinity { required: Some(placement::single_node_selector(node)) })
+    };
     let mut volume = new_volume(claim, class, source, affinity);
     typed::set_annotation(&mut volume.metadata, SELECTED_NODE, node);
     Ok(create_volume((key, claim), &volume, cx))

@@ -74,6 +74,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         }
         _ => Vec::new(),
     };
+
     found.retain(|key| key.group == "apps" && key.resource == "deployments");
     found.sort_unstable();
     found.dedup();
@@ -174,13 +175,16 @@ impl DeploymentRolloutParams {
         if strategy.type_.as_deref() == Some("Recreate") {
             return Self { replicas, max_surge: 0, max_unavailable: 0, recreate: true };
         }
+
         let limits = strategy.rolling_update.unwrap_or_default();
-        let surge = match deployment.is_at_most_once() {
-            true => 0,
-            false => resolve_int_or_percent(limits.max_surge.as_ref(), replicas, PercentRoundingDirection::Up),
+        let surge = if deployment.is_at_most_once() {
+            0
+        } else {
+            resolve_int_or_percent(limits.max_surge.as_ref(), replicas, PercentRoundingDirection::Up)
         };
         let mut unavailable =
             resolve_int_or_percent(limits.max_unavailable.as_ref(), replicas, PercentRoundingDirection::Down);
+
         if surge == 0 && unavailable == 0 {
             // Both values may round to zero. Then one pod at a time is deleted first.
             unavailable = 1;
@@ -193,10 +197,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(mut deployment) = DeploymentSync::read(state, key, "deployment-controller", cx)? else {
         return Ok(ReconcilePlan::default());
     };
+
     let params = DeploymentRolloutParams::read(&deployment);
     if deployment.is_alive() && claim_replica_sets(&mut deployment)? {
         return Ok(deployment.plan);
     }
+
     let mut sets = read_replica_sets(&deployment)?;
     if !deployment.is_alive() {
         status::set_counts(&mut deployment, &sets, &params);
@@ -206,9 +212,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     } else {
         sync(&mut deployment, &mut sets, &params)?;
     }
+
     // A full plan omits the status, which may describe writes that were left to the next reconciliation.
-    let update = deployment.status_update();
-    deployment.plan.writes.extend(update);
+    if let Some(update) = deployment.status_update() {
+        deployment.plan.writes.push(update);
+    }
     Ok(deployment.plan)
 }
 
@@ -222,11 +230,16 @@ fn sync(
     rollback::exempt_if_paused(deployment, sets);
     status::sync_paused_condition(deployment, paused);
     revisions::sync(deployment, sets);
+
     let rolling_out = !paused && !rollout::is_scaling(sets, params);
     let waits = deployment.is_at_most_once() && old_pods_are_stopping(deployment, sets);
     if rolling_out {
-        let ready_for_new =
-            !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(deployment, sets) };
+        let ready_for_new = if params.recreate {
+            let removed = rollout::scale_to_zero(&mut sets.old);
+            removed == 0 && !old_pods_left(deployment, sets)
+        } else {
+            true
+        };
         if ready_for_new && !waits {
             if sets.new.is_none() && !create_new(deployment, sets)? {
                 // The ReplicaSet was rejected, or its name is taken and the next reconciliation tries a new hash.
@@ -237,10 +250,12 @@ fn sync(
     } else if !waits {
         rollout::scale(sets, params, deployment.status.replicas.unwrap_or(0).into());
     }
+
     write_sets(deployment, sets, params);
     if paused || (rolling_out && status::is_complete(sets, params)) {
         revisions::clean_up(deployment, sets);
     }
+
     if let Some(delay) = status::sync(deployment, sets, params, rolling_out) {
         deployment.plan.requeue_after(delay);
     }
@@ -258,9 +273,11 @@ fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, Decod
     // A selector that excludes the hash label would release every ReplicaSet as soon as it is created.
     let mut selector = deployment.selector().clone();
     selector.requirements.retain(|requirement| requirement.key != template_hash::HASH_LABEL);
+
     let uid = &current.header.uid;
     let others = query::controlled_by(state, uid, REPLICA_SETS).filter(|(_, set)| !query::is_selected(&selector, set));
     deployment.plan.writes.extend(others.filter_map(|(key, set)| write::remove_owner(key, set, uid, deployment.cx)));
+
     deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
     Ok(!deployment.plan.writes.is_empty())
 }
@@ -276,11 +293,13 @@ fn read_replica_sets(deployment: &DeploymentSync<'_>) -> Result<DeploymentReplic
             .sort_by_cached_key(|(_, set)| (state.dependents(&set.header.uid).next().is_none(), Reverse(set.revision)));
         owned.truncate(readable(&owned));
     }
+
     let mut found = Vec::with_capacity(owned.len());
     for (key, set) in owned {
         found.push(OwnedReplicaSet::new(key.clone(), Some(set.clone()), record::read(set)?));
     }
     found.sort_by(|a, b| (a.created_ms(), &a.key).cmp(&(b.created_ms(), &b.key)));
+
     let new = revisions::find_new(deployment, &found).map(|i| found.remove(i));
     Ok(DeploymentReplicaSets { new, old: found })
 }
@@ -329,6 +348,7 @@ fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
         template_hash::count_collision(&mut deployment.status.collision_count);
         return Ok(false);
     }
+
     // The write path reports an exceeded limit itself, as `LimitExceeded`.
     if let Err(error) = deployment.check_not_rejected(REPLICA_SETS, &name, "")
         && !matches!(error, WorkloadChildCreateError::Rejected(WriteAdmissionError::OverBudget(_)))
@@ -336,6 +356,7 @@ fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
         status::report_create_error(deployment, &name, &error);
         return Ok(false);
     }
+
     sets.new = Some(OwnedReplicaSet::new(key, None, revisions::new_set(deployment, &name, &hash)?));
     revisions::sync(deployment, sets);
     Ok(true)
@@ -347,6 +368,7 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
         if !deployment.has_budget() {
             return;
         }
+
         // With its share of maxSurge a set can be larger than the field allows.
         set.replicas = set.replicas.min(i32::MAX.into());
         let is_scaled = set.replicas != set.stored_replicas;
@@ -358,6 +380,7 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
         if is_scaled {
             set.object.edit().spec.get_or_insert_default().replicas = Some(typed::int32(set.replicas));
         }
+
         let mut object = set.object.as_json();
         let intent = match &set.record {
             None => Some(write::create(REPLICA_SETS, object.into_owned(), deployment.cx).require(deployment.exists())),
@@ -366,13 +389,14 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
             }
             Some(record) => write::update(&set.key, record, &object, deployment.cx),
         };
-        let Some(intent) = intent else { continue };
-        let event = is_scaled.then(|| {
+        let Some(mut intent) = intent else { continue };
+
+        if is_scaled {
             let direction = if set.replicas > set.stored_replicas { "up" } else { "down" };
             let (name, before, now) = (&set.key.name, set.stored_replicas, set.replicas);
             let message = format!("Scaled {direction} replica set {name} from {before} to {now}");
-            deployment.event("Normal", "ScalingReplicaSet", &message)
-        });
-        deployment.plan.writes.push(intent.and(event.flatten()));
+            intent = intent.and(deployment.event("Normal", "ScalingReplicaSet", &message));
+        }
+        deployment.plan.writes.push(intent);
     }
 }

@@ -66,8 +66,11 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
         active += 1;
         failing += usize::from(is_failing(state, pod, deployment.cx)?);
     }
-    Ok((failing > 0 && failing * 2 >= active)
-        .then(|| format!("{failing} of its {active} pods keep crashing or lost their readiness")))
+
+    if failing == 0 || failing * 2 < active {
+        return Ok(None);
+    }
+    Ok(Some(format!("{failing} of its {active} pods keep crashing or lost their readiness")))
 }
 
 /// Exempts a finished rollout from automatic rollback when the Deployment is paused, because resuming restarts the

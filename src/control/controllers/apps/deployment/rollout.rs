@@ -27,9 +27,10 @@ fn scale_up_new(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutPara
     let headroom = (params.replicas + params.max_surge - sets.size()).max(0);
     let Some(new) = &mut sets.new else { return false };
     let before = new.replicas;
-    new.replicas = match before > params.replicas || params.recreate {
-        true => params.replicas,
-        false => before + headroom.min(params.replicas - before),
+    new.replicas = if before > params.replicas || params.recreate {
+        params.replicas
+    } else {
+        before + headroom.min(params.replicas - before)
     };
     new.replicas != before
 }
@@ -45,6 +46,7 @@ fn scale_down_old(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutPa
         old.replicas -= removed;
         spare -= removed;
     }
+
     if spare <= 0 {
         return;
     }
@@ -82,6 +84,7 @@ pub fn scale(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams,
         }
         return;
     }
+
     if is_saturated(sets, params) {
         scale_to_zero(&mut sets.old);
         return;
@@ -105,6 +108,7 @@ fn scale_proportionally(sets: &mut DeploymentReplicaSets, params: &DeploymentRol
     let mut active: Vec<&mut OwnedReplicaSet> = sets.all_mut().filter(|set| set.replicas > 0).collect();
     // Largest first. Among equal sizes, the newer comes first when scaling up and the older when scaling down.
     active.sort_by_key(|set| (Reverse(set.replicas), if change > 0 { -set.created_ms() } else { set.created_ms() }));
+
     let mut done = 0;
     for set in &mut active {
         let left = change - done;
@@ -116,6 +120,7 @@ fn scale_proportionally(sets: &mut DeploymentReplicaSets, params: &DeploymentRol
         set.replicas += part;
         done += part;
     }
+
     if let Some(first) = active.first_mut() {
         first.replicas += change - done;
     }

@@ -122,9 +122,10 @@ pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaS
         sum(|set| set.object.status.as_ref().and_then(|set| set.terminating_replicas).unwrap_or(0).into());
     status.terminating_replicas = Some(typed::int32(terminating));
     status.unavailable_replicas = typed::nonzero(sets.size() - available);
-    let (status, reason, message) = match available >= params.replicas - params.max_unavailable {
-        true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
-        false => ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability."),
+    let (status, reason, message) = if available >= params.replicas - params.max_unavailable {
+        ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
+    } else {
+        ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
     };
     set_condition(deployment, &StatusConditionFields { kind: AVAILABLE, status, reason, message }, false);
 }

@@ -176,8 +176,10 @@ impl<'a> JobReconciler<'a> {
     /// Returns the pod's completion index if that index has neither completed nor finally failed.
     fn pending_index(&self, pod: &Record) -> Option<usize> {
         let index = pod.header.labels.get(COMPLETION_INDEX)?.parse().ok()?;
-        (index < self.index_count? && !self.completed_indexes.contains(index) && !self.failed_indexes.contains(index))
-            .then_some(index)
+        if index >= self.index_count? || self.completed_indexes.contains(index) || self.failed_indexes.contains(index) {
+            return None;
+        }
+        Some(index)
     }
 
     /// Returns whether a terminating pod must not be replaced or counted yet, so that it may still succeed.
@@ -246,7 +248,9 @@ impl<'a> JobReconciler<'a> {
         for (key, pod) in ended {
             if has_succeeded(pod) {
                 self.succeeded += 1;
-                self.pending_index(pod).into_iter().for_each(|index| self.completed_indexes.insert(index));
+                if let Some(index) = self.pending_index(pod) {
+                    self.completed_indexes.insert(index);
+                }
             } else if !has_met_criteria {
                 let is_followed = |index| tracked.range((index, pod.created + 1)..(index + 1, 0)).next().is_some();
                 if !self.count_failure(pod, has_failed || self.pending_index(pod).is_some_and(is_followed))? {
@@ -272,7 +276,10 @@ impl<'a> JobReconciler<'a> {
         let limit = self.workload.spec().backoff_limit_per_index;
         if let PodFailureAction::FailJob(why) = action {
             self.fail_job_message.get_or_insert(why);
-        } else if let Some(index) = self.pending_index(pod).filter(|_| limit.is_some() && !is_passed_on) {
+        } else if limit.is_some()
+            && !is_passed_on
+            && let Some(index) = self.pending_index(pod)
+        {
             let earlier = typed::annotation(&object.metadata, INDEX_FAILURE_COUNT).and_then(|count| count.parse().ok());
             let failures = weight.saturating_add(earlier.unwrap_or(0));
             if action != PodFailureAction::FailIndex && failures <= typed::size(limit) {
@@ -296,7 +303,12 @@ impl<'a> JobReconciler<'a> {
         });
         let was_known = self.has_condition(known.kind);
         self.set_condition(&known, None);
-        self.active.iter().filter(|_| was_known).for_each(|pod| self.workload.delete(*pod));
+        if was_known {
+            for pod in &self.active {
+                self.workload.delete(*pod);
+            }
+        }
+
         let is_node_ready = |pod: &Record| {
             self.workload.state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready())
         };
@@ -341,7 +353,7 @@ impl<'a> JobReconciler<'a> {
             if !PodHeader::new(pod).is_tracked_by_job() && self.workload.has_budget() {
                 let mut adopted = record::read::<PartialObjectMetadata>(pod)?;
                 adopted.edit().metadata.finalizers.get_or_insert_default().push(JOB_TRACKING_FINALIZER.into());
-                self.workload.plan.writes.extend(write::update(key, pod, &adopted.into_json(), self.workload.cx));
+                self.workload.plan.update(key, pod, &adopted.into_json(), self.workload.cx);
             }
         }
         let awaited = Vec::from_iter(
@@ -436,7 +448,9 @@ impl<'a> JobReconciler<'a> {
         status.failed_indexes = counts_per_index.then(|| self.failed_indexes.text());
         status.uncounted_terminated_pods = Some(UncountedTerminatedPods::default());
         let writes = self.status_writes.and(self.workload.status_update());
-        self.workload.plan.writes.push_status((!writes.is_empty()).then_some(writes));
+        if !writes.is_empty() {
+            self.workload.plan.writes.push_status(Some(writes));
+        }
         self.workload.plan
     }
 }
