@@ -8,8 +8,9 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use state::{ObjectChangeEvent, WatchTopic};
 use tokio::sync::Notify;
 
@@ -61,8 +62,8 @@ impl WatchNotificationHub {
         self.topics().len()
     }
 
-    fn topics(&self) -> std::sync::MutexGuard<'_, TopicSubscribers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn topics(&self) -> MutexGuard<'_, TopicSubscribers> {
+        self.0.lock()
     }
 }
 

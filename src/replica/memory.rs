@@ -6,11 +6,12 @@
 //!
 //! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use state::{Command, ProposalId, RaftEntryId, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
@@ -114,7 +115,7 @@ impl InMemoryStoreBackend {
     }
 
     fn apply(&self, term: Term, mut command: Command) -> StateMachineCommandOutcome {
-        let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writer = self.writer.lock();
         let InMemoryStoreWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
             *fresh += 1;
@@ -154,7 +155,7 @@ impl ReplicatedStoreBackend for InMemoryStoreBackend {
         self.term()?;
         self.reads.fetch_add(1, Ordering::Relaxed);
 
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         if self.local_state().applied() != writer.state.applied() {
             self.published.store(Arc::new(writer.state.clone()));
         }
