@@ -4,13 +4,14 @@
 //! Consensus has a runtime of its own, so that nothing else in the process delays a heartbeat.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use replica::hub::WatchNotificationHub;
@@ -639,7 +640,7 @@ impl RaftMemberHandle {
 
     async fn stop(&self, flush: bool) {
         self.supervisor.begin_shutdown();
-        let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let runtime = self.runtime.lock().take();
         // Stop on the consensus runtime, where openraft's tasks run.
         let supervisor = self.supervisor.clone();
         let _ = self.handle.spawn(async move { supervisor.stop(flush).await }).await;
@@ -691,7 +692,7 @@ impl RaftInstance {
     }
 
     fn new_proposal_id(&self) -> Bytes {
-        let mut random = self.random.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut random = self.random.lock();
         random.random::<u128>().to_be_bytes().to_vec().into()
     }
 

@@ -12,10 +12,11 @@
 //!
 //! **Invariant:** at most one instance has the storage open at a time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use replica::hub::WatchNotificationHub;
 use replica::{RaftLeaderAndTerm, ReplicatedStoreBackend, Term};
@@ -109,7 +110,7 @@ impl RaftSupervisor {
 
     /// Returns the reason why the storage is closed, if it is.
     pub fn storage_error(&self) -> Option<String> {
-        self.storage_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.storage_error.lock().clone()
     }
 
     /// Returns the reason and the remedy if this member is quarantined.
@@ -119,7 +120,7 @@ impl RaftSupervisor {
 
     fn set_storage_error(&self, storage_error: Option<String>) {
         metrics::gauge!("hactl_disk_failed").set(f64::from(u8::from(storage_error.is_some())));
-        *self.storage_error.lock().unwrap_or_else(PoisonError::into_inner) = storage_error;
+        *self.storage_error.lock() = storage_error;
     }
 
     fn set_fatal_error(&self, reason: &Error) {

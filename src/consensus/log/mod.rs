@@ -24,12 +24,13 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::Stream;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, type_config::alias::LogIdOf};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
 use crate::Error;
@@ -137,7 +138,7 @@ impl RaftLogStore {
 
     /// Returns the index and size of the entries that the log held when it was opened. Later calls return nothing.
     pub fn take_sizes(&self) -> LogEntrySizes {
-        std::mem::take(&mut self.sizes.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.sizes.lock())
     }
 
     /// Returns the newest membership that the log held when it was opened, committed or not.
@@ -176,7 +177,7 @@ impl RaftLogStore {
     /// Waits for the queued writes and closes the database.
     pub async fn close(&self) {
         self.thread.stop().await;
-        self.db.write().unwrap_or_else(PoisonError::into_inner).take();
+        self.db.write().take();
     }
 
     /// Reads entries from disk up to about `max_bytes`. The flag is true if the whole range was read.
@@ -185,7 +186,7 @@ impl RaftLogStore {
         range: Range<u64>,
         max_bytes: usize,
     ) -> Result<(Vec<RaftLogEntry>, bool), io::Error> {
-        let db = self.db.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let db = self.db.read().clone();
         let db = db.ok_or_else(|| io::Error::other("the log is closed"))?;
         let read = move || {
             let mut entries = Vec::new();

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire::entry_len;
@@ -54,43 +55,39 @@ impl RaftLogTailCache {
         Self { inner: Mutex::new(inner), max_bytes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RaftLogTailState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the last saved vote.
     pub fn vote(&self) -> Option<RaftVote> {
-        self.lock().vote
+        self.inner.lock().vote
     }
 
     /// Caches a vote after it has been saved.
     pub fn set_vote(&self, vote: RaftVote) {
-        self.lock().vote = Some(vote);
+        self.inner.lock().vote = Some(vote);
     }
 
     /// Returns the id of the last entry known to be committed.
     pub fn committed(&self) -> Option<LogId> {
-        self.lock().committed
+        self.inner.lock().committed
     }
 
     /// Sets the committed id, which is written to disk with the next append.
     pub fn set_committed(&self, committed: LogId) {
-        self.lock().committed = Some(committed);
+        self.inner.lock().committed = Some(committed);
     }
 
     /// Returns the id of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
-        self.lock().purged
+        self.inner.lock().purged
     }
 
     /// Returns the id of the last entry in the log.
     pub fn last(&self) -> Option<LogId> {
-        self.lock().last
+        self.inner.lock().last
     }
 
     /// Adds an entry, which is readable at once, before it is synced.
     pub fn push(&self, entry: RaftLogEntry) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.last = Some(entry.log_id);
         inner.bytes += entry_len(&entry);
         inner.entries.push_back(entry);
@@ -98,7 +95,7 @@ impl RaftLogTailCache {
 
     /// Marks the entries up to `index` as synced, and evicts the oldest synced entries above the size limit.
     pub fn mark_synced(&self, index: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.unsynced = inner.unsynced.max(index + 1);
         while inner.bytes > self.max_bytes {
             match inner.entries.front() {
@@ -110,7 +107,7 @@ impl RaftLogTailCache {
 
     /// Removes the entries after `last`.
     pub fn truncate_after(&self, last: Option<LogId>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let keep = next_index(last);
         while let Some(entry) = inner.entries.pop_back_if(|entry| entry.log_id.index >= keep) {
             inner.bytes -= entry_len(&entry);
@@ -121,7 +118,7 @@ impl RaftLogTailCache {
 
     /// Removes the entries up to and including `upto`.
     pub fn purge(&self, upto: LogId) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         while inner.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
             inner.drop_front();
         }
@@ -135,7 +132,7 @@ impl RaftLogTailCache {
 
     /// Returns the cached entries in `[from, to)`, and the part of the range before them that is only on disk.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedRaftLogRange {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let from = from.max(next_index(inner.purged));
         let to = to.min(next_index(inner.last));
         if from >= to {

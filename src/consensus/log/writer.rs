@@ -5,11 +5,12 @@
 //! the supervisor closes and reopens the storage.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::storage::IOFlushed;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::tail::{RaftLogTailCache, next_index};
@@ -69,7 +70,7 @@ impl RaftLogWriterHandle {
     /// Stops the thread and waits until it has written the queued jobs.
     pub async fn stop(&self) {
         let _ = self.jobs.send(RaftLogWriteJob::Stop);
-        let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let worker = self.worker.lock().take();
         if let Some(worker) = worker {
             worker.join().await;
         }

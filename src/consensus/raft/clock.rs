@@ -10,9 +10,10 @@
 //! **Invariant:** the clock is monotonic, never stops, and never runs faster than real time.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The scale, in thousandths, at which the clock runs in real time.
@@ -125,7 +126,7 @@ impl RaftClock {
     }
 
     fn rate(&self) -> MutexGuard<'_, ClockRate> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the number of real milliseconds that one second of this clock takes.

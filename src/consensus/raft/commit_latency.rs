@@ -4,9 +4,9 @@
 //! serves no client measures it too. One entry is timed at a time, so the cost does not depend on the write rate.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum number of measurements that wait to be taken. The oldest are dropped.
@@ -28,7 +28,7 @@ struct CommitLatencyState {
 impl CommitLatencyTracker {
     /// Notes the member's progress. Call it whenever one of the values may have changed.
     pub fn observe(&self, term: u64, last_log_index: u64, applied_index: u64) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let previous = state.previous.replace((term, last_log_index));
         // A new leader may replace the entry, and the entries of an earlier process did not arrive just now.
         let Some((_, previous_index)) = previous.filter(|(previous_term, _)| *previous_term == term) else {
@@ -48,7 +48,7 @@ impl CommitLatencyTracker {
 
     /// Removes and returns the latencies that were measured since the previous call.
     pub fn take(&self) -> Vec<Duration> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner).samples).into()
+        std::mem::take(&mut self.0.lock().samples).into()
     }
 }
 

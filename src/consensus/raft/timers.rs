@@ -14,10 +14,11 @@
 //! any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::VoteRequest;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::node::Config;
@@ -131,13 +132,9 @@ impl AdaptiveRaftTimers {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, AdaptiveRaftTimerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the round-trip time that the timers follow: from the leader to its slowest peer.
     pub fn round_trip(&self) -> Duration {
-        self.state().round_trip
+        self.state.lock().round_trip
     }
 
     /// Returns the clock scale for a round-trip time. Up to 60% is added depending on the member id, because openraft's
@@ -165,7 +162,7 @@ impl AdaptiveRaftTimers {
     /// Adopts the leader's round-trip time just before openraft handles its heartbeat. Returns the lease that this
     /// member grants.
     pub fn follow(&self, round_trip: Duration) -> Duration {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.peers.clear();
         self.adopt(&mut state, round_trip);
         let lease = self.lease.saturating_mul(self.scale_for(round_trip)) / REAL_TIME;
@@ -176,7 +173,7 @@ impl AdaptiveRaftTimers {
     /// Records that a request is sent to `peer`, and returns the send time. A new peer starts with the current
     /// round-trip time, so that a new leader keeps its predecessor's timers until it has measured.
     pub fn begin_call(&self, peer: u64) -> Instant {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.state.lock(), Instant::now());
         let samples = [state.round_trip; SAMPLES];
         let peer = state.peers.entry(peer).or_insert(RaftPeerRttSamples {
             samples,
@@ -190,7 +187,7 @@ impl AdaptiveRaftTimers {
 
     /// Records the response to a request that was sent at `sent`.
     pub fn end_call(&self, peer: u64, sent: Instant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Requests that overlap share one delay, such as a pause of the peer, and count once.
         let Some(peer) = state.peers.get_mut(&peer).filter(|peer| sent >= peer.sampled_at) else { return };
         peer.sampled_at = Instant::now();
@@ -202,20 +199,20 @@ impl AdaptiveRaftTimers {
     /// Records that this member is requesting pre-votes.
     pub fn record_candidacy(&self, own: RaftPreVoteCandidateRank) {
         let due = Instant::now() + self.clock.stretch(self.tolerated);
-        self.state().candidacy = Some((own, due));
+        self.state.lock().candidacy = Some((own, due));
     }
 
     /// Returns how long to delay the pre-vote request of `rival`, if it crossed this member's own and has lower
     /// precedence. Two members that grant each other's pre-votes split the vote, which costs another election timeout.
     pub fn hold_back_until(&self, rival: RaftPreVoteCandidateRank) -> Option<Instant> {
-        let (own, due) = self.state().candidacy?;
+        let (own, due) = self.state.lock().candidacy?;
         (own.term == rival.term && own > rival && Instant::now() < due).then_some(due)
     }
 
     /// Records the lease that `peer` granted in response to a heartbeat of `term`. Older builds send none and grant the
     /// configured lease.
     pub fn record_lease_grant(&self, peer: u64, term: u64, sent: Instant, lease: Option<Duration>) {
-        if let Some(peer) = self.state().peers.get_mut(&peer) {
+        if let Some(peer) = self.state.lock().peers.get_mut(&peer) {
             peer.grant = peer.grant.max(Some((term, sent + lease.unwrap_or(self.lease))));
         }
     }
@@ -223,7 +220,7 @@ impl AdaptiveRaftTimers {
     /// Stops counting peers that no longer respond, and forgets those that left. The leader calls this with each
     /// heartbeat.
     pub fn expire(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.peers.retain(|_, peer| peer.called_at.elapsed() < 2 * RESPONSE_TIMEOUT);
         self.adopt_slowest(&mut state);
     }
@@ -231,7 +228,7 @@ impl AdaptiveRaftTimers {
     /// Returns the remaining real time of this member's lease as the leader of `term`. `acked` is the send time of the
     /// last request that a quorum acknowledged. `voter_sets` has two sets during joint consensus.
     pub fn remaining_lease(&self, term: u64, acked: RaftInstant, voter_sets: &[BTreeSet<u64>]) -> Duration {
-        let (state, now) = (self.state(), Instant::now());
+        let (state, now) = (self.state.lock(), Instant::now());
         let granted_by = |id: &u64| match state.peers.get(id).and_then(|peer| peer.grant) {
             _ if *id == self.id => Duration::MAX,
             Some((granted_term, until)) if granted_term == term => until.saturating_duration_since(now),
@@ -251,7 +248,7 @@ impl AdaptiveRaftTimers {
 
     /// Returns the measured round-trip times and the election timeout in effect.
     pub fn timing(&self) -> MeasuredRaftTiming {
-        let state = self.state();
+        let state = self.state.lock();
         MeasuredRaftTiming {
             round_trips: state.peers.iter().filter_map(|(id, peer)| Some((*id, peer.round_trip()?))).collect(),
             election_timeout: self.clock.stretch(2 * self.lease),

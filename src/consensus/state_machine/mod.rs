@@ -12,7 +12,7 @@ pub(crate) mod store;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -20,6 +20,7 @@ use futures::{Stream, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use parking_lot::{Mutex, MutexGuard};
 use replica::hub::WatchNotificationHub;
 use state::{ObjectChangeEvent, RaftEntryId, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
@@ -116,7 +117,7 @@ impl PublishedStateMachineState {
 
     /// Records the state hash. Called after every entry on every member, so all members record the same revisions.
     fn record_hash(&self, revision: Revision, hash: u128) {
-        let mut hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hashes = self.hashes.lock();
         if hashes.back().is_some_and(|(last, _)| *last >= revision) {
             return;
         }
@@ -128,7 +129,7 @@ impl PublishedStateMachineState {
 
     /// Returns the state hash after the log entry that ended at `revision`, if that revision is recent enough.
     pub fn hash_at(&self, revision: Revision) -> Option<u128> {
-        let hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
+        let hashes = self.hashes.lock();
         let at = hashes.binary_search_by_key(&revision, |(revision, _)| *revision).ok()?;
         Some(hashes[at].1)
     }
@@ -155,8 +156,8 @@ impl PublishedStateMachineState {
         }
     }
 
-    fn retention(&self) -> std::sync::MutexGuard<'_, RaftLogRetentionTracker> {
-        self.retention.lock().unwrap_or_else(PoisonError::into_inner)
+    fn retention(&self) -> MutexGuard<'_, RaftLogRetentionTracker> {
+        self.retention.lock()
     }
 
     /// Waits until a snapshot has been built locally, and returns the index of the last entry that it covers.

@@ -9,12 +9,13 @@
 //! A snapshot never includes the vote, the log, or the member and cluster ids.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::Error;
@@ -103,22 +104,22 @@ impl RaftSnapshotStore {
 
     /// Returns the current snapshot, if there is one.
     pub fn current(&self) -> Option<RaftSnapshot> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let current = self.current.lock().clone()?;
         Some(RaftSnapshot { meta: current.meta.clone(), snapshot: current })
     }
 
     /// Marks the current snapshot as corrupt, so that it is no longer used. It stays on disk until there is a new one,
     /// because it records the membership.
     pub fn discard(&self) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if let Some(damaged) = current.take() {
-            *self.damaged.lock().unwrap_or_else(PoisonError::into_inner) = Some(damaged);
+            *self.damaged.lock() = Some(damaged);
         }
     }
 
     /// Makes `snapshot` the current snapshot, unless the current one is newer.
     pub fn set_current(&self, snapshot: SnapshotData) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         let newer = current.as_ref().is_some_and(|known| known.meta.last_log_id > snapshot.meta.last_log_id);
         let old = if newer {
             Some(snapshot)
@@ -126,7 +127,7 @@ impl RaftSnapshotStore {
             current.replace(snapshot.clone()).filter(|old| !Arc::ptr_eq(old, &snapshot))
         };
         drop(current);
-        let damaged = self.damaged.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let damaged = self.damaged.lock().take();
         for old in old.into_iter().chain(damaged) {
             old.replaced.store(true, Ordering::Relaxed);
         }

@@ -17,8 +17,9 @@
 //! **Invariant:** rows, applied id and membership of one applied batch are written together or not at all.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use state::State;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -170,7 +171,7 @@ impl StateDatabaseWriterHandle {
         membership: &StoredMembership,
     ) -> Result<(), Error> {
         {
-            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending.lock();
             pending.bytes += writes.iter().map(DatabaseWriteOp::bytes).sum::<usize>();
             pending.writes.extend(writes);
             pending.meta.last_log_id = applied;
@@ -206,7 +207,7 @@ impl StateDatabaseWriterHandle {
     /// Stops the thread after the queued writes. Without `flush`, the database is left as after a crash.
     pub async fn close(&self, flush: bool) {
         let _ = self.jobs.send(StateDatabaseWriterJob::Stop { flush }).await;
-        let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let worker = self.worker.lock().take();
         if let Some(worker) = worker {
             worker.join().await;
         }
@@ -368,7 +369,7 @@ impl StateDatabaseWriter {
 
     fn write_pending(&mut self) -> Result<(), Error> {
         let (mut writes, meta) = {
-            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending.lock();
             (std::mem::take(&mut pending.writes), pending.meta.clone())
         };
         if writes.is_empty() {

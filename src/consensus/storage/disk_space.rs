@@ -15,9 +15,10 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::storage::RaftStorageBackend;
@@ -217,7 +218,7 @@ pub struct FsyncLatencyStats {
 
 impl FsyncLatencyTracker {
     fn lock(&self) -> MutexGuard<'_, FsyncLatencySamples> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records the start of an fsync.

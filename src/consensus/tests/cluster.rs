@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use replica::{RaftLeaderAndTerm, ReplicatedStoreHandle};
 use state::{
     Command, Key, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StoreTransactionOp,
@@ -37,8 +38,8 @@ pub struct InMemoryRaftTestNetwork {
 
 impl InMemoryRaftTestNetwork {
     fn reach(&self, from: u64, to: u64) -> Result<(RaftPeerService, Handle), Status> {
-        let cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let cut = self.cut.lock();
+        let peers = self.peers.lock();
         match peers.get(&to) {
             Some(found) if !cut.contains(&from) && !cut.contains(&to) => Ok(found.clone()),
             _ => Err(Status::unavailable(format!("{to} cannot be reached from {from}"))),
@@ -46,7 +47,7 @@ impl InMemoryRaftTestNetwork {
     }
 
     pub fn set_cut(&self, id: u64, cut: bool) {
-        let mut members = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.cut.lock();
         if cut {
             members.insert(id)
         } else {
@@ -57,12 +58,12 @@ impl InMemoryRaftTestNetwork {
     }
 
     pub fn set_round_trip(&self, a: u64, b: u64, round_trip: Duration) {
-        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).insert((a.min(b), a.max(b)), round_trip);
+        self.round_trips.lock().insert((a.min(b), a.max(b)), round_trip);
     }
 
     /// Sleeps for the one-way latency between two members.
     fn travel(&self, a: u64, b: u64) -> impl Future<Output = ()> + Send + use<> {
-        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let round_trips = self.round_trips.lock();
         let round_trip = round_trips.get(&(a.min(b), a.max(b))).filter(|round_trip| !round_trip.is_zero());
         let arrival = round_trip.map(|round_trip| tokio::time::Instant::now() + *round_trip / 2);
         async move {
@@ -78,7 +79,7 @@ impl InMemoryRaftTestNetwork {
     }
 
     fn set_peers(&self, id: u64, peers: Option<(RaftPeerService, Handle)>) {
-        let mut members = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.peers.lock();
         match peers {
             Some(peers) => members.insert(id, peers),
             None => members.remove(&id),
@@ -120,7 +121,7 @@ impl InMemoryRaftPeerTransport {
         stream: BoxStream<'static, T>,
     ) -> BoxStream<'static, Result<T, Status>> {
         let (net, from) = (self.net.clone(), self.from);
-        let is_slow = !net.round_trips.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_slow = !net.round_trips.lock().is_empty();
         let stream = if is_slow {
             let net = net.clone();
             stream.map(move |item| net.travel(from, to).map(move |()| item)).buffered(64).boxed()
