@@ -4,8 +4,8 @@
 //! **Invariant:** this module imports no handler. `server` dispatches to the handlers, and they import this module.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
 use control::ReconcileRandomSeedGenerator;
 use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use objects::selector::FieldSelector;
 use objects::{Kind, NonStorageApiVersion, ServedKindSet};
+use parking_lot::Mutex;
 use serde_json::Value;
 use state::Record;
 

@@ -15,10 +15,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use state::Record;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -90,7 +91,7 @@ impl LargeRequestWorkerPool {
     }
 
     fn capacity_of(&self, user: &str) -> Arc<LargeRequestWorkerCapacity> {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.lock();
         if let Some(capacity) = users.get(user).and_then(Weak::upgrade) {
             return capacity;
         }
@@ -227,7 +228,7 @@ impl LargeRequestWorkerHandle {
     }
 
     fn set_bytes(&self, permit: Option<LargeRequestWorkerPermit>) {
-        *self.0.bytes.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+        *self.0.bytes.lock() = permit;
     }
 
     async fn worker(&self) -> LargeRequestWorkerPermit {

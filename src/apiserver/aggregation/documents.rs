@@ -6,10 +6,11 @@
 //! **Invariant:** a server that hangs delays clients once per change of its APIService, by [`FIRST_FETCH_WAIT`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::aggregation::RemoteApiService;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -52,7 +53,7 @@ impl<T: Send + Sync + 'static> RemoteDocumentCache<T> {
     ) -> Vec<Option<Arc<T>>> {
         let mut pending = Vec::new();
         {
-            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.entries.lock();
             let mut previous = std::mem::take(&mut *entries);
             for api in apis {
                 let key = (api.revision, api.path());

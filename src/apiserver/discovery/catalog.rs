@@ -2,9 +2,10 @@
 //!
 //! **Invariant:** making a catalog takes constant time, because its documents are built when they are first requested.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use objects::ServedKindSet;
+use parking_lot::RwLock;
 
 use crate::discovery::groups::LocalDiscovery;
 
@@ -25,12 +26,12 @@ pub struct ApiDiscoveryCatalogCache {
 impl ApiDiscoveryCatalogCache {
     /// Returns the catalog of a kind registry. It is made only if the registry differs from that of the last call.
     pub fn get(&self, kinds: Arc<ServedKindSet>) -> Arc<ApiDiscoveryCatalog> {
-        let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let latest = self.latest.read().clone();
         if let Some(catalog) = latest.filter(|catalog| Arc::ptr_eq(&catalog.kinds, &kinds)) {
             return catalog;
         }
         let catalog = Arc::new(ApiDiscoveryCatalog { discovery: LocalDiscovery::new(kinds.clone()), kinds });
-        *self.latest.write().unwrap_or_else(PoisonError::into_inner) = Some(catalog.clone());
+        *self.latest.write() = Some(catalog.clone());
         catalog
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use axum::body::Body;
 use axum::response::Response;
@@ -13,6 +13,7 @@ use control::aggregation::RemoteApiService;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use objects::kinds::builtin_group_versions;
 use objects::{CustomResource, ServedKindSet};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::fragment::{OpenApiDocument, OpenApiFormat, OpenApiFragment};
@@ -193,7 +194,7 @@ impl OpenApiDocuments {
         request: &OpenApiRequest<'_>,
     ) -> Result<Vec<OpenApiFragment>> {
         let slots: Vec<Arc<CachedOpenApiFragment>> = {
-            let mut cache = self.fragments.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.fragments.lock();
             let before = cache.len();
             let slots = sources.iter().map(|one| cache.entry((one.clone(), format)).or_default().clone()).collect();
             if cache.len() > before {

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use control::auth::authorizer::UserIdentity;
 use http::{HeaderMap, Request, StatusCode, header};
 use jiff::Timestamp;
 use objects::meta;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::config::AuditBackend;
@@ -52,7 +53,7 @@ pub struct AuditAnnotations(Arc<Mutex<BTreeMap<String, String>>>);
 impl AuditAnnotations {
     /// Adds audit annotations. A later value replaces an earlier one, because a write may pass admission several times.
     pub fn add(&self, notes: impl IntoIterator<Item = (String, String)>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(notes);
+        self.0.lock().extend(notes);
     }
 }
 
@@ -132,7 +133,7 @@ pub fn build_event(
         event["annotations"] =
             json!({"authorization.k8s.io/decision": decision, "authorization.k8s.io/reason": reason});
     }
-    for (name, note) in audit_context.annotations.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+    for (name, note) in audit_context.annotations.0.lock().iter() {
         event["annotations"][name.as_str()] = note.as_str().into();
     }
     event

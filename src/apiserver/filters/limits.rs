@@ -18,7 +18,7 @@
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
@@ -27,6 +27,7 @@ use bytes::Bytes;
 pub use control::auth::authorizer::user_limit_key;
 use control::auth::authorizer::{MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster_api;
 use crate::request::query::QueryParams;
@@ -228,7 +229,7 @@ impl ConcurrencyPermitPool {
     }
 
     fn lock_counts(&self) -> MutexGuard<'_, ConcurrencyPermitCounts> {
-        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.counts.lock()
     }
 }
 

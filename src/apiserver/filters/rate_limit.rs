@@ -3,9 +3,9 @@
 //! Work is charged after it is known, so a bucket can go into debt; its owner then waits until the debt is repaid.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The refill rate and the size of a token bucket.
@@ -44,13 +44,9 @@ impl<K: Ord> KeyedRateLimiter<K> {
         Self { rate, buckets: Mutex::new(TokenBuckets { full_at: BTreeMap::new(), prune_above: 0 }) }
     }
 
-    fn buckets(&self) -> MutexGuard<'_, TokenBuckets<K>> {
-        self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the time at which the debt of `key` is repaid, or `None` if it has no debt.
     pub fn blocked_until(&self, key: &K) -> Option<Instant> {
-        let (now, full_at) = (Instant::now(), *self.buckets().full_at.get(key)?);
+        let (now, full_at) = (Instant::now(), *self.buckets.lock().full_at.get(key)?);
         let burst = self.rate.time_for(self.rate.burst_bytes as usize);
         let debt = full_at.saturating_duration_since(now).saturating_sub(burst);
         (!debt.is_zero()).then(|| now + debt)
@@ -58,7 +54,7 @@ impl<K: Ord> KeyedRateLimiter<K> {
 
     /// Takes `bytes` from the bucket of `key`.
     pub fn charge(&self, key: K, bytes: usize) {
-        let (now, mut buckets) = (Instant::now(), self.buckets());
+        let (now, mut buckets) = (Instant::now(), self.buckets.lock());
         let full_at = buckets.full_at.entry(key).or_insert(now);
         *full_at = now.max(*full_at) + self.rate.time_for(bytes);
         if buckets.full_at.len() > buckets.prune_above {

@@ -5,12 +5,13 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
 use metrics::{Counter, Gauge, Histogram, Label};
 use objects::{Kind, ServedKindSet};
+use parking_lot::RwLock;
 
 use crate::health::exposition::HealthCheckCounters;
 use crate::metrics_api::usage;
@@ -192,14 +193,14 @@ impl RequestMetrics {
         // A proxied backend may return any status code, so unknown codes share one label value.
         let code = if status.canonical_reason().is_some() { status.as_u16() } else { 0 };
         let (verb, key) = (series.verb, (series, code));
-        let guard = self.handles.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.handles.read();
         // Shortening the lifetime of the keys allows a lookup without copying the labels.
         let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard;
         if let Some(handles) = known.get(&key) {
             return handles.record(verb, elapsed);
         }
         drop(guard);
-        let mut all = self.handles.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.handles.write();
         let entry = all.entry((key.0.into_owned(), code));
         entry.or_insert_with_key(|(series, _)| RequestMetricHandles::new(series, code)).record(verb, elapsed);
     }

@@ -8,7 +8,7 @@
 //! is affected.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use control::auth::authorizer::{AuthorizationAttributes, AuthorizationDeniedErro
 use control::auth::tokens::InvalidTokenError;
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -114,14 +115,14 @@ pub struct Freshness {
 /// Returns the time up to which the local state is known to have all writes, and starts another read if one is due.
 fn confirm_state(server: &Arc<ApiServer>) -> Option<Instant> {
     let now = Instant::now();
-    let mut freshness = lock(&server.freshness);
+    let mut freshness = server.freshness.lock();
     if freshness.attempted.is_none_or(|attempted| now - attempted >= CONFIRM_INTERVAL) {
         freshness.attempted = Some(now);
         let server = server.clone();
         tokio::spawn(async move {
             // After a failure, the last confirmation grows older.
             if let Ok(Ok(_)) = tokio::time::timeout(MAX_STALENESS, server.config.replica.read()).await {
-                let mut freshness = lock(&server.freshness);
+                let mut freshness = server.freshness.lock();
                 freshness.confirmed = freshness.confirmed.max(Some(now));
             }
         });
@@ -205,7 +206,7 @@ impl Access {
         let task = tokio::spawn(async move {
             monitor.ended.cancelled().await;
             if let Some(slot) = weak.upgrade() {
-                let mut slot = lock(&slot);
+                let mut slot = slot.lock();
                 slot.body = None;
                 slot.reader.wake_by_ref();
             }
@@ -231,7 +232,7 @@ impl http_body::Body for RevocableBody {
     type Error = axum::Error;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let mut slot = lock(&self.slot);
+        let mut slot = self.slot.lock();
         slot.reader.clone_from(cx.waker());
         match (&mut slot.body, self.ending) {
             (Some(body), _) => Pin::new(body).poll_frame(cx),
@@ -241,14 +242,10 @@ impl http_body::Body for RevocableBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.slot).body.as_ref().is_some_and(Body::is_end_stream)
+        self.slot.lock().body.as_ref().is_some_and(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        lock(&self.slot).body.as_ref().map(Body::size_hint).unwrap_or_default()
+        self.slot.lock().body.as_ref().map(Body::size_hint).unwrap_or_default()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
-use std::sync::{Mutex, PoisonError};
 
 use control::aggregation::RemoteApiService;
+use parking_lot::Mutex;
 use state::State;
 
 use crate::config::HealthCheckResult;
@@ -101,7 +101,7 @@ pub struct HealthCheckCounters(Mutex<BTreeMap<String, u64>>);
 impl HealthCheckCounters {
     /// Counts the checks of one request for `endpoint`, which is `healthz`, `livez` or `readyz`.
     pub(super) fn record(&self, endpoint: &str, checks: &[HealthCheckResult]) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         for HealthCheckResult { name, failure } in checks {
             let status = if failure.is_some() { "error" } else { "success" };
             *counts.entry(format!("{{name=\"{name}\",status=\"{status}\",type=\"{endpoint}\"}}")).or_default() += 1;
@@ -117,7 +117,7 @@ impl HealthCheckCounters {
             }
         }
         append(&mut page, ["kubernetes_healthcheck", "gauge", "1 while a health check passes."], results);
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let counts = self.0.lock().clone();
         append(&mut page, ["kubernetes_healthchecks_total", "counter", "Results of health checks."], counts);
         page
     }

@@ -1,11 +1,12 @@
 //! Collects warnings for the client and sends them as `Warning` headers, on both successful and failed responses.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, header};
 use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::kinds::apps::workload::{AUTO_ROLLBACK, OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR, START_AFTER};
 use objects::meta;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 /// Maximum total size of the warnings of one response, in bytes. Proxies reject responses with larger headers.
@@ -53,7 +54,7 @@ pub struct ApiWarningRecorder(Arc<Mutex<Vec<String>>>);
 impl ApiWarningRecorder {
     /// Records warnings, skipping duplicates and any beyond the limit.
     pub fn add(&self, more: impl IntoIterator<Item = String>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         for warning in more {
             if all.len() < MAX_WARNINGS && !all.contains(&warning) {
                 all.push(warning);
@@ -64,7 +65,7 @@ impl ApiWarningRecorder {
     /// Appends the recorded warnings to the response headers, as far as they fit in the size limit.
     pub fn write(&self, headers: &mut HeaderMap) {
         let mut remaining = MAX_TOTAL_BYTES;
-        for warning in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for warning in self.0.lock().iter() {
             let text: String = warning.chars().filter(|c| !c.is_control()).take(MAX_WARNING_CHARS).collect();
             let Some(rest) = remaining.checked_sub(text.len()) else { return };
             remaining = rest;

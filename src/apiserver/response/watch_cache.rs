@@ -1,9 +1,10 @@
 //! Shares the encoded watch events of large objects between all watches of one API server.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use state::Revision;
 
 /// Maximum number of encoded watch events that are cached for slower watches.
@@ -22,7 +23,7 @@ struct CachedEncodedWatchEvent {
 impl EncodedWatchEventCache {
     /// Returns the event of type `kind` at a revision, and encodes it with `write` unless it is cached.
     pub fn get_or_encode(&self, revision: Revision, kind: &'static str, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-        let mut frames = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frames = self.0.lock();
         // A revision identifies one change of one object.
         if let Some(known) = frames.iter().rev().find(|frame| (frame.revision, frame.kind) == (revision, kind)) {
             return known.bytes.clone();

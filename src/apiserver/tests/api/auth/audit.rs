@@ -1,9 +1,8 @@
 //! The audit log has one event per resource request, written when the response has been sent.
 
-use std::sync::{Mutex, PoisonError};
-
 use control::auth::authorizer::UserIdentity;
 use http::StatusCode;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::{MAPS, PODS, TestApiServer, read_events};
@@ -14,13 +13,13 @@ pub struct RecordingAuditBackend(Mutex<Vec<String>>);
 
 impl apiserver::AuditBackend for RecordingAuditBackend {
     fn write_event(&self, line: String) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.0.lock().push(line);
     }
 }
 
 impl RecordingAuditBackend {
     pub fn take(&self) -> Vec<Value> {
-        let lines = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let lines = std::mem::take(&mut *self.0.lock());
         lines.iter().map(|line| serde_json::from_str(line).expect("JSON")).collect()
     }
 }

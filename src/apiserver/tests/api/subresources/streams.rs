@@ -1,13 +1,13 @@
 //! Streams to pods over real connections (WebSocket, SPDY and the proxy), with a fake node that echoes its input.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use apiserver::{ClientConnectionHandle, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest};
 use futures::{SinkExt, channel::mpsc};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -22,7 +22,7 @@ struct StreamDropRecorder(String);
 
 impl Drop for StreamDropRecorder {
     fn drop(&mut self) {
-        ENDED.lock().unwrap_or_else(PoisonError::into_inner).insert(self.0.clone());
+        ENDED.lock().insert(self.0.clone());
     }
 }
 
@@ -224,7 +224,7 @@ async fn send_binary(socket: &mut WebSocketStream<DuplexStream>, bytes: &'static
 
 async fn until_ended(pod: &str) {
     let ended = async {
-        while !ENDED.lock().unwrap_or_else(PoisonError::into_inner).contains(pod) {
+        while !ENDED.lock().contains(pod) {
             tokio::task::yield_now().await;
         }
     };
