@@ -31,8 +31,8 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::node::node_health;
@@ -41,6 +41,7 @@ use control::object::header::NodeHeader;
 use control::{ReconcileContext, ReconcileRandomSeedGenerator};
 use futures::stream::{BoxStream, FuturesUnordered, PollNext};
 use futures::{FutureExt as _, Stream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
 use rpc::pb;
@@ -212,17 +213,17 @@ impl NodeSessionManager {
 
     /// Ends every session, so that each node connects to the next master.
     pub fn disconnect_all(&self) {
-        let mut token = self.0.disconnect.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut token = self.0.disconnect.lock();
         std::mem::replace(&mut *token, self.0.deps.shutdown.child_token()).cancel();
     }
 
     /// Returns a token that is cancelled when this master disconnects all nodes or stops.
     pub fn disconnect_token(&self) -> CancellationToken {
-        self.0.disconnect.lock().unwrap_or_else(PoisonError::into_inner).child_token()
+        self.0.disconnect.lock().child_token()
     }
 
     fn connected(&self) -> MutexGuard<'_, BTreeMap<String, NodeSessionHandle>> {
-        self.0.connected.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.connected.lock()
     }
 
     fn overload(&self) -> &OverloadMonitor {

@@ -15,12 +15,12 @@
 //! **Invariant:** a session gets a fencing lease only from a confirmed state in which the annotation names its machine.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::node::node_health;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, quarantine, record, write};
+use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
@@ -85,7 +85,7 @@ pub(super) struct PendingNodeTakeovers(Mutex<BTreeMap<String, BTreeMap<String, P
 
 impl PendingNodeTakeovers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, PendingNodeTakeover>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records a machine's attempt. Returns how long it has been trying, and how long the Node has been Unknown
@@ -334,12 +334,12 @@ impl NodeSessionManager {
 
     /// Sets the round trip between the masters, which extends the timeout of queries to them.
     pub fn set_master_round_trip(&self, round_trip: Duration) {
-        *self.0.master_round_trip.lock().unwrap_or_else(PoisonError::into_inner) = round_trip;
+        *self.0.master_round_trip.lock() = round_trip;
     }
 
     /// Returns the age of the node's most recent heartbeat on any master, and whether all masters responded.
     async fn shortest_session_silence(&self, node: &str) -> (pb::SessionSilenceResponse, bool) {
-        let round_trip = *self.0.master_round_trip.lock().unwrap_or_else(PoisonError::into_inner);
+        let round_trip = *self.0.master_round_trip.lock();
         let timeout = QUERY_TIMEOUT + 2 * round_trip;
         let mut queries = Vec::new();
         if let Some(others) = &self.0.deps.other_masters {

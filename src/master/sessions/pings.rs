@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::object::header::NodeHeader;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::Key;
 use tokio::sync::oneshot;
@@ -33,7 +33,7 @@ type PingResponders = BTreeMap<(u64, u64), oneshot::Sender<Vec<pb::PingResult>>>
 
 impl PendingNodePings {
     fn lock(&self) -> MutexGuard<'_, PingResponders> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Delivers a node's response. One that is late, or was never requested from this session, is ignored.

@@ -11,7 +11,7 @@
 //! in time is dropped. A request for an unreachable node fails at once and is not marked as retryable.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{
@@ -22,6 +22,7 @@ use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use rpc::pb;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -70,7 +71,7 @@ struct PendingKubeletStreamGuard<'a> {
 
 impl Drop for PendingKubeletStreamGuard<'_> {
     fn drop(&mut self) {
-        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.id);
+        self.pending.0.lock().remove(self.id);
     }
 }
 
@@ -99,7 +100,7 @@ impl NodeSessionManager {
         // The caller may cancel the request at any time.
         let _forgotten = PendingKubeletStreamGuard { pending: &self.0.pending_streams, id: &id };
         {
-            let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.0.pending_streams.0.lock();
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
             // Users leave a quarter for the connections to webhooks and aggregated API servers.
             let share = |limit: usize| if open.user.starts_with("system:apiserver:") { limit } else { limit / 4 * 3 };
@@ -141,7 +142,7 @@ impl NodeSessionManager {
         id: &str,
         up: FramesFromNode,
     ) -> Result<ReceiverStream<Result<pb::StreamFrame, Status>>, Status> {
-        let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.0.pending_streams.0.lock();
         let ours = pending.get(id).is_some_and(|(whose, _)| whose == node);
         let sender = if ours { pending.remove(id) } else { None };
         drop(pending);
@@ -448,8 +449,8 @@ mod tests {
     #[test]
     fn an_abandoned_stream_request_is_removed() {
         let pending = PendingKubeletStreams::default();
-        pending.0.lock().unwrap().insert("1".into(), ("n1".into(), oneshot::channel().0));
+        pending.0.lock().insert("1".into(), ("n1".into(), oneshot::channel().0));
         drop(PendingKubeletStreamGuard { pending: &pending, id: "1" });
-        assert!(pending.0.lock().unwrap().is_empty());
+        assert!(pending.0.lock().is_empty());
     }
 }

@@ -4,9 +4,9 @@
 //! `MAX_USAGE_AGE`. A node that stops reporting is absent, whether or not it runs.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use rpc::pb;
 use tokio::time::Instant;
@@ -64,9 +64,9 @@ impl NodeUsageReportCache {
             tracing::debug!(node = report.node, bytes = report.encoded_len(), "dropping node usage report: too large");
             return;
         }
-        let mut cache = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.reports.lock();
         cache.insert(report.node.clone(), (Instant::now(), report));
-        let mut pruned_at = self.pruned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pruned_at = self.pruned_at.lock();
         if pruned_at.is_none_or(|at| at.elapsed() > MAX_USAGE_AGE) {
             *pruned_at = Some(Instant::now());
             cache.retain(|_, (at, _)| at.elapsed() <= MAX_USAGE_AGE);
@@ -74,15 +74,15 @@ impl NodeUsageReportCache {
     }
 
     fn are_bytes_read(&self) -> bool {
-        let read_at = *self.bytes_read_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let read_at = *self.bytes_read_at.lock();
         read_at.is_some_and(|at| at.elapsed() <= BYTE_READER_TIMEOUT)
     }
 
     fn query(&self, query: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         if query.traffic && !query.ignores_bytes {
-            *self.bytes_read_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.bytes_read_at.lock() = Some(Instant::now());
         }
-        let cache = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.reports.lock();
         let age_max = if query.traffic { MAX_TRAFFIC_AGE } else { MAX_USAGE_AGE };
         let within = |namespace: &str| query.namespace.is_empty() || query.namespace == namespace;
         let fresh = cache.values().filter(|(at, _)| at.elapsed() <= age_max).map(|(at, report)| pb::HeldUsage {
@@ -146,7 +146,7 @@ impl NodeSessionManager {
 
     /// Returns whether any proxy has recently reported traffic to this master, and so follows its network feed.
     pub fn has_connected_proxies(&self) -> bool {
-        let cache = self.0.traffic.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.0.traffic.reports.lock();
         cache.values().any(|(at, _)| at.elapsed() <= MAX_TRAFFIC_AGE)
     }
 }
