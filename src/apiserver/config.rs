@@ -14,7 +14,7 @@ use state::State;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::transport::AggregatedApiTransport;
-use crate::cluster_api::ClusterApiBackend;
+use crate::cluster_api::backend::ClusterApiBackend;
 use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::ResourceUsageSource;
 use crate::streams::pod_stream::{KubeletStreamError, PodStream, PodStreamRequest};

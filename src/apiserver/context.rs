@@ -19,17 +19,18 @@ use serde_json::Value;
 use state::Record;
 
 use crate::aggregation::documents::RemoteDocumentCache;
+use crate::aggregation::limiter::RequestLimiter;
 use crate::config::Config;
 use crate::connection::ClientConnectionHandle;
-use crate::console::SignInLimiter;
+use crate::console::limiter::SignInLimiter;
 use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiDiscoveryCatalogCache};
 use crate::discovery::groups::remote_version_cache;
 use crate::discovery::openapi::OpenApiDocuments;
+use crate::filters::access::{Access, Freshness};
 use crate::filters::audit::AuditAnnotations;
 use crate::filters::limits::InflightLimiter;
 use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
 use crate::filters::request_metrics::RequestMetrics;
-use crate::filters::revocation::{Access, Freshness};
 use crate::request::negotiate::{self, NegotiatedMediaType, ResponseEncoding};
 use crate::request::query::{ListOptions, QueryParams};
 use crate::request::route::ResourceRequestInfo;
@@ -49,7 +50,7 @@ pub struct ApiServer {
     /// The resources of each aggregated API server, serialized for aggregated discovery.
     pub remote_discovery: RemoteDocumentCache<String>,
     /// Limits the requests of each user to each aggregated API server.
-    pub proxied_requests: crate::aggregation::proxy::RequestLimiter,
+    pub proxied_requests: RequestLimiter,
     /// Recently encoded watch events of large objects, shared by all watches.
     pub watch_event_cache: EncodedWatchEventCache,
     /// Enforces the limits on concurrent requests.
@@ -110,7 +111,7 @@ impl ApiServer {
             catalogs: ApiDiscoveryCatalogCache::default(),
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
-            proxied_requests: crate::aggregation::proxy::RequestLimiter::default(),
+            proxied_requests: RequestLimiter::default(),
             watch_event_cache: EncodedWatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             sign_in_limiter: SignInLimiter::default(),

@@ -42,7 +42,7 @@ mod workers;
 use std::sync::Arc;
 
 pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
-pub use cluster_api::{ClusterApiBackend, ClusterDocumentStream, WhatIfError};
+pub use cluster_api::backend::{ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 pub use config::{
     AuditBackend, Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamOpener, MasterHealthCheckProvider,
     OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens, PodLogOptions, PodLogStream,

@@ -19,15 +19,16 @@ use crate::connection::ClientConnectionHandle;
 use crate::console::{self, ConsoleCredentials};
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
 use crate::discovery::catalog::ApiDiscoveryCatalog;
+use crate::filters::access::{Access, Ending};
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
-use crate::filters::revocation::{Access, Ending, Grant};
+use crate::filters::revocation::Grant;
 use crate::filters::{audit, authn, impersonation};
 use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
 use crate::request::query::QueryParams;
-use crate::request::route::{RequestInfo, ResourceRequestInfo};
+use crate::request::route::{CLUSTER_API_PREFIX, RequestInfo, ResourceRequestInfo};
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
 use crate::workers::LargeRequestWorkerHandle;
@@ -158,14 +159,14 @@ impl ApiServer {
             }
             let needs_leader = matches!(route, RequestInfo::Resource(_));
             let grant = Grant { user: audit_context.user.clone(), token, impersonation, permissions, needs_leader };
-            access = Access::monitor(self.clone(), grant);
+            access = grant.monitor(self.clone());
         }
         // A proxied upload can outlast its response.
         let request = request.map(|body| access.guard(body, Ending::Abort));
 
         let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
-            RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+            RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
                 let method = request.method().clone();
                 Box::pin(cluster_api::serve(self, &method, path, query, &user)).await?
             }
@@ -352,7 +353,7 @@ impl ApiServer {
 /// request to an aggregated API server may be long-running.
 fn stream_ending(route: &RequestInfo, query: &QueryParams, is_aggregated: bool) -> Option<Ending> {
     match route {
-        RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+        RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
             query.flag("watch").then_some(Ending::Clean)
         }
         RequestInfo::NonResource { .. } => None,

@@ -2,5 +2,6 @@
 //! OpenAPI documents. `control::aggregation` decides which server an API has.
 
 pub(crate) mod documents;
+pub(crate) mod limiter;
 pub(crate) mod proxy;
 pub(crate) mod transport;

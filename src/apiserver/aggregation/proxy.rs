@@ -14,11 +14,10 @@ use futures::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Version, header};
 use hyper_util::rt::TokioIo;
 
-use super::transport::ProxiedClientRequest;
 use crate::connection::ClientConnectionHandle;
 use crate::context::ApiServer;
-use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key};
-use crate::filters::revocation::Access;
+use crate::filters::access::Access;
+use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::request::route::percent_decode;
 use crate::response::status::{Result, StatusError};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, take_on_upgrade};
@@ -26,37 +25,8 @@ use crate::verbs::subresources::proxy::{strip_bearer_protocol, strip_headers};
 
 /// Timeout for a response to begin, like kube-apiserver's `--request-timeout`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of requests and watches of one user to one Service. Each takes one of a node's limited streams.
-const MAX_REQUESTS_PER_USER: usize = 40;
-/// The number of those that are [`ProxiedClientRequest::Reserved`].
-const RESERVED_REQUESTS_PER_USER: usize = 4;
 /// The prefix of all headers that carry a user's identity, in lower case.
 const IDENTITY_HEADER_PREFIX: &str = "x-remote-";
-
-/// Limits the proxied requests of each user. Their total is limited like that of all requests.
-pub struct RequestLimiter {
-    reserved: ConcurrencyPermitPool,
-    shared: ConcurrencyPermitPool,
-}
-
-impl Default for RequestLimiter {
-    fn default() -> Self {
-        let pool = |per_user| ConcurrencyPermitPool::new(("", usize::MAX), ("", per_user));
-        Self {
-            reserved: pool(RESERVED_REQUESTS_PER_USER),
-            shared: pool(MAX_REQUESTS_PER_USER - RESERVED_REQUESTS_PER_USER),
-        }
-    }
-}
-
-impl RequestLimiter {
-    fn try_acquire(&self, key: &str) -> Option<(InflightPermit, ProxiedClientRequest)> {
-        if let Ok(permit) = self.reserved.try_acquire(key) {
-            return Some((permit, ProxiedClientRequest::Reserved));
-        }
-        Some((self.shared.try_acquire(key).ok()?, ProxiedClientRequest::Shared))
-    }
-}
 
 /// Forwards a request as `user`, and returns the server's response. An upgraded connection ends with `access`.
 ///
@@ -161,18 +131,4 @@ fn backend_headers(mut headers: HeaderMap, user: &UserIdentity, protocol: Option
         }
     }
     Ok(headers)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_first_requests_of_each_user_take_reserved_connections() {
-        let limiter = RequestLimiter::default();
-        let permits = Vec::from_iter((0..100).map_while(|_| limiter.try_acquire("tenant")));
-        let reserved = permits.iter().filter(|(_, class)| *class == ProxiedClientRequest::Reserved);
-        assert_eq!((permits.len(), reserved.count()), (MAX_REQUESTS_PER_USER, RESERVED_REQUESTS_PER_USER));
-        assert!(matches!(limiter.try_acquire("other"), Some((_, ProxiedClientRequest::Reserved))));
-    }
 }

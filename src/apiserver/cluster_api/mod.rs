@@ -1,9 +1,11 @@
 //! The paths below `/hactl/v1/`, which describe the cluster itself: its status, its recent history, a summary of its
 //! nodes, and the effects of a failure. `docs/reference/cluster-api.md` describes the documents.
 //!
-//! This module routes and authorizes the requests and ends their streams. A [`ClusterApiBackend`] makes the documents.
+//! This module routes and authorizes the requests and ends their streams. The [`backend`] makes the documents.
 //!
 //! **Invariant:** nothing here needs a leader, because these paths matter most when there is none.
+
+pub(crate) mod backend;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,54 +16,19 @@ use bytes::Bytes;
 use control::auth::authorizer::{AuthorizationAttributes, UNAUTHENTICATED_GROUP, UserIdentity};
 use control::what_if::FailureTarget;
 use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::stream;
 use http::{Method, header};
 
+use self::backend::{ClusterDocumentStream, WhatIfError};
 use crate::context::ApiServer;
 use crate::request::query::QueryParams;
+use crate::request::route::CLUSTER_API_PREFIX;
 use crate::response::status::{Result, StatusError};
 
-/// The prefix of all paths of the cluster API.
-pub(crate) const PATH_PREFIX: &str = "/hactl/v1/";
 /// A stream ends after this time.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(5 * 60);
 
-/// Successive versions of a JSON document. Each is one line and ends with a line feed.
-pub type ClusterDocumentStream = BoxStream<'static, Bytes>;
-
-/// The reason why the effects of a failure were not predicted.
-#[derive(Debug, thiserror::Error)]
-pub enum WhatIfError {
-    /// The machine or zone does not exist.
-    #[error("{0}")]
-    UnknownTarget(String),
-    /// Other predictions are in progress. The client can try again.
-    #[error("too many what-if requests are in progress, please try again later")]
-    Busy,
-    /// The prediction failed because of a bug.
-    #[error("failed to simulate the failure: {0}")]
-    Internal(String),
-}
-
-/// Makes the documents of the cluster API from a master's local state. The caller has authorized the request.
-#[async_trait::async_trait]
-pub trait ClusterApiBackend: Send + Sync + 'static {
-    /// Returns the status of the cluster, once all members have responded or timed out.
-    async fn status(&self) -> Bytes;
-    /// Streams the status of the cluster. Neither the first document nor a change of leader waits for other members.
-    fn watch_status(&self) -> ClusterDocumentStream;
-    /// Returns the recent write rates, latencies and events that this master has seen.
-    fn history(&self) -> Bytes;
-    /// Streams the summary of all nodes: the current one, and then each that differs from the one before.
-    fn watch_nodes(&self) -> ClusterDocumentStream;
-    /// Predicts the effects of the failure of a machine or a zone.
-    ///
-    /// # Errors
-    /// Fails if the target does not exist, or too many predictions are in progress.
-    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError>;
-}
-
-/// Serves a path that starts with [`PATH_PREFIX`], for a user who may `get` that path.
+/// Serves a path that starts with [`CLUSTER_API_PREFIX`], for a user who may `get` that path.
 ///
 /// # Errors
 /// 401 for an anonymous user, 403 if the user may not list the objects that the document reveals, 404 for an unknown
@@ -78,7 +45,7 @@ pub(crate) async fn serve(
         return Err(StatusError::unauthorized());
     }
     let backend = server.config.cluster_api.as_ref().ok_or_else(StatusError::no_such_path)?;
-    let name = path.strip_prefix(PATH_PREFIX).unwrap_or_default();
+    let name = path.strip_prefix(CLUSTER_API_PREFIX).unwrap_or_default();
     let permissions = list_permissions(path)?;
     if method != Method::GET {
         return Err(StatusError::method_not_allowed());
@@ -103,7 +70,7 @@ pub(crate) async fn serve(
 /// # Errors
 /// 404 for an unknown path.
 pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes>> {
-    let revealed: &[&str] = match path.strip_prefix(PATH_PREFIX) {
+    let revealed: &[&str] = match path.strip_prefix(CLUSTER_API_PREFIX) {
         Some("status" | "history") => &[],
         Some("nodes") => &["nodes", "pods"],
         Some("what-if") => &["nodes", "pods", "services"],

@@ -12,6 +12,7 @@
 mod browser;
 mod cookies;
 mod embedded;
+pub(crate) mod limiter;
 mod session;
 mod sign_in;
 
@@ -22,7 +23,6 @@ pub(crate) use browser::{check_browser_request, is_from_browser};
 pub use embedded::{content_type, security_headers, serve_asset};
 use http::{HeaderValue, Method, Request, header};
 pub(crate) use session::{ConsoleCredentials, authenticate};
-pub(crate) use sign_in::SignInLimiter;
 
 use crate::connection::FiniteResponse;
 use crate::context::ApiServer;

@@ -11,7 +11,7 @@
 //!
 //! **Invariant:** callers are anonymous, so their bodies and the calls to the provider that they cause are limited.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -28,8 +28,6 @@ use super::cookies::{CookiePurpose, SessionKey};
 use super::session::{self, ConsoleCredentials, ConsoleSession};
 use crate::config::{OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens};
 use crate::context::ApiServer;
-use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
-use crate::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use crate::response::status::{Result, StatusError};
 
 /// Time from a sign-in to the end of its session, in seconds. A refresh does not extend it.
@@ -39,58 +37,6 @@ const PENDING_SIGN_IN_SECONDS: i64 = 15 * 60;
 /// Maximum size of a request body, in bytes. It has room for the longest bearer token.
 const MAX_BODY_BYTES: usize = 20 * 1024;
 const BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_INFLIGHT_REQUESTS: usize = 256;
-const MAX_INFLIGHT_REQUESTS_PER_ADDRESS: usize = 16;
-/// The rate limit for the requests of one address. Each request is charged as one byte.
-const ADDRESS_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 2, burst_bytes: 60 };
-/// The rate limit for all calls to the provider's token endpoint. Each call is charged as one byte.
-const PROVIDER_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 50, burst_bytes: 200 };
-
-/// Limits the rate and the concurrency of sign-in requests.
-pub struct SignInLimiter {
-    inflight: ConcurrencyPermitPool,
-    addresses: KeyedRateLimiter<String>,
-    provider: KeyedRateLimiter<String>,
-}
-
-impl Default for SignInLimiter {
-    fn default() -> Self {
-        Self {
-            inflight: ConcurrencyPermitPool::new(("", MAX_INFLIGHT_REQUESTS), ("", MAX_INFLIGHT_REQUESTS_PER_ADDRESS)),
-            addresses: KeyedRateLimiter::new(ADDRESS_RATE),
-            provider: KeyedRateLimiter::new(PROVIDER_RATE),
-        }
-    }
-}
-
-impl SignInLimiter {
-    fn admit_request(&self, from: Option<&IpAddr>) -> Result<InflightPermit> {
-        let address = match from {
-            // One IPv6 host can use a whole /64.
-            Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).to_string(),
-            other => other.map(IpAddr::to_string).unwrap_or_default(),
-        };
-        let permit = self.inflight.try_acquire(&address).map_err(|_| too_many_requests())?;
-        charge(&self.addresses, address)?;
-        Ok(permit)
-    }
-
-    fn admit_provider_call(&self) -> Result<()> {
-        charge(&self.provider, String::new())
-    }
-}
-
-fn charge(limiter: &KeyedRateLimiter<String>, key: String) -> Result<()> {
-    if limiter.blocked_until(&key).is_some() {
-        return Err(too_many_requests());
-    }
-    limiter.charge(key, 1);
-    Ok(())
-}
-
-fn too_many_requests() -> StatusError {
-    StatusError::too_many_requests("too many sign-in requests, please try again later")
-}
 
 /// Serves `/ui/auth/<endpoint>`.
 ///

@@ -14,7 +14,7 @@ use super::master_addresses::{self, MASTERS_HEADER};
 use super::openapi::OpenApiRequest;
 use crate::aggregation::proxy;
 use crate::context::ApiServer;
-use crate::filters::revocation::Access;
+use crate::filters::access::Access;
 use crate::request::query::QueryParams;
 use crate::response::status::Result;
 use crate::workers::LargeRequestWorkerHandle;

@@ -29,9 +29,8 @@ use control::auth::authorizer::{MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::cluster_api;
 use crate::request::query::QueryParams;
-use crate::request::route::RequestInfo;
+use crate::request::route::{CLUSTER_API_PREFIX, RequestInfo};
 use crate::response::status::{Result, StatusError};
 
 /// Maximum number of requests that wait for a read index because their token is not valid in the local state.
@@ -333,7 +332,7 @@ impl InflightLimiter {
             }
             RequestInfo::Resource(resource) if resource.opens_stream() => Some(&self.logs),
             RequestInfo::Resource(_) if is_upgrade => Some(&self.logs),
-            RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+            RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
                 query.flag("watch").then_some(&self.watches)
             }
             _ => None,

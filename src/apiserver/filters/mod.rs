@@ -1,6 +1,7 @@
 //! The steps that surround every request handler: authentication, impersonation, concurrency and rate limits, audit
 //! logging, metrics and revocation.
 
+pub(crate) mod access;
 pub mod audit;
 pub(crate) mod authn;
 pub(crate) mod impersonation;

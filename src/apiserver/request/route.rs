@@ -5,6 +5,9 @@
 
 use http::Method;
 
+/// The prefix of all paths of the cluster API.
+pub const CLUSTER_API_PREFIX: &str = "/hactl/v1/";
+
 /// The target and verb of an API request, parsed from its method and URL path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestInfo {
