@@ -14,6 +14,7 @@ use flate2::write::GzEncoder;
 /// The folder of the console's files, relative to this package.
 const ASSETS: &str = "console/assets";
 
+#[expect(clippy::disallowed_methods, reason = "Cargo generates its output again after a failed build")]
 fn main() -> Result<(), Box<dyn Error>> {
     // For a folder, Cargo checks everything below it.
     println!("cargo::rerun-if-changed={ASSETS}");

@@ -54,7 +54,6 @@ pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{
     ApiServerLimits, ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,
 };
-pub use filters::request_metrics::record_panic;
 pub use health::exposition::kubelet_metrics;
 pub use metrics_api::usage::{
     CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,

@@ -1,15 +1,14 @@
 //! The life cycle of a request: routing, authentication, authorization and the verb, followed by metrics and the audit
 //! event.
 
-use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use base::task;
 use control::aggregation::RemoteApiService;
 use control::auth::authorizer::{self, AuthorizationAttributes, UserIdentity};
-use futures::FutureExt;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use objects::ServedKindSet;
 use tokio::time::Instant;
@@ -22,7 +21,7 @@ use crate::discovery::catalog::ApiDiscoveryCatalog;
 use crate::filters::access::{Access, Ending};
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
-use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
+use crate::filters::request_metrics::RequestMetricLabels;
 use crate::filters::revocation::Grant;
 use crate::filters::{audit, authn, impersonation};
 use crate::metrics_api::local_api::VirtualMetricsApiGroup;
@@ -73,10 +72,15 @@ impl ApiServer {
         let result = match query {
             // A panic in one request must not close the connection, which other requests share.
             Ok(query) => {
-                let response =
-                    self.authenticate_and_dispatch(&catalog, &route, &query, &mut audit_context, &warnings, request);
-                AssertUnwindSafe(response).catch_unwind().await.unwrap_or_else(|_| {
-                    record_panic(&path);
+                let response = pin!(self.authenticate_and_dispatch(
+                    &catalog,
+                    &route,
+                    &query,
+                    &mut audit_context,
+                    &warnings,
+                    request
+                ));
+                task::catch_panic("request", &path, response).await.unwrap_or_else(|_| {
                     Err(StatusError::internal("the request handler panicked; see the master's log"))
                 })
             }

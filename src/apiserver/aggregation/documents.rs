@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use control::aggregation::RemoteApiService;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -89,16 +90,17 @@ impl<T: Send + Sync + 'static> RemoteDocumentCache<T> {
         document: watch::Sender<Option<Option<Arc<T>>>>,
     ) {
         let (path, name, convert) = ((self.path)(&api), api.key().name, self.convert);
-        tokio::spawn(async move {
+        task::spawn("fetch-document", async move {
             let response = get_aggregated(&*transport, &api, &path, FETCH_TIMEOUT).await;
             let converted = match response {
-                Ok(body) => match tokio::task::spawn_blocking(move || convert(&api, &body)).await {
-                    Ok(Some(converted)) => Some(Arc::new(converted)),
-                    _ => {
+                Ok(body) => {
+                    let converting = task::blocking(move || convert(&api, &body));
+                    let converted = task::catch_panic("request", &path, converting).await.ok().flatten();
+                    if converted.is_none() {
                         tracing::warn!(apiservice = name, path, "an aggregated API server sent a malformed document");
-                        None
                     }
-                },
+                    converted.map(Arc::new)
+                }
                 Err(error) => {
                     tracing::debug!(apiservice = name, path, %error, "failed to fetch from an aggregated API server");
                     None

@@ -9,6 +9,8 @@
 //! With a directory as the second argument, each request body is saved there. This is how `tests/golden/requests` is
 //! recorded.
 
+#![expect(clippy::disallowed_methods, reason = "the example needs neither durable files nor supervised tasks")]
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 

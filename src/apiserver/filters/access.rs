@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use axum::body::Body;
+use base::task;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Body as _, Frame, SizeHint};
@@ -49,7 +50,7 @@ impl Access {
     pub fn until(revoked: BoxFuture<'static, ()>, expiry: Option<Instant>) -> Self {
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
-        let task = tokio::spawn(async move {
+        let task = task::spawn("access-check", async move {
             // A panic in a check ends the access too.
             let _guard = guard;
             match expiry {
@@ -91,7 +92,7 @@ impl Access {
 
         let slot = Arc::new(Mutex::new(Slot { body: Some(body), reader: Waker::noop().clone() }));
         let weak = Arc::downgrade(&slot);
-        let task = tokio::spawn(async move {
+        let task = task::spawn("revocable-body", async move {
             monitor.ended.cancelled().await;
             if let Some(slot) = weak.upgrade() {
                 let mut slot = slot.lock();

@@ -418,7 +418,7 @@ impl<T: Unpin> http_body::Body for GuardHoldingResponseBody<T> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         catch_unwind(AssertUnwindSafe(|| Pin::new(&mut self.body).poll_frame(cx))).unwrap_or_else(|_| {
-            crate::filters::request_metrics::record_panic("response body");
+            base::task::report_panic("request", "response body");
             self.body = Body::empty();
             Poll::Ready(Some(Err(axum::Error::new("the response could not be completed"))))
         })

@@ -236,12 +236,6 @@ impl RequestMetricHandles {
     }
 }
 
-/// Logs and counts a panic that was contained to one request. `request` is its path, or the part of it that failed.
-pub fn record_panic(request: &str) {
-    metrics::counter!("hactl_panics_total", "component" => "request").increment(1);
-    tracing::error!(request, "a request panicked");
-}
-
 #[cfg(test)]
 mod tests {
     use http::header;

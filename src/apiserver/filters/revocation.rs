@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use control::auth::authorizer::{AuthorizationAttributes, AuthorizationDeniedError, MASTERS_GROUP, UserIdentity};
 use control::auth::tokens::InvalidTokenError;
 use tokio::time::Instant;
@@ -114,7 +115,7 @@ fn confirm_state(server: &Arc<ApiServer>) -> Option<Instant> {
     if freshness.attempted.is_none_or(|attempted| now - attempted >= CONFIRM_INTERVAL) {
         freshness.attempted = Some(now);
         let server = server.clone();
-        tokio::spawn(async move {
+        task::spawn("confirm-state", async move {
             // After a failure, the last confirmation grows older.
             if let Ok(Ok(_)) = tokio::time::timeout(MAX_STALENESS, server.config.replica.read()).await {
                 let mut freshness = server.freshness.lock();

@@ -77,6 +77,7 @@ fn run_libfuzzer(target: &'static FuzzTarget) -> ExitCode {
 }
 
 /// Fuzzes a target starting from its corpus, saves the minimized corpus, and returns the number of failing inputs.
+#[expect(clippy::disallowed_methods, reason = "the files are temporary, and the fuzzer writes to the terminal")]
 fn fuzz_and_update_corpus(target: &FuzzTarget, minutes: u64) -> std::io::Result<usize> {
     let work_dir = std::env::temp_dir().join(format!("hactl-fuzz-{}", target.name));
     let [all, minimized, broken] = ["all", "few", "broken"].map(|name| work_dir.join(name));

@@ -76,7 +76,7 @@ impl FuzzTarget {
             // Writing to a String cannot fail.
             let _ = writeln!(text, "{}", input.escape_ascii());
         }
-        std::fs::write(self.corpus_path(), text)
+        base::fs::replace(&self.corpus_path(), text, 0o644)
     }
 
     /// Returns the path of the corpus file, which has one input per line in `escape_ascii` format.

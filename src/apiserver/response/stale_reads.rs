@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use base::task;
 use state::Revision;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -16,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Closes the connection of `call` once `revision` is compacted, unless the returned guard is dropped before.
 pub fn close_when_compacted(call: &RequestContext, revision: Revision) -> DropGuard {
     let (replica, connection, done) = (call.replica().clone(), call.connection.clone(), CancellationToken::new());
-    tokio::spawn(done.clone().run_until_cancelled_owned(async move {
+    let check = async move {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if replica.local_state().compacted() > revision {
@@ -24,6 +25,8 @@ pub fn close_when_compacted(call: &RequestContext, revision: Revision) -> DropGu
                 return connection.close.cancel();
             }
         }
-    }));
+    };
+
+    task::spawn("compaction-check", done.clone().run_until_cancelled_owned(check));
     done.drop_guard()
 }

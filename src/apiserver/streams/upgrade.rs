@@ -1,13 +1,12 @@
 //! Negotiates HTTP upgrades to WebSocket or SPDY, and sends the 101 response.
 
 use std::future::Future;
-use std::panic::AssertUnwindSafe;
 
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::response::Response;
-use futures::FutureExt;
+use base::task;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -145,11 +144,7 @@ impl PendingProtocolUpgrade {
         let run = move |upgraded: UpgradedConnection| async move {
             let _held = guards;
             tokio::select! {
-                outcome = AssertUnwindSafe(session(upgraded)).catch_unwind() => {
-                    if outcome.is_err() {
-                        crate::filters::request_metrics::record_panic("upgraded connection");
-                    }
-                }
+                _ = task::catch_panic("request", "upgraded connection", session(upgraded)) => {}
                 () = ended.cancelled() => {}
                 () = cancelled => {}
             }
@@ -170,7 +165,7 @@ impl PendingProtocolUpgrade {
                     })
             }
             WebSocketOrRawUpgrade::Raw { on_upgrade, response: answer } => {
-                tokio::spawn(async move {
+                task::spawn("upgraded-connection", async move {
                     match on_upgrade.await {
                         Ok(upgraded) => run(UpgradedConnection::Raw(TokioIo::new(upgraded))).await,
                         Err(error) => tracing::debug!(%error, "connection upgrade failed"),

@@ -400,7 +400,7 @@ impl ConnectionRequestHandler {
         }
         let answer = route_request(request, self.identity.clone(), self.handlers.clone());
         let Ok(response) = AssertUnwindSafe(answer).catch_unwind().await.map_err(|_| {
-            apiserver::record_panic(uri.path());
+            base::task::report_panic("request", uri.path());
             std::io::Error::other("the request panicked")
         })?;
         // The gRPC streams of a node are few, and their queues are bounded.

@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use base::task;
 use control::admission::{self, WriteBatchAuthor};
 use control::object::pod_edit;
 use http::StatusCode;
@@ -191,11 +192,10 @@ pub async fn explain_scheduling(call: &RequestContext) -> Result<Response> {
     let guard = ONE_AT_A_TIME.lock().await;
     let (state, key) = (call.replica().read().await?, call.key());
     let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
-    let explanation = tokio::task::spawn_blocking(move || {
+    let explanation = task::blocking(move || {
         let _turn = guard;
         serde_json::json!(control::scheduler::explain(&state, &key, &pod)).to_string()
     })
     .await;
-    call.encoder(crate::request::negotiate::ResponseEncoding::Json)
-        .json(http::StatusCode::OK, explanation.map_err(|error| StatusError::internal(error.to_string()))?.into_bytes())
+    call.encoder(crate::request::negotiate::ResponseEncoding::Json).json(http::StatusCode::OK, explanation.into_bytes())
 }

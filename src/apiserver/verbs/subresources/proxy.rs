@@ -7,6 +7,7 @@
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use base::task;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version, header};
 use hyper_util::rt::TokioIo;
@@ -102,7 +103,7 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
         |error: hyper::Error| StatusError::backend_unavailable(format!("error trying to reach service: {error}"));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(broken)?;
     // The connection task ends when the response body is complete or dropped.
-    tokio::spawn(connection.with_upgrades());
+    task::spawn("proxy-connection", connection.with_upgrades());
     let mut response = sender.send_request(request).await.map_err(broken)?;
     *response.version_mut() = Version::HTTP_11;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
