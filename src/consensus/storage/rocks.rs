@@ -185,7 +185,7 @@ impl RaftStorageBackend for RocksDbStorageBackend {
         let new = !path.exists();
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if new && let Some(dir) = path.parent() {
-            fs::File::open(dir)?.sync_all()?;
+            base::fs::sync(dir)?;
         }
         Ok(Box::new(OsOverwriteInPlaceFile { file }))
     }
@@ -199,15 +199,7 @@ impl RaftStorageBackend for RocksDbStorageBackend {
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
-        let dir = path.parent().unwrap_or(Path::new("."));
-        fs::create_dir_all(dir)?;
-        let fresh = path.with_extension("new");
-        let mut file = fs::File::create(&fresh)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&fresh, path)?;
-        fs::File::open(dir)?.sync_all()?;
-        Ok(())
+        Ok(base::fs::replace_private(path, bytes)?)
     }
 
     fn files(&self, dir: &Path) -> Result<Vec<(String, u64)>, Error> {
@@ -251,11 +243,11 @@ impl RaftStorageBackend for RocksDbStorageBackend {
 
     fn sync_directory(&self, dir: &Path) -> Result<(), Error> {
         for (name, _) in self.files(dir)? {
-            fs::File::open(dir.join(name))?.sync_all()?;
+            base::fs::sync(&dir.join(name))?;
         }
-        fs::File::open(dir)?.sync_all()?;
+        base::fs::sync(dir)?;
         if let Some(parent) = dir.parent() {
-            fs::File::open(parent)?.sync_all()?;
+            base::fs::sync(parent)?;
         }
         Ok(())
     }
@@ -274,11 +266,7 @@ impl RaftStorageBackend for RocksDbStorageBackend {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
-        fs::rename(from, to)?;
-        if let Some(parent) = to.parent() {
-            fs::File::open(parent)?.sync_all()?;
-        }
-        Ok(())
+        Ok(base::fs::rename(from, to)?)
     }
 
     fn remove_directory(&self, dir: &Path) -> Result<(), Error> {
