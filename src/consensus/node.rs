@@ -35,6 +35,7 @@ use crate::raft::network::RaftPeerConnectionFactory;
 use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::peers::RaftPeerService;
 use crate::raft::reads::ReadIndexBatcher;
+use crate::raft::tasks::InstanceTasks;
 use crate::raft::timers::{AdaptiveRaftTimers, MeasuredRaftTiming};
 use crate::raft::transport::{MembershipChange, RaftPeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
@@ -158,6 +159,8 @@ pub(crate) struct RaftInstance {
     pub contact: Arc<LastLeaderContact>,
     /// The adaptive Raft timers.
     pub timers: Arc<AdaptiveRaftTimers>,
+    /// The tasks that run beside openraft.
+    pub tasks: InstanceTasks,
     /// Batches proposals into log entries.
     pub batcher: RaftProposalBatcher,
     /// Serves linearizable reads.
@@ -308,7 +311,10 @@ pub(crate) async fn open(
     if published.quarantined.get().is_some() {
         raft.runtime_config().elect(false);
     }
-    tokio::spawn(heartbeats::run(raft.clone(), timers.clone(), Duration::from_millis(config.heartbeat_ms)));
+
+    let tasks = InstanceTasks::new(raft.clone());
+    let heartbeat_interval = Duration::from_millis(config.heartbeat_ms);
+    tasks.essential("raft-heartbeats", heartbeats::run(raft.clone(), timers.clone(), heartbeat_interval));
     let watcher = LeadershipWatcher {
         id,
         raft: raft.clone(),
@@ -318,9 +324,10 @@ pub(crate) async fn open(
         last_at_start,
         out,
     };
-    tokio::spawn(watcher.run());
-    tokio::spawn(snapshot_by_bytes(raft.clone(), published.clone()));
-    tokio::spawn(purge_behind_snapshots(raft.clone(), published.clone()));
+    tasks.essential("raft-leadership", watcher.run());
+    tasks.essential("raft-snapshots", snapshot_by_bytes(raft.clone(), published.clone()));
+    tasks.essential("raft-log-purge", purge_behind_snapshots(raft.clone(), published.clone()));
+
     let parts = ProposalBatcherContext {
         id,
         raft: raft.clone(),
@@ -332,8 +339,9 @@ pub(crate) async fn open(
     };
     let inner = Arc::new(RaftInstance {
         id,
-        batcher: RaftProposalBatcher::start(parts),
-        reads: ReadIndexBatcher::start(id, raft.clone(), transport.clone(), published.clone()),
+        batcher: RaftProposalBatcher::start(&tasks, parts),
+        reads: ReadIndexBatcher::start(&tasks, id, raft.clone(), transport.clone(), published.clone()),
+        tasks,
         awaited_commit,
         raft,
         transport,
@@ -351,7 +359,8 @@ pub(crate) async fn open(
         log,
         store,
     });
-    tokio::spawn(complete_membership_changes(Arc::downgrade(&inner), inner.leadership.clone()));
+    let membership_changes = complete_membership_changes(Arc::downgrade(&inner), inner.leadership.clone());
+    inner.tasks.essential("raft-membership", membership_changes);
     Ok(inner)
 }
 
@@ -651,7 +660,7 @@ impl RaftMemberHandle {
 }
 
 impl RaftInstance {
-    /// Waits until a write to the log or the state fails, and returns the reason.
+    /// Waits until a write to the log or the state fails, or a task or writer thread ends, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
         let mut metrics = self.raft.metrics();
         tokio::select! {
@@ -660,6 +669,8 @@ impl RaftInstance {
                 Err(_) => "consensus has stopped".into(),
             },
             reason = self.store.failure() => reason,
+            () = self.log.writer_stopped() => "the log thread has stopped".into(),
+            failure = self.tasks.failed() => failure.to_string(),
         }
     }
 

@@ -75,6 +75,10 @@ pub(crate) struct RaftSupervisor {
 
 impl RaftSupervisor {
     /// Opens the storage for the first time and starts supervising it.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "these tasks end with the member, and their panic aborts the process"
+    )]
     pub async fn open(context: RaftMemberContext) -> Result<Arc<Self>, Error> {
         let (storage, data_dir) = (context.storage.clone(), context.config.data_dir.clone());
         let disk = context.disk.clone();

@@ -174,6 +174,11 @@ impl RaftLogStore {
         self.tail.last()
     }
 
+    /// Waits until the writer thread has ended, for any reason.
+    pub async fn writer_stopped(&self) {
+        self.thread.stopped().await;
+    }
+
     /// Waits for the queued writes and closes the database.
     pub async fn close(&self) {
         self.thread.stop().await;

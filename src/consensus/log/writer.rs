@@ -67,6 +67,11 @@ impl RaftLogWriterHandle {
         self.jobs.send(job).map_err(|_| io::Error::other("the log thread has stopped"))
     }
 
+    /// Waits until the thread has ended, for any reason.
+    pub async fn stopped(&self) {
+        self.jobs.closed().await;
+    }
+
     /// Stops the thread and waits until it has written the queued jobs.
     pub async fn stop(&self) {
         let _ = self.jobs.send(RaftLogWriteJob::Stop);

@@ -31,6 +31,7 @@ use tonic::Status;
 use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
 use crate::raft::peer_disks::RaftPeersWithFullDisk;
+use crate::raft::tasks::InstanceTasks;
 use crate::raft::transport::{RaftPeerTransport, is_insufficient_space, is_rejected};
 use crate::raft::types::{RaftCommandBatch, RaftHandle, RaftMember};
 use crate::state_machine::PublishedStateMachineState;
@@ -107,8 +108,6 @@ pub struct RaftProposalBatcher {
     bytes: Arc<Semaphore>,
     /// The task waits for this notification, never for the queue itself.
     wakeup: DeferredWakeup,
-    /// Dropping this sender stops the task; no value is ever sent.
-    _running: oneshot::Sender<()>,
 }
 
 /// The dependencies of the task that batches proposals.
@@ -130,13 +129,12 @@ pub struct ProposalBatcherContext {
 }
 
 impl RaftProposalBatcher {
-    /// Spawns the batching task on the current Tokio runtime.
-    pub fn start(parts: ProposalBatcherContext) -> Self {
+    /// Spawns the batching task in `tasks`.
+    pub fn start(tasks: &InstanceTasks, parts: ProposalBatcherContext) -> Self {
         let (queue, items) = mpsc::channel(MAX_QUEUED_PROPOSALS);
         let wakeup = DeferredWakeup::default();
-        let (running, stopped) = oneshot::channel();
-        tokio::spawn(run(parts, items, wakeup.clone(), stopped));
-        Self { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_KIB)), wakeup, _running: running }
+        tasks.essential("raft-proposals", run(parts, items, wakeup.clone()));
+        Self { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_KIB)), wakeup }
     }
 
     /// Makes one attempt to replicate `commands`, forwarding them to the leader if necessary.
@@ -194,12 +192,7 @@ impl RaftProposalBatcher {
 /// A batch in flight. The future completes when every caller has received its result.
 type InFlightBatch<'a> = BoxFuture<'a, ()>;
 
-async fn run(
-    parts: ProposalBatcherContext,
-    mut queue: mpsc::Receiver<QueuedRaftProposal>,
-    wakeup: DeferredWakeup,
-    mut stopped: oneshot::Receiver<()>,
-) {
+async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedRaftProposal>, wakeup: DeferredWakeup) {
     let mut in_flight: FuturesUnordered<InFlightBatch<'_>> = FuturesUnordered::new();
     let mut carried_over = None;
     loop {
@@ -216,7 +209,6 @@ async fn run(
                         Ok(item) => item,
                         Err(_) => continue,
                     },
-                    _ = &mut stopped => break,
                 }
             }
         };
@@ -226,7 +218,6 @@ async fn run(
             in_flight.push(dispatched);
         }
     }
-    while in_flight.next().await.is_some() {}
 }
 
 /// Takes queued proposals up to `batch_bytes`. The first one that does not fit is carried over to the next batch.

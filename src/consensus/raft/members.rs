@@ -473,7 +473,7 @@ impl RaftInstance {
         loop {
             // A change of voters can take two log entries. Spawn it so that cancelling the caller does not leave
             // joint consensus behind.
-            let changed = tokio::spawn(change(self.raft.clone()));
+            let changed = base::task::spawn("membership-change", change(self.raft.clone()));
             match wait_committed(changed).await?.map_err(|error| Error::Stopped(error.to_string()))? {
                 Ok(changed) => return self.wait_for_metrics(changed.log_id).await,
                 Err(error) if is_retriable(&error) && Instant::now() < deadline => {

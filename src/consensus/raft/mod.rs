@@ -14,6 +14,7 @@ pub(crate) mod network;
 pub(crate) mod peer_disks;
 pub(crate) mod peers;
 pub(crate) mod reads;
+pub(crate) mod tasks;
 pub(crate) mod timers;
 pub mod transport;
 pub(crate) mod types;

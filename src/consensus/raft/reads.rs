@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::raft::batcher::REQUEST_TIMEOUT;
 use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
+use crate::raft::tasks::InstanceTasks;
 use crate::raft::transport::RaftPeerTransport;
 use crate::raft::types::RaftHandle;
 use crate::state_machine::PublishedStateMachineState;
@@ -70,8 +71,6 @@ pub struct ReadIndexBatcher {
     readers: mpsc::Sender<PendingLinearizableRead>,
     /// The task waits for this notification, never for the queue itself.
     wakeup: DeferredWakeup,
-    /// Dropping this sender stops the task; no value is ever sent.
-    _running: oneshot::Sender<()>,
     published: Arc<PublishedStateMachineState>,
 }
 
@@ -89,8 +88,9 @@ struct ReadIndexBatcherContext {
 }
 
 impl ReadIndexBatcher {
-    /// Spawns the ReadIndex task on the current Tokio runtime.
+    /// Spawns the ReadIndex task in `tasks`.
     pub fn start(
+        tasks: &InstanceTasks,
         id: u64,
         raft: RaftHandle,
         transport: Arc<dyn RaftPeerTransport>,
@@ -98,9 +98,9 @@ impl ReadIndexBatcher {
     ) -> Self {
         let (readers, queue) = mpsc::channel(MAX_QUEUED_READS);
         let parts = ReadIndexBatcherContext { id, raft, transport, published: published.clone() };
-        let (wakeup, (running, stopped)) = (DeferredWakeup::default(), oneshot::channel());
-        tokio::spawn(run(parts, queue, wakeup.clone(), stopped));
-        Self { readers, wakeup, _running: running, published }
+        let wakeup = DeferredWakeup::default();
+        tasks.essential("raft-reads", run(parts, queue, wakeup.clone()));
+        Self { readers, wakeup, published }
     }
 
     /// Makes one attempt at a linearizable read and returns the state.
@@ -153,7 +153,6 @@ async fn run(
     parts: ReadIndexBatcherContext,
     mut queue: mpsc::Receiver<PendingLinearizableRead>,
     wakeup: DeferredWakeup,
-    mut stopped: oneshot::Receiver<()>,
 ) {
     let mut rounds = FuturesUnordered::new();
     let mut schedule = ReadIndexSchedule { last_start: Instant::now(), last_end: Instant::now(), last_readers: 0 };
@@ -171,7 +170,6 @@ async fn run(
         tokio::select! {
             biased;
             Some(()) = rounds.next() => schedule.last_end = Instant::now(),
-            _ = &mut stopped => return,
             () = wakeup.notified(), if needs_wakeup => {}
             () = tokio::time::sleep_until(start.unwrap_or(now)), if start.is_some() => {}
         }

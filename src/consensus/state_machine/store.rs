@@ -152,15 +152,11 @@ impl StateDatabaseWriterHandle {
         self.newest
     }
 
-    /// Waits until a write has failed, and returns the error message.
+    /// Waits until a write has failed or the thread has ended, and returns the reason.
     pub async fn failure(&self) -> String {
         let mut failure = self.failure.clone();
         let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        match reason {
-            Some(reason) => reason,
-            // The store was closed cleanly.
-            None => std::future::pending().await,
-        }
+        reason.unwrap_or_else(|| "the state thread has stopped".into())
     }
 
     /// Queues the rows of an applied batch, which must include the metadata row. Waits while the queue is full.

@@ -3,6 +3,8 @@
 
 use std::thread::JoinHandle;
 
+use base::task;
+
 use crate::Error;
 
 /// Selects where blocking storage calls run: on separate threads or on the current Tokio runtime.
@@ -27,16 +29,19 @@ impl BlockingExecutor {
     /// Runs one blocking call and returns its result.
     pub async fn call<T: Send + 'static>(self, call: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         match self {
-            Self::Threads => tokio::task::spawn_blocking(call).await.map_err(|error| Error::Stopped(error.to_string())),
+            Self::Threads => {
+                let result = task::catch_panic("storage", "blocking call", task::blocking(call)).await;
+                result.map_err(|panic| Error::Stopped(panic.to_string()))
+            }
             Self::Tasks => Ok(call()),
         }
     }
 
     /// Starts a long-running worker that blocks repeatedly. On a thread it has no Tokio runtime, so it may only await
-    /// channels.
+    /// channels. The caller must watch for its end.
     pub fn start(
         self,
-        name: &str,
+        name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> Result<RaftStorageThreadHandle, Error> {
         Ok(match self {
@@ -44,7 +49,7 @@ impl BlockingExecutor {
                 let thread = std::thread::Builder::new().name(name.into());
                 RaftStorageThreadHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
             }
-            Self::Tasks => RaftStorageThreadHandle::Task(tokio::spawn(work)),
+            Self::Tasks => RaftStorageThreadHandle::Task(task::spawn(name, work)),
         })
     }
 }
@@ -55,7 +60,7 @@ impl RaftStorageThreadHandle {
         // Ignore the result: a panic has already been printed.
         match self {
             Self::Thread(thread) => {
-                let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+                let _ = task::blocking(move || thread.join()).await;
             }
             Self::Task(task) => {
                 let _ = task.await;

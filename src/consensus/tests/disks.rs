@@ -55,6 +55,20 @@ async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
     assert!(cluster.state(leader).get(&key("in-spite")).is_some());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_that_returns_early_reopens_the_storage() {
+    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let follower = another(cluster.leader().await);
+
+    cluster.members[&follower].inner().tasks.essential("short", async {});
+    let reason = cluster.wait_for_disk_problem(follower, true).await;
+    assert!(reason.contains("the task short returned unexpectedly"), "{reason}");
+
+    cluster.wait_for_disk_problem(follower, false).await;
+    cluster.wait_until_serving(follower).await;
+    accepted(cluster.replica(follower).propose(create("afterwards")).await);
+}
+
 /// Corruption in purged entries matters too: startup does not read them, but every compaction does and fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_corruption_found_at_run_time_quarantines_the_member() {
