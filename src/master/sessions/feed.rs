@@ -114,7 +114,7 @@ impl NodePodAssignmentFeed {
         }));
         for event in events {
             let sessions = self.sessions.clone();
-            tokio::spawn(async move {
+            base::task::spawn("withheld-pod-event", async move {
                 if let Err(error) = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }

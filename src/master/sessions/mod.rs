@@ -22,6 +22,7 @@ mod node_fit;
 mod ownership;
 mod pings;
 mod rate_limits;
+mod session;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -35,12 +36,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use control::node::node_health;
+use base::task;
 use control::object::encryption::SecretEncryptor;
 use control::object::header::NodeHeader;
 use control::{ReconcileContext, ReconcileRandomSeedGenerator};
-use futures::stream::{BoxStream, FuturesUnordered, PollNext};
-use futures::{FutureExt as _, Stream, StreamExt};
+use futures::stream::{BoxStream, PollNext};
+use futures::{Stream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
@@ -51,15 +52,13 @@ use state::{Key, Revision, State};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor, extra_interval_seconds};
+use crate::leader::overload::OverloadMonitor;
 use crate::membership::epoch_proof::RecoveryEpochProofSigner;
-use assignment::NodeObjectSyncTracker;
-use feed::NodePodAssignmentFeed;
 use ownership::NodeSessionAdmitDecision;
+use session::Session;
 
 pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
@@ -73,23 +72,14 @@ pub(crate) use writes::{KubeletWriteRejection, StoreSizeQuotaTier, new_node_inte
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is
 /// larger instead.
 const MAX_QUEUED_MESSAGES: usize = 64;
-/// Maximum number of in-flight writes of one node. Further writes get a 429 response, and the node retries them.
-const MAX_INFLIGHT_WRITES: usize = 64;
-/// Maximum number of one node's fencing lease renewals that wait for a quorum. Further heartbeats renew nothing.
-const MAX_PENDING_LEASE_RENEWALS: usize = 8;
 /// Maximum number of assignments and writes of nodes that are ready to run at once. A heartbeat waits for no more.
 const MAX_RUNNABLE_WORK: usize = 16;
 /// The same limit for the full assignments of new sessions, each of which parses all pods of its node.
 const MAX_RUNNABLE_FULL_ASSIGNMENTS: usize = 4;
-/// Minimum interval between two heartbeats of one node that count towards the master's delay.
-const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a heartbeat after which a node session is closed, unless the master is overloaded.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
 const MAX_INSTANCE_BYTES: usize = 64;
-
-/// Delay before a node registration is retried when there was no leader.
-const REGISTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The stream of messages that a session sends to its node.
 pub type MasterMessageStream = BoxStream<'static, Result<pb::MasterMessage, Status>>;
@@ -285,6 +275,7 @@ impl NodeSessionManager {
                 hello.epoch, self.0.deps.epoch
             )));
         }
+
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
         if !self.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
@@ -311,6 +302,7 @@ impl NodeSessionManager {
                 return Err(Status::unavailable(format!("another machine has claimed node {name} meanwhile")));
             }
         }
+
         let deps = &self.0.deps;
         let welcome = pb::Welcome {
             epoch: deps.epoch,
@@ -323,6 +315,7 @@ impl NodeSessionManager {
         // The Welcome must be the first message, and other tasks can send as soon as the session is in the table.
         let welcome = pb::MasterMessage { message: Some(Down::Welcome(welcome)) };
         down.try_send(Ok(welcome)).map_err(|error| Status::internal(error.to_string()))?;
+
         let connected = NodeSessionHandle {
             serial: self.0.next_serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
@@ -335,31 +328,19 @@ impl NodeSessionManager {
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();
         }
+
         let (assignments, assignment_stream) = mpsc::channel(1);
-        let sessions = self.clone();
-        tokio::spawn(async move {
-            tracing::info!(node = name, "session opened");
-            let instance = hello.instance.clone();
-            let session = NodeSessionLoop {
-                sessions: &sessions,
-                name: &name,
-                uid: &uid,
-                instance: &instance,
-                machine: machine.as_deref(),
-                last_heartbeat: &connected.last_heartbeat,
-                serial: connected.serial,
-                down: &connected.down,
-                ended: &connected.ended,
-            };
-            let run = AssertUnwindSafe(session.run(state, hello, up, assignments)).catch_unwind();
-            let reason = run.await.unwrap_or_else(|_| count_panic(&name));
-            let mut map = sessions.connected();
-            if map.get(&name).is_some_and(|current| current.serial == connected.serial) {
-                map.remove(&name);
-            }
-            drop(map);
-            tracing::info!(node = name, %reason, "session closed");
-        });
+        let session = Session {
+            sessions: self.clone(),
+            name,
+            uid,
+            instance: hello.instance.clone(),
+            machine,
+            handle: connected,
+            node_status_order: tokio::sync::Mutex::default(),
+        };
+        task::spawn("node-session", session.run(state, hello, up.boxed(), assignments));
+
         let assignments = ReceiverStream::new(assignment_stream)
             .map(|assignment| Ok(pb::MasterMessage { message: Some(Down::Assignment(assignment)) }));
         // All other messages take priority over assignments, which can be large.
@@ -378,14 +359,7 @@ async fn yield_to_heartbeats(turns: &tokio::sync::Semaphore) {
 
 /// Runs `work` for one item. Returns `None` after a panic, and the session continues without that result.
 fn catch_panic<T>(item: &dyn std::fmt::Display, work: impl FnOnce() -> T) -> Option<T> {
-    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| count_panic(item)).ok()
-}
-
-/// Logs and counts a contained panic, and returns the text for the node.
-fn count_panic(item: &dyn std::fmt::Display) -> String {
-    tracing::error!(%item, "contained a panic in a node session");
-    metrics::counter!("hactl_panics_total", "component" => "session").increment(1);
-    "internal error; see the master's log".to_owned()
+    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| task::report_panic("session", &item.to_string())).ok()
 }
 
 /// Checks that the name and UID from a node certificate match the current Node.
@@ -406,297 +380,6 @@ pub fn check_node(state: &State, name: &str, uid: &str) -> Result<(), Status> {
             "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
         ))),
     }
-}
-
-/// The error that ends a session because its Node records the restart of a kubelet process that may be newer.
-struct SupersededNodeSessionError;
-
-/// The state of the message loop of one node's session.
-struct NodeSessionLoop<'a> {
-    sessions: &'a NodeSessionManager,
-    name: &'a str,
-    uid: &'a str,
-    /// Identifies the kubelet process.
-    instance: &'a str,
-    /// The value of the Node's machine annotation that this session depends on.
-    machine: Option<&'a str>,
-    last_heartbeat: &'a watch::Sender<tokio::time::Instant>,
-    serial: u64,
-    down: &'a mpsc::Sender<Result<pb::MasterMessage, Status>>,
-    ended: &'a CancellationToken,
-}
-
-impl NodeSessionLoop<'_> {
-    /// Runs the session until the node or this master ends it, and returns the reason.
-    async fn run<S>(
-        &self,
-        state: Arc<State>,
-        hello: pb::Hello,
-        mut up: S,
-        assignments: mpsc::Sender<pb::Assignment>,
-    ) -> String
-    where
-        S: Stream<Item = Result<pb::NodeMessage, Status>> + Send + Unpin,
-    {
-        let deps = &self.sessions.0.deps;
-        let mut masters = deps.masters.clone();
-        let mut trust = deps.trust.clone();
-        let mut assigned = NodeObjectSyncTracker::new(Some(deps.encryptor.clone()));
-        assigned.reported_labels = node_fit::reported_labels(self.name, &hello.node_json);
-        let own = WatchFilter::resource("", "nodes").named(self.name);
-        let mut node_changes = change_signals(self.sessions.replica(), own, state.revision());
-        let node = state.get(&Key::node(self.name));
-        let earlier_restart = node.and_then(|node| NodeHeader::new(node).restarting_instance()).map(str::to_owned);
-        let addresses = pb::Masters { api_addresses: masters.borrow_and_update().clone() };
-        let trusted = trust.borrow_and_update().clone();
-        for message in [Down::Masters(addresses), Down::Trust(trusted)] {
-            if !self.send(message).await {
-                return "the node disconnected".into();
-            }
-        }
-        let feed = NodePodAssignmentFeed {
-            sessions: self.sessions.clone(),
-            node: self.name.to_owned(),
-            tracker: assigned,
-            accepts_parts: hello.accepts_parts,
-            down: assignments,
-        };
-        let mut feed = AbortOnDropHandle::new(tokio::spawn(feed.run(state)));
-        deps.heartbeats.record(self.name, Duration::ZERO);
-        let mut node_json = hello.node_json;
-        let order = tokio::sync::Mutex::new(());
-        let mut writes = FuturesUnordered::new();
-        let mut lease_renewals = FuturesUnordered::new();
-        let mut restart_writes = FuturesUnordered::new();
-        let registration = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
-        writes.push(self.write(&order, registration));
-
-        let heartbeat_timeout = tokio::time::sleep(HEARTBEAT_TIMEOUT);
-        tokio::pin!(heartbeat_timeout);
-        let (mut register_at, mut registration_error) = (None, String::new());
-        let mut was_marked_unknown = false;
-        let mut shortest_round_trip_us = u32::MAX;
-        loop {
-            tokio::select! {
-                () = self.ended.cancelled() => return "replaced by a newer session, or shutting down".into(),
-                () = &mut heartbeat_timeout => {
-                    // A new session would cost an overloaded master a handshake and a full assignment.
-                    let silence = self.last_heartbeat.borrow().elapsed();
-                    if silence > MAX_GRACE_EXTENSION || !self.sessions.overload().is_overloaded() {
-                        return format!("no heartbeat for {} s", silence.as_secs());
-                    }
-                    heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_TIMEOUT);
-                }
-                message = up.next() => {
-                    let message = match message {
-                        None => return "the node closed it".into(),
-                        Some(Err(status)) => return status.message().to_owned(),
-                        Some(Ok(message)) => message,
-                    };
-                    match message.message {
-                        Some(Up::Heartbeat(heartbeat)) => {
-                            let timeout = HEARTBEAT_TIMEOUT + Duration::from_secs(announced_seconds(&heartbeat).into());
-                            heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + timeout);
-                            let ack = self.record_heartbeat(&heartbeat, &mut shortest_round_trip_us);
-                            if heartbeat.wants_grant && lease_renewals.len() < MAX_PENDING_LEASE_RENEWALS {
-                                lease_renewals.push(self.renew_fencing_leases(heartbeat));
-                            }
-                            // Only a heartbeat proves liveness: the session of a machine that lost power stays open
-                            // until it times out.
-                            if std::mem::take(&mut was_marked_unknown) {
-                                register_at = Some(tokio::time::Instant::now());
-                            }
-                            let Ok(restart_write) = self.restart_intent(&heartbeat, earlier_restart.as_deref()) else {
-                                return "another kubelet process announced a restart".into();
-                            };
-                            let restart_pending = heartbeat.restarting && restart_write.is_some();
-                            if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
-                                restart_writes.push(self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve));
-                            }
-                            let ack = pb::HeartbeatAck { restart_pending, ..ack };
-                            if !self.send(Down::HeartbeatAck(ack)).await {
-                                return "the node disconnected".into();
-                            }
-                        }
-                        Some(Up::Write(write)) if writes.len() >= MAX_INFLIGHT_WRITES => {
-                            let busy = pb::WriteResult { id: write.id, code: 429, message: "too many writes in flight".into() };
-                            if !self.send(Down::WriteResult(busy)).await {
-                                return "the node disconnected".into();
-                            }
-                        }
-                        Some(Up::Write(write)) => {
-                            if let Some(pb::write::Write::NodeStatus(json)) = &write.write {
-                                node_json.clone_from(json);
-                            }
-                            writes.push(self.write(&order, write));
-                        }
-                        Some(Up::Usage(usage)) => self.sessions.record_usage(self.name, self.uid, usage),
-                        Some(Up::Ping(response)) => self.sessions.0.pings.complete(self.serial, response),
-                        Some(Up::Hello(_)) | None => return "an unexpected message".into(),
-                    }
-                }
-                Some(outcome) = restart_writes.next() => {
-                    // After an error or a conflict, the next heartbeat retries.
-                    if let Err(error) = outcome {
-                        tracing::debug!(node = self.name, %error, "failed to update the node's restart annotation");
-                    }
-                }
-                Some(lease) = lease_renewals.next() => {
-                    if let Some(lease) = lease && !self.send(Down::Grant(lease)).await {
-                        return "the node disconnected".into();
-                    }
-                }
-                Some((result, is_node_status)) = writes.next() => {
-                    // Write ID 0 is the node registration, which this master issues itself.
-                    let code = result.code;
-                    if result.id == 0 && code >= 400 && result.message != registration_error {
-                        tracing::warn!(node = self.name, code, message = result.message, "node registration rejected");
-                        registration_error.clone_from(&result.message);
-                    }
-                    // Retry after a conflict, without a leader, or when the store is full, because the node would not.
-                    if (is_node_status && code == 409) || (result.id == 0 && matches!(code, 429 | 503 | 507)) {
-                        register_at = Some(tokio::time::Instant::now() + REGISTER_RETRY_DELAY);
-                    }
-                    if result.id != 0 && !self.send(Down::WriteResult(result)).await {
-                        return "the node disconnected".into();
-                    }
-                }
-                () = sleep_until_some(register_at) => {
-                    register_at = None;
-                    let again = pb::Write { id: 0, write: Some(pb::write::Write::NodeStatus(node_json.clone())) };
-                    writes.push(self.write(&order, again));
-                }
-                Some(()) = node_changes.next() => {
-                    let state = self.sessions.state();
-                    if let Err(rejected) = check_node(&state, self.name, self.uid) {
-                        // Best effort: closing the channel also informs the node.
-                        let _ = self.down.try_send(Err(rejected.clone()));
-                        return rejected.message().to_owned();
-                    }
-                    if !ownership::is_holder(&state, self.name, self.machine) {
-                        return "the Node names another machine or address now".into();
-                    }
-                    was_marked_unknown |= is_unknown(&state, self.name);
-                }
-                ended = &mut feed => return match ended {
-                    Err(error) if error.is_panic() => count_panic(&self.name),
-                    _ => "the node is not reading assignments".into(),
-                },
-                changed = trust.changed() => {
-                    if changed.is_err() {
-                        return "shutting down".into();
-                    }
-                    let trusted = trust.borrow_and_update().clone();
-                    if !self.send(Down::Trust(trusted)).await {
-                        return "the node disconnected".into();
-                    }
-                }
-                changed = masters.changed() => {
-                    if changed.is_err() {
-                        return "shutting down".into();
-                    }
-                    let addresses = pb::Masters { api_addresses: masters.borrow_and_update().clone() };
-                    if !self.send(Down::Masters(addresses)).await {
-                        return "the node disconnected".into();
-                    }
-                }
-            }
-        }
-    }
-
-    /// Records a heartbeat, and how much longer than the session's shortest round trip its last one took. Returns
-    /// its acknowledgement.
-    fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> pb::HeartbeatAck {
-        let previous = self.last_heartbeat.send_replace(tokio::time::Instant::now());
-        let extra_seconds = announced_seconds(heartbeat);
-        self.sessions.0.deps.heartbeats.record_extended(self.name, Duration::from_secs(extra_seconds.into()));
-        let (overload, round_trip_us) = (self.sessions.overload(), heartbeat.round_trip_us);
-        if round_trip_us != 0 && previous.elapsed() >= MIN_SAMPLE_INTERVAL {
-            *shortest_round_trip_us = round_trip_us.min(*shortest_round_trip_us);
-            overload.record_round_trip(Duration::from_micros((round_trip_us - *shortest_round_trip_us).into()));
-        }
-        let mut connected = self.sessions.connected();
-        if let Some(own) = connected.get_mut(self.name) {
-            (own.round_trip_us, own.extra_interval_seconds) = (round_trip_us, extra_seconds);
-        }
-        let nodes = connected.len();
-        drop(connected);
-        pb::HeartbeatAck {
-            sequence: heartbeat.sequence,
-            restart_pending: false,
-            // If this master fails, the leader waits for its nodes only if they are many.
-            is_overloaded: nodes >= MIN_MEASURED_NODES as usize && overload.is_overloaded(),
-            extra_interval_seconds: extra_interval_seconds(nodes),
-        }
-    }
-
-    /// Performs a node's write, and also returns whether it was a Node status update. Those are serialized, because a
-    /// retried older one would overwrite a newer one.
-    async fn write(&self, order: &tokio::sync::Mutex<()>, write: pb::Write) -> (pb::WriteResult, bool) {
-        let is_node_status = matches!(write.write, Some(pb::write::Write::NodeStatus(_)));
-        let _turn = if is_node_status { Some(order.lock().await) } else { None };
-        (self.sessions.write_off_session(self.name, self.uid, write).await, is_node_status)
-    }
-
-    /// Returns the intent to record the restart which this heartbeat announces, or to remove the record of an earlier
-    /// process. Only `earlier_restart`, the record at the start of this session, is ever removed, so that a delayed
-    /// heartbeat cannot hide an extended lease from the leader.
-    fn restart_intent(
-        &self,
-        heartbeat: &pb::Heartbeat,
-        earlier_restart: Option<&str>,
-    ) -> Result<Option<control::PreAdmissionWriteBatch>, SupersededNodeSessionError> {
-        let (state, key) = (self.sessions.state(), Key::node(self.name));
-        let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
-        let instance = match NodeHeader::new(node).restarting_instance() {
-            Some(recorded) if recorded == self.instance => return Ok(None),
-            Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededNodeSessionError),
-            _ if heartbeat.restarting => Some(self.instance),
-            Some(_) if !heartbeat.holds_extended_lease => None,
-            _ => return Ok(None),
-        };
-        let cx = self.sessions.context();
-        Ok(node_health::record_restart(&key, node, instance, &cx).unwrap_or_else(|error| {
-            tracing::warn!(node = self.name, %error, "failed to record the node's restart");
-            None
-        }))
-    }
-
-    /// Renews the fencing leases of the node's pods after a read index. Returns `None` without a quorum; the node's
-    /// next heartbeat retries.
-    async fn renew_fencing_leases(&self, heartbeat: pb::Heartbeat) -> Option<pb::Grant> {
-        let state = self.sessions.replica().read().await.ok()?;
-        check_node(&state, self.name, self.uid).ok()?;
-        if !ownership::is_holder(&state, self.name, self.machine) {
-            return None;
-        }
-        let leases = Vec::from_iter(control::node::fencing_lease::leases_for_node(&state, self.name));
-        let is_extended = heartbeat.restarting
-            && NodeHeader::new(state.get(&Key::node(self.name))?).restarting_instance() == Some(self.instance);
-        Some(pb::Grant {
-            sequence: heartbeat.sequence,
-            pods: leases
-                .iter()
-                .map(|(uid, duration)| pb::PodGrant { uid: (*uid).to_owned(), seconds: duration.as_secs() })
-                .collect(),
-            extension_seconds: if is_extended { node_health::RESTART_GRACE.as_secs() } else { 0 },
-        })
-    }
-
-    /// Sends a message to the node, and returns `false` if the session has ended. A node that does not read times out
-    /// like one that sends no heartbeats, so that it cannot keep a superseded session alive.
-    async fn send(&self, message: Down) -> bool {
-        let message = Ok(pb::MasterMessage { message: Some(message) });
-        tokio::select! {
-            () = self.ended.cancelled() => false,
-            sent = self.down.send_timeout(message, HEARTBEAT_TIMEOUT) => sent.is_ok(),
-        }
-    }
-}
-
-/// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.
-fn announced_seconds(heartbeat: &pb::Heartbeat) -> u32 {
-    heartbeat.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS)
 }
 
 /// Sleeps until `at`, or forever if it is `None`.

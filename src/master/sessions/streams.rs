@@ -302,7 +302,7 @@ pub fn forward_to_master(
             std::future::pending::<()>().await;
         }
     };
-    tokio::spawn(async move {
+    base::task::spawn("stream-relay", async move {
         // End an idle stream as soon as either side closes, without waiting for the next frame.
         tokio::select! {
             () = response.closed() => {}

@@ -5,9 +5,9 @@
 //! bound to it under the uid it names and their claims; a pod's phase only advances. Every object is decoded as in the
 //! API, and passes the write path of `control::admission` with the node as its user.
 
-use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use base::task;
 use control::admission::dynamic::AdmissionTarget;
 use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
 use control::admission::{
@@ -17,7 +17,7 @@ use control::auth::authorizer::UserIdentity;
 use control::object::header::PodHeader;
 use control::object::{quarantine, record, write};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
-use futures::FutureExt as _;
+use futures::TryFutureExt as _;
 use objects::kinds::builtin;
 use objects::{Kind, meta, names};
 use prost::Message as _;
@@ -131,16 +131,20 @@ impl NodeSessionManager {
     /// Like [`Self::write`], for the task of a session. The write gets a task of its own, so that the session goes on
     /// reading heartbeats. One that a policy or webhook may match can compute for a long time, and also gets a thread.
     pub(super) async fn write_off_session(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
-        let (id, sessions, name, uid) = (write.id, self.clone(), node.to_owned(), uid.to_owned());
-        let task = tokio::spawn(async move {
+        let id = write.id;
+        let sessions = self.clone();
+        let node = node.to_owned();
+        let uid = uid.to_owned();
+        let writing = task::spawn("node-write", async move {
             let may_be_slow = write.write.as_ref().is_some_and(|request| sessions.needs_dynamic_admission(request));
-            let writing = Box::pin(sessions.write(&name, &uid, write));
+            let writing = Box::pin(sessions.write(&node, &uid, write));
             if may_be_slow { crate::leader::poll_in_place(writing).await } else { writing.await }
         });
-        AbortOnDropHandle::new(task).await.unwrap_or_else(|error| match error.is_panic() {
-            // A kubelet would repeat the write for ever after a code of 500 or above.
-            true => pb::WriteResult { id, code: 422, message: super::count_panic(&node) },
-            false => pb::WriteResult { id, code: 503, message: "shutting down".into() },
+
+        AbortOnDropHandle::new(writing).await.unwrap_or_else(|error| {
+            let KubeletWriteRejection(code, message) =
+                if error.is_panic() { panicked() } else { KubeletWriteRejection(503, "shutting down".into()) };
+            pb::WriteResult { id, code, message }
         })
     }
 
@@ -207,13 +211,7 @@ impl NodeSessionManager {
             let mut rejected_part = None;
             let (state, mut cx) = (self.state(), self.context());
             let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_part);
-            let decided = AssertUnwindSafe(decided).catch_unwind().map(|decision| {
-                decision.unwrap_or_else(|_| {
-                    super::count_panic(&node);
-                    // A kubelet would repeat the write for ever after a code of 500 or above.
-                    Err(KubeletWriteRejection(422, "internal error; see the master's log".into()))
-                })
-            });
+            let decided = task::catch_panic("session", node, decided).unwrap_or_else(|_| Err(panicked()));
             let decision = self.await_admission((node, class), &mut permit, decided).await;
 
             // The kubelet does not repeat a write after a final response, so that must not come from a stale state.
@@ -665,6 +663,11 @@ pub fn parse_object(json: &[u8]) -> Result<Value, KubeletWriteRejection> {
     let value: Value =
         serde_json::from_slice(json).map_err(|error| KubeletWriteRejection(400, format!("not JSON: {error}")))?;
     if value.is_object() { Ok(value) } else { Err(KubeletWriteRejection(400, "not a JSON object".into())) }
+}
+
+/// Returns the rejection of a write that panicked. A kubelet would repeat it for ever after a code of 500 or above.
+fn panicked() -> KubeletWriteRejection {
+    KubeletWriteRejection(422, "internal error; see the master's log".into())
 }
 
 /// Converts a validation error into a rejection with status 422.

@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
+use crate::sessions::assignment::NodeObjectSyncTracker;
+use crate::sessions::feed::NodePodAssignmentFeed;
 
 const MEGABYTE: usize = 1_000_000;
 

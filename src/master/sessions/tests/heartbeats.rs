@@ -1,6 +1,9 @@
 //! Tests of the start of a session, and of the heartbeat interval on a master with many nodes.
 
+use futures::FutureExt as _;
+
 use super::*;
+use crate::leader::overload::extra_interval_seconds;
 
 /// The two ends of a node's session.
 struct TestSession {
