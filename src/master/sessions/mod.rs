@@ -15,6 +15,7 @@
 
 mod assignment;
 mod budget;
+mod conditions;
 mod exec;
 mod feed;
 mod mirrors;

@@ -14,20 +14,24 @@ use control::admission::{
     self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor,
 };
 use control::auth::authorizer::UserIdentity;
-use control::object::header::PodHeader;
+use control::object::header::{PodHeader, PodPhase};
 use control::object::{quarantine, record, write};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
 use futures::TryFutureExt as _;
+use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, PodStatus};
 use objects::kinds::builtin;
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _};
 use objects::{Kind, meta, names};
 use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use state::{Command, Key, Record, State, StateMachineCommandOutcome, StateMachineRejection};
 use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::conditions::{MAX_CONDITIONS, is_kubelet_condition, kept_conditions};
 use super::{NodeSessionManager, NodeWriteRateLimitClass, volumes};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
@@ -53,8 +57,6 @@ const REJECTED_WRITE_DELAY: Duration = Duration::from_secs(2);
 /// can arrive first.
 const NODE_ADDRESS_CHECKS: usize = 20;
 const NODE_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of conditions in one pod or Node status.
-const MAX_CONDITIONS: usize = 256;
 const MAX_ERROR_BYTES: usize = 1024;
 /// Length at which the message of a node's Event is truncated, in bytes. Kubelets of earlier builds send messages of
 /// any length.
@@ -62,20 +64,8 @@ const MAX_EVENT_MESSAGE_BYTES: usize = 2048;
 /// The length of a WireGuard key in base64.
 const WIREGUARD_KEY_BYTES: usize = 44;
 
-/// The pod conditions that the kubelet owns. Other components write the rest, and the kubelet's copy of them may be
-/// stale.
-const POD_CONDITIONS: &[&str] =
-    &["ContainersReady", "Initialized", "PodReadyToStartContainers", "PodScheduled", "Ready"];
-/// The pod conditions that exist only for as long as the kubelet reports them.
-const TRANSIENT_CONDITIONS: &[&str] = &["PodResizeInProgress", "PodResizePending"];
-
-/// Returns whether the kubelet may write a pod condition. It owns `DisruptionTarget` only for its own evictions.
-fn is_kubelet_condition(condition: &Value) -> bool {
-    match meta::text(condition, &["type"]) {
-        "DisruptionTarget" => meta::text(condition, &["reason"]) == "TerminationByKubelet",
-        other => POD_CONDITIONS.contains(&other) || TRANSIENT_CONDITIONS.contains(&other),
-    }
-}
+const EXTERNAL_IP: &str = "ExternalIP";
+const INTERNAL_IP: &str = "InternalIP";
 
 /// The rejection of a node's write, as an HTTP status code and a message.
 #[derive(Debug, PartialEq, Eq)]
@@ -193,7 +183,7 @@ impl NodeSessionManager {
             return reject_for_load(format!("node {node} has exceeded its write rate"));
         }
         if let NodeWrite::PodStatus(status) = &request
-            && let Some(ip) = unknown_host_address(&self.state(), node, status)
+            && let Some(ip) = awaited_host_address(&self.state(), node, status)
         {
             for _ in 0..NODE_ADDRESS_CHECKS {
                 if node_restriction::may_assign_pod_ip(&self.state(), node, true, &ip) {
@@ -409,11 +399,14 @@ async fn admit_request(
 fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> NodeWriteDecision {
     let mut event = parse_object(json)?;
     let kind = &*builtin::EVENT;
-    let about = |field| meta::text(&event, &["involvedObject", field]);
-    let namespace = Some(about("namespace")).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
-    let key = record::key(kind, namespace, meta::name(&event));
+    let about = Option::<ObjectReference>::deserialize(&event["involvedObject"])
+        .map_err(|error| KubeletWriteRejection(422, format!("involvedObject: {error}")))?
+        .unwrap_or_default();
+    let namespace = typed::text(&about.namespace);
+    let key = record::key(kind, if namespace.is_empty() { "default" } else { namespace }, meta::name(&event));
+
     // Events about a static pod are attached to its mirror pod.
-    if let Ok((_, pod)) = pod_on_node(state, node, about("namespace"), about("name"), about("uid")) {
+    if let Ok((_, pod)) = pod_on_node(state, node, namespace, typed::text(&about.name), typed::text(&about.uid)) {
         meta::set(&mut event, &["involvedObject", "uid"], pod.header.uid.as_str().into());
     }
     let current = state.get(&key);
@@ -438,20 +431,24 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
     Ok(write::report(kind, event, current.map(|current| &**current).zip(old)))
 }
 
+/// Decodes a status as the API does. This also limits the memory that the status takes as a struct.
+fn decode(kind: &Kind, status: Value) -> Result<Value, objects::FieldError> {
+    let mut object = json!({});
+    object["status"] = status;
+    kind.decode(&mut object)?;
+    Ok(meta::remove(&mut object, &["status"]).unwrap_or_else(|| json!({})))
+}
+
 /// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
 fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, KubeletWriteRejection> {
     if meta::list(reported, &["status", "conditions"]).len() > MAX_CONDITIONS {
         return Err(KubeletWriteRejection(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
     }
-    let decode = |status: Value| {
-        let mut object = json!({});
-        object["status"] = status;
-        kind.decode(&mut object).map(|_| meta::remove(&mut object, &["status"]).unwrap_or_else(|| json!({})))
-    };
-    let mut status = decode(reported["status"].clone()).map_err(invalid)?;
+
+    let mut status = decode(kind, reported["status"].clone()).map_err(invalid)?;
     let mut conditions = meta::list(&status, &["conditions"]).to_vec();
     // Earlier versions stored conditions of any shape.
-    let kept = kept_conditions(stored, &conditions).filter(|old| decode(json!({"conditions": [old]})).is_ok());
+    let kept = kept_conditions(stored, &conditions).filter(|old| decode(kind, json!({"conditions": [old]})).is_ok());
     let kept = Vec::from_iter(kept.cloned());
     conditions.extend(kept);
     meta::set(&mut status, &["conditions"], conditions.into());
@@ -513,21 +510,23 @@ fn node_status(
     let mut node = old.clone();
     let mut metadata = json!({"metadata": reported["metadata"]});
     kind.decode(&mut metadata).map_err(invalid)?;
-    for (label, value) in meta::labels(&metadata) {
+    for (label, value) in Node::from_json(&metadata).map_err(malformed)?.metadata.labels.unwrap_or_default() {
         if node_restriction::may_set_label(name, &label, Some(&value)) {
             meta::set(&mut node, &["metadata", "labels", &label], value.into());
         }
     }
     meta::copy(&mut node, &metadata, &["metadata", "annotations", CERTIFICATE_ANNOTATION]);
+
     let mut status = decode_status(kind, &old, &reported)?;
     // Keep the ExternalIP addresses, which only the cloud controller knows.
-    let is_external = |address: &&Value| address["type"] == "ExternalIP" && address["address"].is_string();
+    let is_external = |json: &&Value| NodeAddress::deserialize(*json).is_ok_and(|address| address.type_ == EXTERNAL_IP);
     let external = meta::list(&old, &["status", "addresses"]).iter().filter(is_external);
-    let own = meta::list(&status, &["addresses"]).iter().filter(|address| address["type"] != "ExternalIP");
+    let own = meta::list(&status, &["addresses"]).iter().filter(|address| has_other_type(address, EXTERNAL_IP));
     let addresses = Vec::from_iter(own.chain(external).cloned());
     if !addresses.is_empty() || status.get("addresses").is_some() {
         status["addresses"] = addresses.into();
     }
+
     // Keep extended resources, which the node's administrator writes into its capacity.
     let capacity = meta::strings(&old, &["status", "capacity"]);
     for (resource, amount) in capacity.iter().filter(|(resource, _)| names::is_extended_resource(resource)) {
@@ -542,7 +541,7 @@ fn node_status(
     if let Err(reason) = node_restriction::check_internal_ips(state, &old, &node) {
         *rejected_address = Some(reason);
         if let Some(Value::Array(addresses)) = node.pointer_mut("/status/addresses") {
-            addresses.retain(|address| address["type"] != "InternalIP");
+            addresses.retain(|address| has_other_type(address, INTERNAL_IP));
         }
     }
     // The proxy announces the key again, and gets it once the other nodes of its machine have the new address too.
@@ -552,16 +551,53 @@ fn node_status(
     Ok(write::report(kind, node, Some((current, old))))
 }
 
-/// Returns the new address that the status gives a `hostNetwork` pod, if its Node does not have that address.
-fn unknown_host_address(state: &State, node: &str, status: &pb::PodStatus) -> Option<String> {
-    let (_, pod) = pod_on_node(state, node, &status.namespace, &status.name, &status.uid).ok()?;
+/// Returns whether `json` is a well-formed address of a Node whose type is not `excluded`.
+fn has_other_type(json: &Value, excluded: &str) -> bool {
+    NodeAddress::deserialize(json).is_ok_and(|address| address.type_ != excluded)
+}
+
+/// Returns the [`unknown_host_address`] of a report. There is none in a malformed report, which is rejected later.
+fn awaited_host_address(state: &State, node: &str, update: &pb::PodStatus) -> Option<String> {
+    let (_, pod) = pod_on_node(state, node, &update.namespace, &update.name, &update.uid).ok()?;
     if !PodHeader::new(pod).uses_host_network() {
         return None;
     }
-    let reported = parse_object(&status.status_json).ok()?;
-    let ip = meta::text(&reported, &["podIP"]);
-    let is_new = !ip.is_empty() && ip != PodHeader::new(pod).pod_ip();
-    (is_new && !node_restriction::may_assign_pod_ip(state, node, true, ip)).then(|| ip.to_owned())
+
+    let reported = parse_object(&update.status_json).ok()?;
+    let status = decode(&builtin::POD, reported).ok()?;
+    unknown_host_address(state, node, pod, &status).ok()?
+}
+
+/// Returns the new address that a decoded status gives a `hostNetwork` pod, if its Node does not have that address.
+fn unknown_host_address(
+    state: &State,
+    node: &str,
+    pod: &Record,
+    status: &Value,
+) -> Result<Option<String>, KubeletWriteRejection> {
+    let pod = PodHeader::new(pod);
+    if !pod.uses_host_network() {
+        return Ok(None);
+    }
+
+    let ip = PodStatus::from_json(status).map_err(malformed)?.pod_ip.unwrap_or_default();
+    if ip.is_empty() || ip == pod.pod_ip() || node_restriction::may_assign_pod_ip(state, node, true, &ip) {
+        return Ok(None);
+    }
+    Ok(Some(ip))
+}
+
+/// Rejects a decoded status that changes the phase of a finished pod.
+fn check_phase(key: &Key, pod: &Record, status: &Value) -> Result<(), KubeletWriteRejection> {
+    let phase = match PodHeader::new(pod).phase() {
+        Some(PodPhase::Succeeded) => "Succeeded",
+        Some(PodPhase::Failed) => "Failed",
+        Some(PodPhase::Pending | PodPhase::Running | PodPhase::Unknown) | None => return Ok(()),
+    };
+    if PodStatus::from_json(status).map_err(malformed)?.phase.as_deref() != Some(phase) {
+        return Err(KubeletWriteRejection(409, format!("pod {}/{} has ended as {phase}", key.namespace, key.name)));
+    }
+    Ok(())
 }
 
 /// Updates a pod's status from its kubelet's report, keeping the conditions that the kubelet does not own.
@@ -579,21 +615,16 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDec
 
     let _scope = quarantine::suspect(current).enter();
     let pod = record::parse(current)?;
-    let phase = meta::text(&pod, &["status", "phase"]);
-    if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
-        return Err(KubeletWriteRejection(
-            409,
-            format!("pod {}/{} has ended as {phase}", update.namespace, update.name),
-        ));
-    }
     let mut status = decode_status(kind, &pod, &reported)?;
+    check_phase(&key, current, &status)?;
+
     for field in ["nominatedNodeName", "qosClass"] {
         if let Some(value) = meta::at(&pod, &["status", field]).filter(|value| value.is_string()) {
             meta::set(&mut status, &[field], value.clone());
         }
     }
     // The Node's address was rejected. The rest of the status is still true.
-    if unknown_host_address(state, node, update).is_some() {
+    if unknown_host_address(state, node, current, &status)?.is_some() {
         meta::remove(&mut status, &["podIP"]);
         meta::remove(&mut status, &["podIPs"]);
     }
@@ -643,18 +674,6 @@ pub fn pod_on_node<'a>(
     Ok((key, current))
 }
 
-/// Returns the conditions of `stored` that stay although they are not among the `reported` ones.
-fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterator<Item = &'a Value> {
-    let kept = meta::list(stored, &["status", "conditions"]).iter().filter(|old| {
-        let kind = meta::text(old, &["type"]);
-        // A restarted kubelet does not know which problems it had raised.
-        let is_own_problem = rpc::node_problems::NodeProblemType::ALL.iter().any(|own| own.condition() == kind);
-        let is_dropped = is_own_problem || TRANSIENT_CONDITIONS.contains(&kind);
-        !is_dropped && !reported.iter().any(|new| meta::text(new, &["type"]) == kind)
-    });
-    kept.take(MAX_CONDITIONS)
-}
-
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
 pub fn parse_object(json: &[u8]) -> Result<Value, KubeletWriteRejection> {
     if json.len() > record::MAX_OBJECT_BYTES {
@@ -668,6 +687,11 @@ pub fn parse_object(json: &[u8]) -> Result<Value, KubeletWriteRejection> {
 /// Returns the rejection of a write that panicked. A kubelet would repeat it for ever after a code of 500 or above.
 fn panicked() -> KubeletWriteRejection {
     KubeletWriteRejection(422, "internal error; see the master's log".into())
+}
+
+/// Returns the rejection of a report that does not fit its struct.
+fn malformed(error: DecodeError) -> KubeletWriteRejection {
+    KubeletWriteRejection(422, format!("the report {error}"))
 }
 
 /// Converts a validation error into a rejection with status 422.

@@ -117,6 +117,17 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_neither_sets_nor_removes_an_external_address() {
+    let external = |address: &str| json!({"addresses": [{"type": "ExternalIP", "address": address}]});
+    let sessions = start(|state| {
+        store(state, "nodes", &json!({"metadata": {"name": "n1", "uid": "n1"}, "status": external("203.0.113.1")}));
+    });
+
+    assert_eq!(write(&sessions, node(&json!({"status": external("203.0.113.2")}))).await, 200);
+    assert_eq!(stored(&sessions, "nodes", "", "n1")["status"]["addresses"], external("203.0.113.1")["addresses"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_nodes_of_one_machine_share_a_wireguard_key() {
     let (sessions, key) = (start(|_| {}), "k".repeat(44));
     let announce = async |node: &str| {
