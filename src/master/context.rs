@@ -2,10 +2,11 @@
 //!
 //! **Invariant:** no component imports [`MasterContext`]; only the code that uses several components does.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use consensus::RaftMemberHandle;
 use control::auth::authorizer::RequestAuthorizer;
+use parking_lot::Mutex;
 use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use rpc::peer::RaftPeerClientPool;
@@ -89,11 +90,11 @@ pub struct MasterBackgroundTaskProblem(Mutex<Option<String>>);
 impl MasterBackgroundTaskProblem {
     /// Returns the problem as a phrase that follows the master's name, or `None` if there is none.
     pub fn get(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Replaces the problem; `None` clears it.
     pub fn set(&self, problem: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+        *self.0.lock() = problem;
     }
 }

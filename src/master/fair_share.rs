@@ -4,7 +4,9 @@
 //! half of the budget, and the total exceeds the budget by less than one request.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A budget in any unit. Clones share it.
 #[derive(Clone)]
@@ -47,7 +49,7 @@ impl FairShare {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

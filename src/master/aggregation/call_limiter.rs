@@ -5,8 +5,9 @@
 //! waiting calls.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// Maximum number of reserved permits of one flow.
@@ -53,7 +54,7 @@ impl CallLimiter {
     }
 
     fn semaphore_of(&self, flow: &str) -> Arc<Semaphore> {
-        let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = self.flows.lock();
         if let Some(semaphore) = flows.semaphores.get(flow).and_then(Weak::upgrade) {
             return semaphore;
         }

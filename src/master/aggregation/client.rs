@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use apiserver::{AggregatedApiTransport, KubeletStreamError, KubeletStreamOpener, ProxiedClientRequest};
@@ -23,6 +23,7 @@ use control::object::encryption::SecretEncryptor;
 use http::{Request, Response, Uri, header};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use replica::ReplicatedStoreHandle;
 use rpc::tls::BackendTrust;
 use rustls::pki_types::ServerName;
@@ -87,7 +88,7 @@ impl BackendHttpsClient {
     }
 
     async fn pool(&self, key: ConnectionPoolKey) -> Result<ConnectionPool, BackendError> {
-        let pools = || self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let pools = || self.pools.lock();
         let existing = pools().get_mut(&key).map(|pool| {
             pool.last_used = Instant::now();
             pool.clone()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use consensus::raft::transport::{ForwardedProposalOutcomes, MembershipChange};
 use consensus::{RaftMember, RaftPeerTransport, RaftSnapshotChunk};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use rpc::channel::NeverConnectedError;
 use rpc::pb::{self, membership_request};
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass};
@@ -67,7 +68,7 @@ impl GrpcPeerTransport {
     }
 
     fn heartbeat_slot(&self, to: &RaftMember) -> HeartbeatStreamSlot {
-        let mut stream = self.heartbeat_streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = self.heartbeat_streams.lock();
         stream.retain(|(id, address), _| *id != to.id || *address == to.peer_address);
         stream.entry((to.id, to.peer_address.clone())).or_default().clone()
     }
@@ -112,7 +113,7 @@ impl RaftPeerTransport for GrpcPeerTransport {
 
     async fn heartbeat(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         let slot = self.heartbeat_slot(to);
-        let idle = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let idle = slot.lock().take();
         let ended = || Status::unavailable("the heartbeat stream ended");
         let mut stream = match idle {
             Some(stream) => {
@@ -122,7 +123,7 @@ impl RaftPeerTransport for GrpcPeerTransport {
             None => self.open_heartbeat_stream(to, body).await?,
         };
         let response = stream.responses.message().await?.ok_or_else(ended)?;
-        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
+        *slot.lock() = Some(stream);
         self.peers.record_contact(to.id);
         Ok(response.body)
     }

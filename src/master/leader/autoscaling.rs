@@ -1,7 +1,6 @@
 //! The HorizontalPodAutoscaler loop: collects metrics from all nodes and evaluates every autoscaler periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
@@ -13,6 +12,7 @@ use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, Hp
 use control::object::header::AutoscalerHeader;
 use control::object::quarantine;
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use replica::Term;
 use state::Key;
 use tokio::time::Instant;
@@ -90,7 +90,7 @@ pub async fn run(leader: LeaderContext, term: Term) {
 
 /// Evaluates either the autoscalers that ask an installed metrics server, or all others.
 async fn run_rounds(leader: &LeaderContext, term: Term, evaluator: &Mutex<HpaControllerRunner>, is_remote: bool) {
-    let evaluator = || evaluator.lock().unwrap_or_else(PoisonError::into_inner);
+    let evaluator = || evaluator.lock();
     let writer = &DeferringWriter::new(leader, term, COMPONENT);
     for round in 0u64.. {
         tokio::time::sleep(if is_remote { REMOTE_SYNC_INTERVAL } else { SYNC_INTERVAL }).await;

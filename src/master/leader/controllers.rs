@@ -212,10 +212,9 @@ async fn execute_plan(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use control::ReconcilePlan;
     use control::object::record;
+    use parking_lot::Mutex;
     use replica::{ReplicatedStoreHandle, memory};
     use serde_json::json;
     use state::{Command, Key, State};

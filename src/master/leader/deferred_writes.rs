@@ -5,12 +5,13 @@
 //! rejection, the loop's further writes of the object are dropped; it plans them again in every round.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::admission::{self, AdmittedCommandsAndRejections};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
 use futures::FutureExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use replica::{Error, Term};
 use state::{Command, Key, StateMachineCommandOutcome};
 use tokio::sync::Notify;
@@ -96,7 +97,7 @@ impl DeferringWriter {
 
     fn objects(&self) -> MutexGuard<'_, HeldObjects> {
         // A panic ends the loop, which drops this writer.
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.objects.lock()
     }
 
     /// Returns the objects that cannot be written now: with `None` if a write is deferred, and otherwise with the end

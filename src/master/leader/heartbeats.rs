@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;
 use tokio::time::Instant;
@@ -72,7 +73,7 @@ fn milliseconds(duration: Duration) -> u64 {
 
 impl NodeHeartbeats {
     fn table(&self) -> MutexGuard<'_, BTreeMap<String, LastNodeHeartbeat>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the ping results for the pods of unresponsive nodes. Only the leader uses them.

@@ -10,9 +10,10 @@
 //!
 //! **Invariant:** only many nodes together can signal overload. Neither a single node nor a small cluster can.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Time without a heartbeat after which a node counts as late. A healthy node's heartbeat is at most 2 s old on the
@@ -86,7 +87,7 @@ impl OverloadState {
 
 impl OverloadMonitor {
     fn state(&self) -> MutexGuard<'_, OverloadState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records by how much a heartbeat's round trip exceeded the shortest one of its session.

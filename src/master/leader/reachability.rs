@@ -8,12 +8,13 @@
 //! period. A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::ControllerAndAdmissionConfig;
 use control::node::node_health;
 use control::object::header::NodeHeader;
+use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::{Key, State};
 use tokio::time::Instant;
@@ -54,7 +55,7 @@ impl SuspectedDownNode {
 
 impl PodReachabilityTracker {
     fn suspects(&self) -> MutexGuard<'_, BTreeMap<String, SuspectedDownNode>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records ping results and returns the targets to ping next. Results for nodes that are no longer suspected are

@@ -116,8 +116,7 @@ impl LeaderOnlyBackgroundTask {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
+    use parking_lot::Mutex;
     use replica::memory;
     use state::State;
 
@@ -128,8 +127,8 @@ mod tests {
         let (replica, controls) = memory::start_controlled(State::default());
         let starts = Arc::new(Mutex::new(Vec::new()));
         let task = LeaderOnlyBackgroundTask::new("test", &starts, |starts: Arc<Mutex<Vec<Term>>>, term| async move {
-            starts.lock().expect("not poisoned").push(term);
-            let count = starts.lock().expect("not poisoned").len();
+            starts.lock().push(term);
+            let count = starts.lock().len();
             assert!(count > 1, "a bug");
             std::future::pending::<()>().await;
         });
@@ -137,7 +136,7 @@ mod tests {
         // Each running instance holds a reference, in addition to the test and the task.
         let observe = async || {
             tokio::time::sleep(RESTART_DELAY * 2).await;
-            (starts.lock().expect("not poisoned").clone(), Arc::strong_count(&starts) - 2)
+            (starts.lock().clone(), Arc::strong_count(&starts) - 2)
         };
         assert_eq!(observe().await, (vec![1, 1], 1));
         controls.depose();

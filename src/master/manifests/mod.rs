@@ -19,11 +19,12 @@ mod parse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::api::InProcessApiClient;
@@ -66,7 +67,7 @@ pub struct ManifestProblems(Mutex<Vec<String>>);
 impl ManifestProblems {
     /// Returns the problems as phrases that follow the master's name.
     pub fn get(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn set(&self, mut problems: Vec<String>) {
@@ -74,7 +75,7 @@ impl ManifestProblems {
         let unlisted = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
         problems.truncate(MAX_LISTED_PROBLEMS);
         problems.extend((unlisted > 0).then(|| format!("cannot apply {unlisted} more manifests: see its log")));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = problems;
+        *self.0.lock() = problems;
     }
 }
 

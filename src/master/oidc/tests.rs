@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{OidcAuthenticator, OidcLoginError, OidcLoginRequest};
@@ -12,6 +12,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use control::auth::oidc::JwtIssuer;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use ring::rand::SystemRandom;
 use ring::signature::{self, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -141,7 +142,7 @@ async fn respond(
     let (head, body) = request.into_parts();
     let body = String::from_utf8_lossy(&body.collect().await.expect("a body").to_bytes()).into_owned();
     let authorization = head.headers.get("authorization").map_or("", |value| value.to_str().expect("text"));
-    let mut state = state.lock().expect("not poisoned");
+    let mut state = state.lock();
     state.requests.push([head.uri.path().to_owned(), authorization.to_owned(), body]);
     match state.responses.get(head.uri.path()) {
         Some(json) => http::Response::builder().body(json.to_string().into()),
@@ -200,7 +201,7 @@ impl FakeProvider {
     }
 
     fn state(&self) -> MutexGuard<'_, FakeProviderState> {
-        self.state.lock().expect("not poisoned")
+        self.state.lock()
     }
 
     /// Does what the provider's task does periodically.

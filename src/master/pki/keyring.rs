@@ -1,10 +1,11 @@
 //! The keys that encrypt Secrets and token signing keys at rest. Every master stores them outside its databases, and
 //! the replicated state names the active key. `encryption_keys` rotates them.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
+use parking_lot::Mutex;
 use replica::ReplicatedStoreHandle;
 use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};
 use tonic::Status;
@@ -69,7 +70,7 @@ impl EncryptionKeyring {
 
     /// Modifies the encryption keys, writing them to disk before they take effect. Blocks.
     fn update(&self, change: impl FnOnce(&mut DataEncryptionKeys) -> Result<(), PkiError>) -> Result<(), PkiError> {
-        let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.writing.lock();
         let before = self.keys.load_full();
         let mut keys = DataEncryptionKeys::clone(&before);
         change(&mut keys)?;

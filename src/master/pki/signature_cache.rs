@@ -6,8 +6,8 @@
 //! **Invariant:** only valid signatures are stored, so a client without a token cannot evict an entry.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{Context, SHA512_256, SHA512_256_OUTPUT_LEN};
 
 /// Maximum number of entries in each of the two generations. A full generation takes about 2 MiB.
@@ -53,7 +53,7 @@ impl VerifiedSignatureCache {
     }
 
     fn generations(&self) -> MutexGuard<'_, SignatureGenerations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,10 +8,11 @@
 //! **Invariant:** the certificates in use are those on disk.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use rpc::pki::files::NextOrPreviousCa;
 use rpc::pki::{
@@ -249,7 +250,7 @@ impl MasterCertificateManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.update_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.update_lock.lock()
     }
 
     /// Returns the earliest expiry of this master's certificates in Unix seconds, and whether any renewal is overdue.

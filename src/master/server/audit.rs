@@ -11,8 +11,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::Error;
 
@@ -70,8 +72,8 @@ impl FileAuditLog {
 
     /// Stops accepting audit lines and blocks until the queued ones are written.
     pub fn close(&self) {
-        drop(self.lines.lock().unwrap_or_else(PoisonError::into_inner).take());
-        if let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        drop(self.lines.lock().take());
+        if let Some(thread) = self.thread.lock().take() {
             // The thread has already logged its own errors.
             let _ = thread.join();
         }
@@ -82,7 +84,7 @@ impl apiserver::AuditBackend for FileAuditLog {
     fn write_event(&self, mut line: String) {
         line.push('\n');
         let length = line.len();
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         let has_capacity = self.queued_bytes.fetch_add(length, Ordering::Relaxed) + length <= MAX_QUEUE_BYTES;
         let sent = has_capacity && lines.as_ref().is_some_and(|lines| lines.send(line).is_ok());
         if !sent {
@@ -93,7 +95,7 @@ impl apiserver::AuditBackend for FileAuditLog {
 
     fn write_anonymous_failure(&self, line: String) {
         let now = Instant::now();
-        let mut used_until = self.anonymous_used_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used_until = self.anonymous_used_until.lock();
         if used_until.saturating_duration_since(now) > ANONYMOUS_BURST {
             return metrics::counter!("hactl_audit_suppressed_total").increment(1);
         }

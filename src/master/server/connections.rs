@@ -16,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use apiserver::{ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
@@ -207,7 +208,7 @@ impl ConnectionTracker {
     }
 
     fn stages(&self) -> MutexGuard<'_, [ConnectionsInAuthenticationStage; 3]> {
-        self.stages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stages.lock()
     }
 }
 
@@ -286,7 +287,7 @@ impl OpenConnectionGuard {
     }
 
     fn position(&self) -> MutexGuard<'_, ConnectionTrackerSlot> {
-        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+        self.position.lock()
     }
 }
 

@@ -4,9 +4,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -128,7 +129,7 @@ impl TlsHandshakeLimiter {
     }
 
     fn addresses(&self) -> MutexGuard<'_, HandshakesByAddress> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock()
     }
 
     fn add_to_usage_metric(&self, by: f64) {
@@ -210,7 +211,7 @@ impl ConnectionIdleTracker {
     }
 
     fn requests(&self) -> MutexGuard<'_, ConnectionRequestCounters> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

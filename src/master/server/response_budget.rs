@@ -9,14 +9,15 @@
 use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Large chunks are rejected while one user's unsent responses exceed this many bytes.
 const MAX_UNSENT_BYTES: usize = 256 << 20;
@@ -73,7 +74,7 @@ impl UnsentResponseBytesBudget {
     }
 
     fn large_chunks(&self) -> MutexGuard<'_, HashMap<(usize, usize), usize>> {
-        self.large_chunks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.large_chunks.lock()
     }
 }
 

@@ -8,7 +8,7 @@
 //! webhook time out on one object could then bypass it or close it for all objects.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{ConcurrencyPermitPool, InflightPermit};
@@ -16,6 +16,7 @@ use control::admission::dynamic::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase, WebhookCallError,
     WebhookCallOutcome, WebhookCallPermit,
 };
+use parking_lot::{Mutex, MutexGuard};
 use state::State;
 use tokio::time::Instant;
 
@@ -65,7 +66,7 @@ struct TrackedWebhookCall {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Every value behind these locks is valid after each single assignment.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl WebhookHealth {

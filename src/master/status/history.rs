@@ -6,10 +6,10 @@
 //! **Invariant:** the history has a fixed maximum size, and the work for one change of a Node is constant.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::object::header::{NodeHeader, NodeReadiness};
+use parking_lot::{Mutex, MutexGuard};
 use replica::watch::WatchFilter;
 use serde_json::{Value, json};
 use state::Record;
@@ -74,7 +74,7 @@ impl ClusterHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, RecordedHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn add_sample(&self, time_ms: i64, writes_per_second: f64, mut latencies: Vec<Duration>) {

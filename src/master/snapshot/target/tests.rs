@@ -8,6 +8,7 @@ use axum::extract::{Path as Parameter, Query, State as Shared};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use object_store::aws::AmazonS3Builder;
+use parking_lot::Mutex;
 use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::*;
@@ -28,8 +29,6 @@ struct FakeS3Bucket {
     parts: Arc<Mutex<BTreeMap<u32, Vec<u8>>>>,
 }
 
-use std::sync::Mutex;
-
 type S3QueryParams = Query<BTreeMap<String, String>>;
 
 async fn objects(
@@ -44,8 +43,8 @@ async fn objects(
     if !signed.starts_with("AWS4-HMAC-SHA256 Credential=AKID/") {
         return (StatusCode::FORBIDDEN, "not signed").into_response();
     }
-    let mut objects = bucket.objects.lock().expect("lock");
-    let mut parts = bucket.parts.lock().expect("lock");
+    let mut objects = bucket.objects.lock();
+    let mut parts = bucket.parts.lock();
     match method {
         Method::POST if params.contains_key("uploads") => {
             "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>".into_response()
@@ -69,7 +68,7 @@ async fn objects(
 
 async fn list(Shared(bucket): Shared<FakeS3Bucket>, Query(params): S3QueryParams) -> String {
     let prefix = params.get("prefix").cloned().unwrap_or_default();
-    let objects = bucket.objects.lock().expect("lock");
+    let objects = bucket.objects.lock();
     let rows: String = objects
         .iter()
         .filter(|(key, _)| key.starts_with(&prefix))
@@ -132,9 +131,7 @@ async fn snapshots_can_be_written_listed_and_deleted() {
         assert_eq!(target.list().await.expect("names"), ["one.snapshot"], "{target}");
         let bytes = match &target {
             SnapshotDestination::Directory(dir) => std::fs::read(dir.join("one.snapshot")).expect("read"),
-            SnapshotDestination::ObjectStore { .. } => {
-                bucket.objects.lock().expect("lock")["backups/one/one.snapshot"].clone()
-            }
+            SnapshotDestination::ObjectStore { .. } => bucket.objects.lock()["backups/one/one.snapshot"].clone(),
         };
         assert_eq!(open(bytes.as_slice(), &key, Unauthenticated::Allow).expect("whole").header.objects, 1, "{target}");
         target.remove("one.snapshot").await.expect("remove");

@@ -202,7 +202,7 @@ impl FakeWorld {
     }
 }
 
-/// A handle to the simulated cluster.
+/// A handle to the simulated cluster. Its mutex must poison, so that a failed assertion in a task fails the test.
 #[derive(Clone, Debug)]
 pub struct FakeCluster(pub Arc<Mutex<FakeWorld>>);
 
