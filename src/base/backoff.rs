@@ -53,9 +53,23 @@ impl Backoff {
     }
 }
 
+/// Returns the delay after `failures` failures in a row: `initial` after the first, doubling up to `max`.
+///
+/// It has no jitter and no state. It is for a queue within one process that counts the failures of each of its keys.
+pub fn delay_after(failures: u32, initial: Duration, max: Duration) -> Duration {
+    let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
+    initial.saturating_mul(factor).min(max)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_delay_of_a_key_doubles_up_to_the_limit() {
+        let seconds = |failures| delay_after(failures, Duration::from_secs(1), Duration::from_secs(5)).as_secs();
+        assert_eq!([1, 2, 3, 4, u32::MAX].map(seconds), [1, 2, 4, 5, 5]);
+    }
 
     fn backoff() -> Backoff {
         Backoff::new(Duration::from_secs(2), Duration::from_secs(10))
