@@ -7,6 +7,7 @@
 use std::io;
 use std::path::Path;
 
+use base::task;
 use control::object::{quarantine::list, query};
 use objects::quarantine::{self, Quarantine};
 use state::{Key, State};
@@ -34,7 +35,8 @@ pub(crate) async fn crash_log_for_peer(data_dir: &Path) -> String {
     }
 
     let data_dir = data_dir.to_owned();
-    let read = tokio::task::spawn_blocking(move || read_crash_log(&data_dir)).await;
+    let read = task::blocking(move || read_crash_log(&data_dir));
+    let read = task::catch_panic("status", "crash log", read).await;
     read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to read the crash log");
         String::new()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::MasterHealthCheckProvider;
+use base::task;
 use control::ControllerAndAdmissionConfig;
 use control::auth::authorizer::RequestAuthorizer;
 use futures::future::BoxFuture;
@@ -162,7 +163,9 @@ pub(crate) async fn run_with(
     keys.attach_replica(replica.clone());
     // The first use of the kind registry parses all CustomResourceDefinitions, which must not stall an async thread.
     let (kind_registry, restored) = (config.settings.kind_registry.clone(), replica.local_state());
-    if let Err(error) = tokio::task::spawn_blocking(move || drop(kind_registry.kinds(&restored))).await {
+    if let Err(error) =
+        task::catch_panic("kind_registry", "load", task::blocking(move || drop(kind_registry.kinds(&restored)))).await
+    {
         tracing::error!(%error, "failed to load the CustomResourceDefinitions");
     }
     let heartbeats = NodeHeartbeats::default();

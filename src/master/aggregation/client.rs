@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use apiserver::{AggregatedApiTransport, KubeletStreamError, KubeletStreamOpener, ProxiedClientRequest};
 use axum::body::Body;
+use base::task;
 use bytes::Bytes;
 use control::aggregation::endpoints::{self, BackendEndpoint};
 use control::aggregation::{RemoteApiService, front_proxy_key};
@@ -115,7 +116,7 @@ impl BackendHttpsClient {
         };
         let ca_bundle = key.ca_bundle.clone();
         // The machine's roots are read from files.
-        let tls = tokio::task::spawn_blocking(move || {
+        let tls = task::blocking(move || {
             let trust = match &ca_bundle {
                 None => BackendTrust::Any,
                 Some(bundle) if bundle.is_empty() => BackendTrust::system().map_err(failed)?,
@@ -123,7 +124,7 @@ impl BackendHttpsClient {
             };
             rpc::tls::backend_client(trust, credential.as_ref()).map_err(failed)
         });
-        let tls = tls.await.map_err(failed)??.into();
+        let tls = task::catch_panic("request", "backend TLS", tls).await.map_err(failed)??.into();
         let (endpoint, proxied) = (key.endpoint.clone(), key.proxied);
         let connector = BackendConnector { endpoint, server_name, proxied, tls, streams: self.streams.clone() };
         let client = Client::builder(TokioExecutor::new())

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use base::task;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use control::controllers::core::bench_ttl::{GROUP, RESOURCE};
@@ -189,8 +190,8 @@ impl Bench for BenchGrpcService {
             return Err(Status::invalid_argument(format!("at most {MAX_SYNCS} syncs of {MAX_SYNC_BYTES} bytes")));
         }
         let dir = self.0.config.data_dir.clone();
-        let measured =
-            tokio::task::spawn_blocking(move || fsync_latency::measure_fsync_latency(&dir, syncs, bytes)).await;
+        let measured = task::blocking(move || fsync_latency::measure_fsync_latency(&dir, syncs, bytes));
+        let measured = task::catch_panic("request", "disk benchmark", measured).await;
         let microseconds = measured
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| Status::internal(format!("cannot sync in the data dir: {error}")))?;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::{backoff, task};
 use control::admission::{self, AdmittedCommandsAndRejections};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
 use futures::FutureExt as _;
@@ -45,8 +46,8 @@ pub struct DeferringWriter {
 #[derive(Default)]
 struct HeldObjects {
     deferred: BTreeMap<Key, DeferredWrite>,
-    /// The end of each object's back-off, and its length.
-    backoffs: BTreeMap<Key, (Instant, Duration)>,
+    /// The end of each object's back-off, and the number of its failures.
+    backoffs: BTreeMap<Key, (Instant, u32)>,
 }
 
 struct DeferredWrite {
@@ -58,8 +59,9 @@ struct DeferredWrite {
 
 impl HeldObjects {
     fn back_off(&mut self, key: Key, now: Instant) {
-        let delay = self.backoffs.get(&key).map_or(INITIAL_BACKOFF, |(_, delay)| MAX_BACKOFF.min(*delay * 2));
-        self.backoffs.insert(key, (now + delay, delay));
+        let failures = self.backoffs.get(&key).map_or(1, |(_, failures)| failures.saturating_add(1));
+        let delay = backoff::delay_after(failures, INITIAL_BACKOFF, MAX_BACKOFF);
+        self.backoffs.insert(key, (now + delay, failures));
     }
 
     /// Forgets the writes that have ended. One whose task has panicked counts as rejected.
@@ -172,7 +174,7 @@ impl DeferringWriter {
         let (leader, term, component, ended) =
             (self.leader.clone(), self.term, self.component, self.write_ended.clone());
         let (sender, result) = tokio::sync::oneshot::channel();
-        let task = tokio::spawn(async move {
+        let task = task::spawn("deferred-write", async move {
             let admitted = poll_in_place(admitting).await;
             for error in leader.propose_all(term, admitted.commands).await.into_iter().filter_map(Result::err) {
                 tracing::warn!(component, %error, "a write that waited for an admission webhook failed; will retry");

@@ -46,7 +46,7 @@ use state::{Command, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
 pub use heartbeats::NodeHeartbeats;
-pub(crate) use panic_isolation::{count_panic, poll_in_place};
+pub(crate) use panic_isolation::{catch_panic, poll_in_place};
 pub use reachability::PodReachabilityTracker;
 pub use tasks::LeaderOnlyBackgroundTask;
 pub(crate) use tasks::all_tasks;

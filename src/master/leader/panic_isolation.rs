@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use base::{backoff, task};
 use control::object::{event, record};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
 use state::{Key, State};
@@ -20,15 +21,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 pub fn catch_panic<T>(component: &'static str, item: impl std::fmt::Display, decide: impl FnOnce() -> T) -> Option<T> {
     let result = catch_unwind(AssertUnwindSafe(decide)).ok();
     if result.is_none() {
-        count_panic(component, item);
+        task::report_panic(component, &item.to_string());
     }
     result
-}
-
-/// Logs and counts a contained panic.
-pub fn count_panic(component: &'static str, item: impl std::fmt::Display) {
-    tracing::error!(component, %item, "contained a panic, whose location is logged above; the item is retried later");
-    metrics::counter!("hactl_panics_total", "component" => component).increment(1);
 }
 
 /// Returns the intent to record a Warning Event for an object that made `source` panic. Returns `None` if the Event
@@ -53,15 +48,16 @@ pub struct PerObjectPanicBackoff(BTreeMap<Key, PanicRetrySchedule>);
 
 struct PanicRetrySchedule {
     at: Instant,
-    delay: Duration,
+    failures: u32,
 }
 
 impl PerObjectPanicBackoff {
     /// Records a panic, and doubles the object's delay.
     pub fn record(&mut self, key: Key, now: Instant) {
         self.0.retain(|_, retry| now < retry.at + MAX_BACKOFF);
-        let delay = self.0.get(&key).map_or(INITIAL_BACKOFF, |retry| MAX_BACKOFF.min(retry.delay * 2));
-        self.0.insert(key, PanicRetrySchedule { at: now + delay, delay });
+        let failures = self.0.get(&key).map_or(1, |retry| retry.failures.saturating_add(1));
+        let delay = backoff::delay_after(failures, INITIAL_BACKOFF, MAX_BACKOFF);
+        self.0.insert(key, PanicRetrySchedule { at: now + delay, failures });
     }
 
     /// Returns whether the object is still in back-off.
@@ -98,12 +94,7 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
         tokio::task::yield_now().await;
         return work();
     }
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(result) => result,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down, and drops the caller next.
-        Err(Err(_)) => std::future::pending().await,
-    }
+    task::blocking(work).await
 }
 
 #[cfg(test)]

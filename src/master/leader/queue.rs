@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use base::backoff;
 use control::Controller;
 use control::budget::MAX_PLAN_BYTES;
 use state::{Key, Revision};
@@ -304,8 +305,7 @@ impl ControllerWorkQueue {
         let (commands, bytes) = (std::mem::take(&mut entry.commands), std::mem::take(&mut entry.bytes));
         entry.failures = if failed { entry.failures.saturating_add(1) } else { 0 };
         let dirty = std::mem::take(&mut entry.dirty);
-        let backoff =
-            failed.then(|| MAX_BACKOFF.min(INITIAL_BACKOFF * 2u32.saturating_pow(entry.failures.min(16) - 1)));
+        let backoff = failed.then(|| backoff::delay_after(entry.failures, INITIAL_BACKOFF, MAX_BACKOFF));
         let wait = match (backoff, requeue_after) {
             (Some(backoff), Some(requeue_after)) => Some(backoff.min(requeue_after.max(Duration::from_secs(1)))),
             (one, other) => one.or(other),

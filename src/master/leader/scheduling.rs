@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use base::task::report_panic;
 use control::ReconcileContext;
 use control::scheduler::{Scheduler, SchedulingDecision};
 use replica::{Error, Term};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
-use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, count_panic, panic_event};
+use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, panic_event};
 use crate::server::metrics::scheduler::{PendingPodsGauge, SchedulingPassMetrics};
 
 /// The source of the Events that this loop records.
@@ -50,13 +51,13 @@ impl PanicIsolatedScheduler {
             return Some(result);
         }
         if let Some(key) = self.scheduler.current_object().cloned() {
-            count_panic("scheduler", &key);
+            report_panic("scheduler", &key.to_string());
             let event = panic_event(state, &key, COMPONENT, &mut leader.context());
             self.backoff.record(key, Instant::now());
             // An Event that cannot be written now is retried after the object's next panic.
             leader.write_all(term, COMPONENT, Vec::from_iter(event)).await;
         } else {
-            count_panic("scheduler", "no single object");
+            report_panic("scheduler", "no single object");
             tokio::time::sleep(PANIC_DELAY).await;
         }
         self.rebuild();

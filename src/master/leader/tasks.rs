@@ -8,11 +8,12 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
+use base::task::report_panic;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use replica::{ReplicatedStoreHandle, Term};
 
-use super::panic_isolation::{RESTART_DELAY, count_panic};
+use super::panic_isolation::RESTART_DELAY;
 use super::{LeaderContext, cloud_controller};
 use crate::aggregation::{availability, front_proxy};
 use crate::context::MasterContext;
@@ -107,7 +108,7 @@ impl LeaderOnlyBackgroundTask {
     /// Runs the task and restarts it after a panic. A task that returns is not started again in this term.
     async fn supervise(&self, term: Term) -> std::convert::Infallible {
         while AssertUnwindSafe((self.start)(term)).catch_unwind().await.is_err() {
-            count_panic("leader", self.name);
+            report_panic("leader", self.name);
             tokio::time::sleep(RESTART_DELAY).await;
         }
         std::future::pending().await

@@ -3,6 +3,7 @@
 
 use std::panic::AssertUnwindSafe;
 
+use base::task::report_panic;
 use control::controllers::ALL;
 use futures::FutureExt as _;
 use replica::Term;
@@ -10,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::panic_isolation::{RESTART_DELAY, count_panic};
+use super::panic_isolation::RESTART_DELAY;
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
 
 impl LeaderContext {
@@ -109,7 +110,7 @@ impl LeaderContext {
         run: impl Fn(Self, Term, CancellationToken) -> F,
     ) {
         while AssertUnwindSafe(run(self.clone(), term, term_ended.clone())).catch_unwind().await.is_err() {
-            count_panic("leader", name);
+            report_panic("leader", name);
             tokio::time::sleep(RESTART_DELAY).await;
             // The loop's last proposals may still be applied, and must not be planned a second time.
             if !self.commit_barrier(term).await {

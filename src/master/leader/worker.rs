@@ -6,6 +6,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task::report_panic;
 use control::admission::{self, ReconcilePlanAdmissionResult, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::index_cache::PodIndexCache;
@@ -17,7 +18,7 @@ use state::{Key, ObjectChangeEvent, Revision, State};
 use tokio::time::Instant;
 
 use super::LeaderContext;
-use super::panic_isolation::{catch_panic, count_panic, panic_event, poll_in_place};
+use super::panic_isolation::{catch_panic, panic_event, poll_in_place};
 use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFairnessFlowId};
 
 /// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
@@ -160,7 +161,7 @@ fn reconcile(
     let mut admitting = Box::pin(async move {
         let admitted = admission::admit_plan(plan, (name, &key), &state, &mut context);
         let admitted = AssertUnwindSafe(admitted).catch_unwind().await;
-        admitted.map_err(|_| count_panic("controller", format_args!("{name} {key}"))).ok()
+        admitted.map_err(|_| report_panic("controller", &format!("{name} {key}"))).ok()
     });
     // Unless a webhook matches, admission finishes here, on the worker's thread.
     let admitted = admission::poll_once(&mut admitting);

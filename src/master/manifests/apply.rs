@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use base::task;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::StatusCode;
@@ -236,5 +237,5 @@ fn to_value(json: &Bytes) -> Option<Value> {
 
 /// Runs a function that parses whole objects on a blocking thread. If it fails, the object counts as out of sync.
 async fn blocking(work: impl FnOnce() -> Option<Revision> + Send + 'static) -> Option<Revision> {
-    tokio::task::spawn_blocking(work).await.ok().flatten()
+    task::catch_panic("manifests", "compare", task::blocking(work)).await.ok().flatten()
 }

@@ -17,12 +17,11 @@ mod folder;
 mod parse;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use base::{backoff, task};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -145,7 +144,7 @@ impl ManifestFolder {
     /// Lists the folder, and reads the files that have changed and then stayed unchanged for one scan.
     async fn scan(&mut self) {
         let dir = self.config.dir.clone();
-        let listing = match tokio::task::spawn_blocking(move || folder::scan(&dir)).await {
+        let listing = match task::catch_panic("manifests", "scan", task::blocking(move || folder::scan(&dir))).await {
             Ok(listing) => listing,
             Err(error) => return tracing::error!(%error, "failed to scan the manifests folder"),
         };
@@ -168,7 +167,10 @@ impl ManifestFolder {
                 Ok(stamp) if file.read_stamp == Some(stamp) => {}
                 Ok(stamp) => {
                     let load = move || parse::parse(&name, &folder::read(&path, stamp)?, stamp.modified_ms());
-                    match tokio::task::spawn_blocking(load).await.unwrap_or(Err(ManifestError::Panicked)) {
+                    match task::catch_panic("manifests", "parse", task::blocking(load))
+                        .await
+                        .unwrap_or(Err(ManifestError::Panicked))
+                    {
                         Ok(manifest) => {
                             file.manifest = Some(SyncedManifest::new(manifest));
                             (file.read_stamp, file.due, file.failures) = (Some(stamp), None, 0);
@@ -195,25 +197,26 @@ impl ManifestFolder {
                 let is_due =
                     if round == 0 { file.due.is_none_or(|due| due <= Instant::now()) } else { file.failures > 0 };
                 let Some(manifest) = file.manifest.as_mut().filter(|_| is_due) else { continue };
-                let sync = AssertUnwindSafe(self.applier.sync(manifest)).catch_unwind();
+                let sync = task::catch_panic("manifests", "sync", self.applier.sync(manifest));
                 let outcome = sync.await.unwrap_or(Err(ManifestError::Panicked));
                 let objects = manifest.take_write_count();
                 if objects > 0 {
                     tracing::info!(file = ?self.config.dir.join(name), objects, "applied objects of a manifest");
                     has_written = true;
                 }
-                let scans = match outcome {
+                let interval = self.config.scan_interval;
+                let delay = match outcome {
                     Ok(()) => {
                         (file.error, file.failures) = (None, 0);
-                        SCANS_PER_REPAIR
+                        interval * SCANS_PER_REPAIR
                     }
                     Err(error) => {
                         file.fail(&error);
                         file.failures = file.failures.saturating_add(1);
-                        2_u32.saturating_pow(file.failures - 1).min(MAX_RETRY_SCANS)
+                        backoff::delay_after(file.failures, interval, interval * MAX_RETRY_SCANS)
                     }
                 };
-                file.due = Some(Instant::now() + self.config.scan_interval * scans);
+                file.due = Some(Instant::now() + delay);
             }
             if !has_written {
                 return;

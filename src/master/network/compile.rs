@@ -25,6 +25,7 @@ use super::budget::{self, ITEM_OVERHEAD_BYTES, ObjectProxyConfigSize, ProxyConfi
 use super::hosts::{ConflictResolvedIngress, IngressHostConflictResolver, IngressWithHostClaims};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
+use crate::leader::catch_panic;
 
 /// Fixed cost of each path and TLS entry of an Ingress in addition to its encoded size, in bytes.
 const ROUTE_OVERHEAD_BYTES: usize = 64;
@@ -243,7 +244,7 @@ impl ProxyNetworkConfigCompiler {
         }
 
         let _scope = current.map(|current| quarantine::suspect(current).enter());
-        if super::panic_isolation::catch_panic(key, || self.compile_version(state, key, current)).is_none() {
+        if catch_panic("network", key, || self.compile_version(state, key, current)).is_none() {
             if key.resource != "networkpolicies" {
                 self.compile_version(state, key, None);
             }

@@ -17,7 +17,6 @@ mod compile;
 mod groups;
 mod hosts;
 mod items;
-mod panic_isolation;
 mod policies;
 #[cfg(test)]
 mod tests;
@@ -25,6 +24,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::{Arc, Once};
 
+use base::task;
 use control::object::event::{self, EventSpec};
 use control::object::record;
 use control::{PreAdmissionWriteBatch, ReconcileContext};
@@ -105,7 +105,7 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
         let (down, updates) = mpsc::channel(1);
         let (min_revision, requested) = watch::channel(state.revision());
         let bytes_are_read = watch::Sender::new(feed.shared.sessions.are_traffic_bytes_read());
-        tokio::spawn(async move {
+        task::spawn("proxy-connection", async move {
             tokio::select! {
                 () = disconnect.cancelled() => {}
                 _ = feed.send(proxy_version.digest, requested, bytes_are_read.subscribe(), &down) => {}
@@ -136,13 +136,13 @@ impl ProxyNetworkConfigPublisher {
             match &mut cached_compiler {
                 Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
                 _ => {
-                    let work = tokio::task::spawn_blocking(move || {
+                    let work = task::blocking(move || {
                         let mut compiler =
                             cached_compiler.unwrap_or_else(|| ProxyNetworkConfigCompiler::new(&state, settings));
                         compiler.update(&state);
                         compiler
                     });
-                    cached_compiler = work
+                    cached_compiler = task::catch_panic("network", "compile", work)
                         .await
                         .inspect_err(|error| tracing::error!(%error, "network feed compiler failed; recompiling"))
                         .ok();
@@ -166,11 +166,11 @@ impl ProxyNetworkConfigPublisher {
     async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<NetworkObjectWarningEvent>) {
         while let Some(NetworkObjectWarningEvent { key, reason, message }) = warnings.recv().await {
             let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
-            let event = tokio::task::spawn_blocking(move || {
+            let event = task::blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
                 event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
             });
-            if let Ok(Some(event)) = event.await
+            if let Ok(Some(event)) = task::catch_panic("network", "event", event).await
                 && let Err(error) = self.shared.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");

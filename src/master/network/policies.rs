@@ -15,6 +15,7 @@ use super::budget::ITEM_OVERHEAD_BYTES;
 use super::groups::{
     self, CompiledNetworkPolicy, NamedPorts, NetworkPolicyLimitError, NetworkPolicyPeerGroup, PolicyPeerGroups,
 };
+use crate::leader::catch_panic;
 
 /// Maximum compiled size of all NetworkPolicies of one namespace, in bytes.
 const MAX_NAMESPACE_BYTES: usize = 4 << 20;
@@ -172,7 +173,7 @@ impl NetworkPolicyIndex {
             let spec = serde_json::json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
             serde_json::json!({"metadata": {"namespace": key.namespace}, "spec": spec})
         });
-        let compiled = super::panic_isolation::catch_panic(key, || groups::compile_policy(state, &policy));
+        let compiled = catch_panic("network", key, || groups::compile_policy(state, &policy));
         let compiled = compiled.unwrap_or(Err(NetworkPolicyLimitError::Panicked));
         let entry = TrackedNetworkPolicy {
             created: current.created,

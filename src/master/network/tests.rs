@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use state::{Command, RaftEntryId, StoreTransactionOp};
 
 use super::*;
+use crate::leader::catch_panic;
 
 /// A cluster state with a network feed compiler that follows it.
 struct ProxyConfigCompilerFixture {
@@ -241,7 +242,7 @@ fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
 
 #[test]
 fn a_panic_fails_one_object() {
-    assert_eq!(panic_isolation::catch_panic(&Key::default(), || -> u8 { panic!("a fault") }), None);
+    assert_eq!(catch_panic("network", &Key::default(), || -> u8 { panic!("a fault") }), None);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use apiserver::{OidcLoginError, OidcLoginRequest, OidcTokens};
+use base::task;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use control::backend::BackendError;
@@ -112,8 +113,9 @@ impl ConsoleOidcClientConfig {
 
     async fn read_secret(&self) -> Result<Option<String>, OidcLoginError> {
         let Some(path) = self.client_secret_file.clone() else { return Ok(None) };
-        let read = tokio::task::spawn_blocking(move || read_file(&path)).await;
-        match read.unwrap_or_else(|error| Err(std::io::Error::from(error).into())) {
+        let read = task::blocking(move || read_file(&path));
+        let read = task::catch_panic("oidc", "client secret", read).await;
+        match read.unwrap_or_else(|error| Err(std::io::Error::other(error).into())) {
             Ok(text) => Ok(Some(text.trim().to_owned())),
             Err(error) => {
                 tracing::error!(%error, "failed to read console-oidc-client-secret-file");

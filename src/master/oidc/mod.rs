@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use apiserver::{OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens};
 use arc_swap::ArcSwap;
+use base::task;
 use control::auth::oidc::{AuthenticationConfigError, JwtAuthenticator, parse_authentication_config};
 use control::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
 pub use login::ConsoleOidcClientConfig;
@@ -158,16 +159,19 @@ impl MasterOidcAuthenticator {
         let mut tasks: Vec<(Arc<OidcProvider>, AbortOnDropHandle<()>)> = Vec::new();
         loop {
             let loaded = self.loaded.load_full();
+            // The task of a provider ends only by a panic, and is then started again.
+            tasks.retain(|(_, task)| !task.is_finished());
             tasks.retain(|(provider, _)| loaded.issuers.iter().any(|issuer| Arc::ptr_eq(&issuer.provider, provider)));
             for issuer in &loaded.issuers {
                 if !tasks.iter().any(|(provider, _)| Arc::ptr_eq(&issuer.provider, provider)) {
-                    let task = AbortOnDropHandle::new(tokio::spawn(issuer.provider.clone().run()));
+                    let task = AbortOnDropHandle::new(task::spawn("oidc-provider", issuer.provider.clone().run()));
                     tasks.push((issuer.provider.clone(), task));
                 }
             }
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let authenticator = self.clone();
-            if let Err(error) = tokio::task::spawn_blocking(move || authenticator.reload()).await {
+            let reload = task::blocking(move || authenticator.reload());
+            if let Err(error) = task::catch_panic("oidc", "reload", reload).await {
                 tracing::error!(%error, "failed to reload authentication-config");
             }
         }

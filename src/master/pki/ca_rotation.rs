@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::files::NextOrPreviousCa;
@@ -293,7 +294,8 @@ pub async fn install_locally(shared: &MasterContext, request: pb::InstallIssuers
         return Ok(());
     }
     let (trust, now, generations) = (shared.trust.clone(), shared.unix_now(), requested.generations);
-    let installed = tokio::task::spawn_blocking(move || trust.install(&generations, now)).await;
+    let installed = task::blocking(move || trust.install(&generations, now));
+    let installed = task::catch_panic("certificates", "install", installed).await;
     installed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
     tracing::info!(trust = requested.trust, signs_with = requested.signs_with, "installed new certificate authorities");
     Ok(())
@@ -321,7 +323,8 @@ pub async fn renew(shared: &MasterContext, member: &pb::MemberInfo) -> Result<Ve
 /// Fails if the certificates cannot be written.
 pub async fn renew_locally(shared: &MasterContext) -> Result<Vec<String>, Status> {
     let (trust, now) = (shared.trust.clone(), shared.unix_now());
-    let renewed = tokio::task::spawn_blocking(move || trust.renew_all(now)).await;
+    let renewed = task::blocking(move || trust.renew_all(now));
+    let renewed = task::catch_panic("certificates", "renew", renewed).await;
     renewed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
     Ok(shared.sessions.nodes())
 }

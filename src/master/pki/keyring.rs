@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use base::task;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use parking_lot::Mutex;
 use replica::ReplicatedStoreHandle;
@@ -84,11 +85,11 @@ impl EncryptionKeyring {
     /// Generates and stores a new encryption key without activating it, and returns its ID.
     pub(super) async fn generate_key(self: &Arc<Self>) -> Result<String, Status> {
         let keys = self.clone();
-        let added = tokio::task::spawn_blocking(move || {
+        let added = task::blocking(move || {
             let mut fresh = String::new();
             keys.update(|keys| keys.add_random_key().map(|id| fresh = id)).map(|()| fresh)
         });
-        flatten_task_result(added.await)
+        flatten_task_result(task::catch_panic("keyring", "generate", added).await)
     }
 
     /// Adds the encryption keys sent by the leader. If `only` is not empty, deletes all keys except that one.
@@ -97,7 +98,7 @@ impl EncryptionKeyring {
     /// Fails if the keys are invalid or cannot be written.
     pub async fn install(self: &Arc<Self>, json: bytes::Bytes, only: String) -> Result<(), Status> {
         let keys = self.clone();
-        let installed = tokio::task::spawn_blocking(move || {
+        let installed = task::blocking(move || {
             let theirs = DataEncryptionKeys::from_json(&json)?;
             keys.update(|keys| {
                 keys.merge(&theirs);
@@ -107,11 +108,11 @@ impl EncryptionKeyring {
                 Ok(())
             })
         });
-        flatten_task_result(installed.await)
+        flatten_task_result(task::catch_panic("keyring", "install", installed).await)
     }
 }
 
-fn flatten_task_result<T>(work: Result<Result<T, PkiError>, tokio::task::JoinError>) -> Result<T, Status> {
+fn flatten_task_result<T>(work: Result<Result<T, PkiError>, task::Panic>) -> Result<T, Status> {
     let internal = |error: String| Status::internal(error);
     work.map_err(|error| internal(error.to_string()))?.map_err(|error| internal(error.to_string()))
 }

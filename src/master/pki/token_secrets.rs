@@ -6,16 +6,15 @@
 //! reconciled.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::ServiceAccountJwtSignerVerifier;
+use base::task;
 use control::admission::{self, WriteBatchAuthor};
 use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};
 use control::object::header::SecretHeader;
 use control::object::{encryption, record, write};
-use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use replica::Term;
 use replica::watch::{StoreWatchCursor, WatchFilter};
@@ -73,10 +72,8 @@ async fn reconcile_all(
         if done.get(key) == Some(&record.revision) {
             continue;
         }
-        let Ok(result) =
-            AssertUnwindSafe(reconcile_secret(shared, signer, term, (key, record), &state)).catch_unwind().await
-        else {
-            crate::leader::count_panic("controller", key);
+        let reconcile = reconcile_secret(shared, signer, term, (key, record), &state);
+        let Ok(result) = task::catch_panic("controller", &key.to_string(), reconcile).await else {
             // The next full resync retries the Secret.
             done.insert(key.clone(), record.revision);
             continue;

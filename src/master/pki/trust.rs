@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base::task;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use rpc::pki::files::NextOrPreviousCa;
@@ -313,7 +314,8 @@ impl MasterCertificateManager {
         loop {
             let trust = self.clone();
             let at = now().as_second();
-            let renewed = tokio::task::spawn_blocking(move || trust.renew_due(at)).await;
+            let renewed = task::blocking(move || trust.renew_due(at));
+            let renewed = task::catch_panic("certificates", "renew", renewed).await;
             if let Ok(Err(error)) = renewed {
                 tracing::error!(%error, "failed to renew a certificate; will retry");
             }

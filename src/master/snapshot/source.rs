@@ -3,6 +3,7 @@
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
+use base::task;
 use rpc::pb;
 use state::State;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -49,7 +50,7 @@ impl SnapshotFileInputs {
     /// Streams the snapshot file in parts, which are produced on demand. Dropping the receiver stops the work.
     pub fn stream(self) -> SnapshotPartStream {
         let (parts, stream) = mpsc::channel(MAX_BUFFERED_PARTS);
-        tokio::task::spawn_blocking(move || {
+        let write = task::blocking(move || {
             let authenticated = !self.manifest.header_hmac.is_empty();
             let writer = SnapshotDownloadWriter { parts: parts.clone(), authenticated };
             let out = BufWriter::with_capacity(PART_BYTES, writer);
@@ -59,6 +60,7 @@ impl SnapshotFileInputs {
                 let _ = parts.blocking_send(Err(Status::aborted(error.to_string())));
             }
         });
+        task::spawn("snapshot-download", write);
         ReceiverStream::new(stream)
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{ClusterApiBackend, ClusterDocumentStream, ResourceUsageQuery, ResourceUsageSource, WhatIfError};
+use base::task;
 use bytes::Bytes;
 use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
@@ -191,7 +192,7 @@ impl MasterClusterApi {
             let state = self.shared.replica.local_state();
             let summarize = move || node_summary::document(&state, &masters, &usages);
             let mut pause = NODES_PAUSE;
-            match tokio::task::spawn_blocking(summarize).await {
+            match task::catch_panic("status", "node summary", task::blocking(summarize)).await {
                 Ok((document, nodes)) => {
                     pause = pause.max(pause_for(nodes));
                     self.nodes.latest.send_if_modified(|latest| latest.replace(document.clone()) != Some(document));
@@ -266,7 +267,9 @@ impl ClusterApiBackend for MasterClusterApi {
                 .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))?;
             serde_json::to_string(&report).map(line).map_err(|error| WhatIfError::Internal(error.to_string()))
         };
-        tokio::task::spawn_blocking(simulate).await.map_err(|error| WhatIfError::Internal(error.to_string()))?
+        task::catch_panic("status", "what-if", task::blocking(simulate))
+            .await
+            .map_err(|error| WhatIfError::Internal(error.to_string()))?
     }
 }
 

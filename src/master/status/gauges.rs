@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use consensus::RaftMemberReplicationProgress;
 use control::object::header::NodeHeader;
 use objects::meta;
@@ -26,7 +27,8 @@ pub async fn run(shared: Arc<MasterContext>) {
         let is_leader = shared.replica.leadership().borrow().leading.is_some();
         export_members(&shared.consensus.members(), is_leader.then_some(shared.config.member_id));
         let state = is_leader.then(|| shared.replica.local_state());
-        if let Err(error) = tokio::task::spawn_blocking(move || export_nodes(state.as_deref())).await {
+        let export = task::blocking(move || export_nodes(state.as_deref()));
+        if let Err(error) = task::catch_panic("status", "node gauges", export).await {
             tracing::warn!(%error, "failed to update the metrics of nodes");
         }
         tokio::time::sleep(UPDATE_INTERVAL).await;

@@ -8,6 +8,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use base::task;
 use control::object::header::{NodeHeader, NodeReadiness};
 use parking_lot::{Mutex, MutexGuard};
 use replica::watch::WatchFilter;
@@ -215,7 +216,8 @@ async fn record_upgrades(history: &ClusterHistory, shared: &MasterContext) {
         let changed = (current != recorded).then_some(state);
         if let Some(state) = changed {
             let is_new = recorded.as_ref().map(|(id, _)| id) != current.as_ref().map(|(id, _)| id);
-            match tokio::task::spawn_blocking(move || UpgradeRecord::load(&state)).await {
+            let load = task::blocking(move || UpgradeRecord::load(&state));
+            match task::catch_panic("status", "upgrade record", load).await {
                 Ok(Some(upgrade)) => history.add_upgrade_phase(shared.now().as_millisecond(), &upgrade, is_new),
                 Ok(None) => {}
                 Err(error) => tracing::error!(%error, "failed to read the upgrade record"),

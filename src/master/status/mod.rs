@@ -10,6 +10,7 @@ mod node_summary;
 
 use std::time::Duration;
 
+use base::task;
 use control::object::header::NodeHeader;
 use rpc::clock::{self, ClockOffset};
 use rpc::pb;
@@ -50,10 +51,9 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
     let now = shared.unix_now();
     // Read the certificates on a blocking thread, because this may run on the Raft thread.
     let trust = shared.trust.clone();
-    let own = tokio::task::spawn_blocking(move || {
-        (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now))
-    });
-    let ((certificate_expires, missed), certificates, issuers_age) = own.await.unwrap_or_default();
+    let own = task::blocking(move || (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now)));
+    let ((certificate_expires, missed), certificates, issuers_age) =
+        task::catch_panic("status", "certificates", own).await.unwrap_or_default();
     let issuers = shared.trust.signing_cas();
     let mut problems = Vec::new();
     if !shared.replica.leadership().borrow().serving {
@@ -72,7 +72,8 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
     problems.extend(shared.sessions.duplicate_problems());
     problems.extend(shared.webhooks.problems(&shared.replica.local_state()));
     let data_dir = shared.config.data_dir.clone();
-    let disk_free_bytes = tokio::task::spawn_blocking(move || free_disk_bytes(&data_dir)).await.ok().flatten();
+    let measure = task::blocking(move || free_disk_bytes(&data_dir));
+    let disk_free_bytes = task::catch_panic("status", "free space", measure).await.ok().flatten();
     let warn = LOW_DISK_BYTES.max(shared.config.store_limits.disk_reserve * 2);
     if let Some(free) = disk_free_bytes.filter(|free| *free < warn && !shared.consensus.is_disk_full()) {
         problems.push(format!(
@@ -207,10 +208,10 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
     let address_problems = address_problems(shared, members.len()).await;
     let state = shared.replica.local_state();
     let summarized = state.clone();
-    let (nodes, outages) =
-        tokio::task::spawn_blocking(move || (node_summaries(&summarized), node_problems(&summarized)))
-            .await
-            .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
+    let summarize = task::blocking(move || (node_summaries(&summarized), node_problems(&summarized)));
+    let (nodes, outages) = task::catch_panic("status", "nodes", summarize)
+        .await
+        .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
     let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
     problems.extend(clocks);
     problems.extend(crate::quarantine::problems(&state));
@@ -264,7 +265,8 @@ async fn address_problems(shared: &MasterContext, masters: usize) -> Vec<String>
     let (state, api_address) = (shared.replica.local_state(), shared.config.member().api_address);
     let changed_at = shared.config.address.borrow().changed_at.filter(|_| masters == 1);
     let check = move || address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at)));
-    let checked = tokio::task::spawn_blocking(check).await;
+    let checked = task::blocking(check);
+    let checked = task::catch_panic("status", "addresses", checked).await;
     checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
 }
 

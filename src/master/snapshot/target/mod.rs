@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use futures::{StreamExt, TryStreamExt};
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 
@@ -139,7 +140,8 @@ impl SnapshotDestination {
         let dir = dir.clone();
         // The directory may not exist yet. If it cannot be used, writing reports why.
         let measure = move || dir.ancestors().find_map(|path| nix::sys::statvfs::statvfs(path).ok());
-        let Some(stat) = tokio::task::spawn_blocking(measure).await.map_err(storage_error)? else { return Ok(()) };
+        let measured = task::catch_panic("snapshot", "free space", task::blocking(measure)).await;
+        let Some(stat) = measured.map_err(storage_error)? else { return Ok(()) };
         let (capacity, free) = (stat.blocks() * stat.fragment_size(), stat.blocks_available() * stat.fragment_size());
         let headroom = (capacity / 8).min(MAX_HEADROOM_BYTES).max(reserve_bytes.saturating_mul(2));
         let needed = headroom.saturating_add(bytes);
@@ -163,8 +165,8 @@ impl SnapshotDestination {
         match self {
             Self::Directory(dir) => {
                 let (dir, name) = (dir.clone(), name.to_owned());
-                let written = tokio::task::spawn_blocking(move || write_to_directory(&dir, &name, source));
-                written.await.map_err(storage_error)?
+                let written = task::blocking(move || write_to_directory(&dir, &name, source));
+                task::catch_panic("snapshot", "write", written).await.map_err(storage_error)?
             }
             Self::ObjectStore { store, folder, .. } => upload(store.as_ref(), &folder.clone().join(name), source).await,
         }
