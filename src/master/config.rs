@@ -240,7 +240,8 @@ impl MasterBootstrapFile {
     /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<(), Error> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|cause| Error::Invalid(cause.to_string()))?;
-        Ok(rpc::pki::files::write_private(&data_dir.join(Self::NAME), &bytes)?)
+        let path = data_dir.join(Self::NAME);
+        base::fs::replace_private(&path, bytes).map_err(|source| Error::File { path, source })
     }
 }
 

@@ -264,7 +264,8 @@ pub fn recover(
     }
     let marker = serde_json::to_vec(&ClusterRecoveryMarker { epoch, masters })
         .map_err(|cause| Error::Invalid(cause.to_string()))?;
-    files::write_private(&data_dir.join(RECOVERY_MARKER_FILE), &marker)?;
+    let path = data_dir.join(RECOVERY_MARKER_FILE);
+    base::fs::replace_private(&path, marker).map_err(|source| Error::File { path, source })?;
 
     let dir = PkiDir::new(data_dir);
     let peer = RaftPeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
@@ -296,9 +297,7 @@ pub fn recover(
 /// Fails if the marker cannot be removed or the directory cannot be synced.
 pub fn complete_recovery(data_dir: &Path) -> Result<(), Error> {
     let path = data_dir.join(RECOVERY_MARKER_FILE);
-    std::fs::remove_file(&path)
-        .and_then(|()| std::fs::File::open(data_dir)?.sync_all())
-        .map_err(|source| Error::File { path, source })
+    std::fs::remove_file(&path).and_then(|()| base::fs::sync(data_dir)).map_err(|source| Error::File { path, source })
 }
 
 /// The result of probing another member before a recovery.

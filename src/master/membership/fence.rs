@@ -22,7 +22,6 @@ use std::time::Duration;
 use consensus::RaftMemberHandle;
 use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
-use rpc::pki::files;
 use tonic::Status;
 
 use crate::context::MasterContext;
@@ -186,7 +185,7 @@ fn record_superseding_epoch(config: &Config, epoch: u64) {
     let path = config.data_dir.join(SUPERSEDED_MARKER_FILE);
     let written = serde_json::to_vec(&StaleRecoveryEpochMarker { epoch })
         .map_err(|cause| cause.to_string())
-        .and_then(|bytes| files::write_private(&path, &bytes).map_err(|cause| cause.to_string()));
+        .and_then(|bytes| base::fs::replace_private(&path, bytes).map_err(|cause| cause.to_string()));
     if let Err(cause) = written {
         tracing::error!("failed to record in {} that epoch {epoch} has begun: {cause}", path.display());
     }

@@ -245,7 +245,7 @@ impl MasterCertificateManager {
         }
         let credential = kubeconfig::admin_credential(issuers, &self.config.lifetimes, now)?;
         let renewed = kubeconfig::renewed(&text, &credential, &issuers.bundles().client)?;
-        files::write_private(path, renewed.as_bytes())?;
+        base::fs::replace_private(path, renewed).map_err(|source| PkiError::File { path: path.clone(), source })?;
         tracing::info!(path = %path.display(), "the administrator's kubeconfig was renewed");
         Ok(())
     }
@@ -493,6 +493,7 @@ pub fn renew_offline(
         };
         kubeconfig::render(kubeconfig::ADMIN_USER, &[server], &credential, &bundles)
     });
-    files::write_private(kubeconfig, text.as_bytes())?;
+    base::fs::replace_private(kubeconfig, text)
+        .map_err(|source| PkiError::File { path: kubeconfig.clone(), source })?;
     Ok(list_certificates(&dir, &bundles, &config.name, &file_name))
 }

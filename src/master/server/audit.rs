@@ -172,6 +172,7 @@ impl AuditLogWriter {
     }
 
     /// Renames the audit log to `<path>.1` and shifts the numbers of older backups by one.
+    #[expect(clippy::disallowed_methods, reason = "a sync would delay the queue of audit events")]
     fn rotate(&mut self) -> io::Result<()> {
         self.open = None;
         let AuditLogConfig { path, max_backups: keep, .. } = &self.config;

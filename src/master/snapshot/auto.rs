@@ -185,7 +185,7 @@ pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error>
 }
 
 /// Returns the file names to delete after the snapshot of the Unix time `saved`: this cluster's automatic snapshots
-/// except the newest `keep`, and the partial files of earlier ones that a crash has left.
+/// except the newest `keep`, and the partial files that a crash of an earlier build has left.
 ///
 /// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
 fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotConfig, saved: i64) -> Vec<String> {

@@ -2,9 +2,7 @@
 //!
 //! **Invariant:** a snapshot appears under its final name only when it is complete, and no other file is touched.
 
-use std::fs::{DirBuilder, File};
-use std::io::{self, BufReader, BufWriter};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, BufReader, BufWriter, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -175,21 +173,15 @@ impl SnapshotDestination {
 
 fn write_to_directory(dir: &Path, name: &str, material: SnapshotFileInputs) -> Result<(), Error> {
     let file_error = |source| Error::File { path: dir.join(name), source };
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error)?;
-    let partial_path = dir.join(format!(".{name}.partial"));
-    let written = (|| {
-        let _ = std::fs::remove_file(&partial_path);
-        let file = File::options().create_new(true).write(true).mode(0o600).open(&partial_path).map_err(file_error)?;
-        let out = material.write(BufWriter::with_capacity(1 << 20, file)).map_err(file_error)?;
-        let file = out.into_inner().map_err(|error| file_error(error.into_error()))?;
-        file.sync_all().map_err(file_error)?;
-        content::check(BufReader::with_capacity(1 << 20, File::open(&partial_path).map_err(file_error)?))?;
-        std::fs::rename(&partial_path, dir.join(name)).and_then(|()| File::open(dir)?.sync_all()).map_err(file_error)
-    })();
-    if written.is_err() {
-        let _ = std::fs::remove_file(&partial_path);
-    }
-    written
+    base::fs::create_dirs(dir, 0o700).map_err(file_error)?;
+    let replacement = base::fs::Replacement::create(&dir.join(name), 0o600).map_err(file_error)?;
+
+    let out = material.write(BufWriter::with_capacity(1 << 20, replacement.file())).map_err(file_error)?;
+    let mut file = out.into_inner().map_err(|error| file_error(error.into_error()))?;
+
+    file.rewind().map_err(file_error)?;
+    content::check(BufReader::with_capacity(1 << 20, file))?;
+    replacement.commit().map_err(file_error)
 }
 
 /// Uploads a snapshot in parts. The object appears only when the upload is complete.
