@@ -138,7 +138,7 @@ impl SimControlPlane {
         let addresses = cluster.master_ids();
         let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
         let settings = Arc::new(ControllerAndAdmissionConfig {
-            masters: addresses.iter().map(socket).collect(),
+            settings: ::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() },
             ..ControllerAndAdmissionConfig::default()
         });
         let clock = cluster.clone();

@@ -15,6 +15,7 @@
 //!
 //! A controller that reconciles a whole resource at once uses a key with an empty name.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -60,10 +61,9 @@ pub mod what_if;
 #[cfg(test)]
 extern crate self as control;
 
-/// Cluster-wide configuration for controllers and admission, together with the masters' addresses and keys. Cheap to
-/// share.
+/// The cluster-wide settings of controllers and admission. Plain data.
 #[derive(Clone, Debug)]
-pub struct ControllerAndAdmissionConfig {
+pub struct Settings {
     /// Time without a heartbeat after which a Node's Ready condition becomes Unknown, like
     /// `--node-monitor-grace-period`.
     pub node_monitor_grace_period: Duration,
@@ -91,21 +91,9 @@ pub struct ControllerAndAdmissionConfig {
     /// Whether admission mounts ServiceAccount tokens into pods. It is false in tests and simulations, which have no
     /// signing key.
     pub mount_tokens: bool,
-    /// Encrypts Secrets at rest; `None` in tests and simulations that store nothing.
-    pub encryptor: Option<Arc<dyn object::encryption::SecretEncryptor>>,
-    /// Signs the client certificates of users; `None` in tests and simulations without users.
-    pub certificate_signer: Option<Arc<dyn auth::csr::ClientCertificateSigner>>,
-    /// The compiled admission webhooks and policies, shared by all copies of these settings.
-    pub dynamic_admission: Arc<admission::dynamic::DynamicAdmission>,
-    /// Limits and observes the calls of admission webhooks; `None` in tests and simulations.
-    pub webhook_monitor: Option<Arc<dyn admission::dynamic::AdmissionWebhookMonitor>>,
-    /// Calls admission and conversion webhooks; `None` in tests and simulations that have none.
-    pub webhook_client: Option<Arc<dyn backend::WebhookClient>>,
-    /// The source of the served kinds, shared by all copies of these settings.
-    pub kind_registry: Arc<registry::KindRegistry>,
 }
 
-impl Default for ControllerAndAdmissionConfig {
+impl Default for Settings {
     fn default() -> Self {
         Self {
             node_monitor_grace_period: Duration::from_secs(5),
@@ -120,13 +108,42 @@ impl Default for ControllerAndAdmissionConfig {
             masters: Vec::new(),
             root_ca_pem: String::new(),
             mount_tokens: false,
-            encryptor: None,
-            certificate_signer: None,
-            dynamic_admission: Arc::default(),
-            webhook_monitor: None,
-            webhook_client: None,
-            kind_registry: Arc::default(),
         }
+    }
+}
+
+/// The services that controllers and admission call, with the [`Settings`] in effect, to which it dereferences.
+///
+/// A master builds it once, with every service. Configuration holds only [`Settings`].
+#[derive(Clone, Debug, Default)]
+pub struct ControllerAndAdmissionConfig {
+    /// The settings in effect.
+    pub settings: Settings,
+    /// Encrypts Secrets at rest; `None` in tests and simulations that store nothing.
+    pub encryptor: Option<Arc<dyn object::encryption::SecretEncryptor>>,
+    /// Signs the client certificates of users; `None` in tests and simulations without users.
+    pub certificate_signer: Option<Arc<dyn auth::csr::ClientCertificateSigner>>,
+    /// The compiled admission webhooks and policies, shared by all clones.
+    pub dynamic_admission: Arc<admission::dynamic::DynamicAdmission>,
+    /// Limits and observes the calls of admission webhooks; `None` in tests and simulations.
+    pub webhook_monitor: Option<Arc<dyn admission::dynamic::AdmissionWebhookMonitor>>,
+    /// Calls admission and conversion webhooks; `None` in tests and simulations that have none.
+    pub webhook_client: Option<Arc<dyn backend::WebhookClient>>,
+    /// The source of the served kinds, shared by all clones.
+    pub kind_registry: Arc<registry::KindRegistry>,
+}
+
+impl Deref for ControllerAndAdmissionConfig {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.settings
+    }
+}
+
+impl DerefMut for ControllerAndAdmissionConfig {
+    fn deref_mut(&mut self) -> &mut Settings {
+        &mut self.settings
     }
 }
 

@@ -340,8 +340,8 @@ fn node_labels(settings: &Settings) -> BTreeMap<String, String> {
 ///
 /// # Errors
 /// Fails if the network or cloud settings conflict with each other.
-pub fn control_settings(settings: &ResolvedSettings) -> Result<control::ControllerAndAdmissionConfig> {
-    Ok(control::ControllerAndAdmissionConfig {
+pub fn control_settings(settings: &ResolvedSettings) -> Result<control::Settings> {
+    Ok(control::Settings {
         node_monitor_grace_period: settings.node_monitor_grace_period,
         event_ttl: settings.event_ttl,
         builtin_storage_class: settings.builtin_storage_class == "on",
@@ -351,7 +351,7 @@ pub fn control_settings(settings: &ResolvedSettings) -> Result<control::Controll
         eviction_nodes: settings.node_eviction_limit,
         network: network_settings(settings)?,
         cloud: cloud_settings(settings)?,
-        ..control::ControllerAndAdmissionConfig::default()
+        ..control::Settings::default()
     })
 }
 

@@ -274,7 +274,7 @@ pub fn machine_name(given: Option<&str>) -> Result<String> {
 pub fn free_range(taken: Ipv4Net) -> Result<Ipv4Net> {
     let mut networks: Vec<Ipv4Net> = routes::read()?.into_iter().map(|route| route.network).collect();
     // The default range stays free for a cluster that is installed on this host later.
-    networks.extend([taken, control::ControllerAndAdmissionConfig::default().cluster_cidr]);
+    networks.extend([taken, control::Settings::default().cluster_cidr]);
     let first = rand::random::<u8>() % 127;
     let mut ranges = (0..127).map(|step| Ipv4Net::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
     let free = ranges.find(|range| !networks.iter().any(|network| routes::overlap(*range, *network)));

@@ -66,8 +66,9 @@ pub struct Config {
     /// Overrides the two advertised addresses while the master runs. Read the current addresses with
     /// [`Config::member`].
     pub address: tokio::sync::watch::Sender<AdvertisedAddressChangeStatus>,
-    /// Settings for controllers, the scheduler and admission. The master fills in `masters` and `root_ca_pem`.
-    pub settings: control::ControllerAndAdmissionConfig,
+    /// Settings for controllers, the scheduler and admission. The master determines `masters`, `root_ca_pem` and
+    /// `mount_tokens` itself.
+    pub settings: control::Settings,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTimeoutConfig,
     /// Limits on the size of the store and of its history.
@@ -123,7 +124,7 @@ impl Config {
             listen_peer: "0.0.0.0:6444".into(),
             advertise_api: "127.0.0.1:6443".into(),
             advertise_peer: "127.0.0.1:6444".into(),
-            settings: control::ControllerAndAdmissionConfig::default(),
+            settings: control::Settings::default(),
             timing: RaftTimeoutConfig::default(),
             store_limits: ClusterStoreSizeLimits::default(),
             automatic_snapshots: None,
@@ -257,13 +258,13 @@ pub fn host(address: &str) -> &str {
 }
 
 /// Returns the IP addresses that all masters share: the ClusterIP of the `kubernetes` Service and the virtual IP.
-pub fn shared_ips(settings: &control::ControllerAndAdmissionConfig) -> Vec<IpAddr> {
+pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
     settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
 }
 
 /// Returns the cluster's network settings under their stored names (`docs/reference/settings.md`). They are sent to joining
 /// machines and stored in snapshots.
-pub fn network_settings(settings: &control::ControllerAndAdmissionConfig) -> impl Iterator<Item = (String, String)> {
+pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;
     let all = [
         ("cluster-cidr", settings.cluster_cidr.to_string()),

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use consensus::RaftMemberHandle;
+use control::ControllerAndAdmissionConfig;
 use control::auth::authorizer::RequestAuthorizer;
 use parking_lot::Mutex;
 use replica::ReplicatedStoreHandle;
@@ -23,6 +24,8 @@ use crate::sessions::NodeSessionManager;
 pub struct MasterContext {
     /// The master's start-up configuration.
     pub config: Config,
+    /// The settings and services of controllers and admission.
+    pub settings: Arc<ControllerAndAdmissionConfig>,
     /// The local Raft node, for membership changes and status.
     pub consensus: RaftMemberHandle,
     /// The state hash mismatch that the periodic check found. Only a restart clears it.

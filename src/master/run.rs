@@ -92,15 +92,9 @@ pub(crate) async fn run_with(
     check_owner(&config, &file, &dir, &dir.bundles()?)?;
     fence::check_not_superseded(&config)?;
     let keys = EncryptionKeyring::load(dir.clone())?;
-    config.settings.encryptor = Some(keys.clone());
     let trust = MasterCertificateManager::load(dir, config.clone(), now().as_second())?;
-    config.settings.root_ca_pem = trust.bundles().client;
-    config.settings.mount_tokens = true;
     let webhooks = Arc::new(crate::server::webhook_monitor::AdmissionWebhookTracker::default());
-    config.settings.webhook_monitor = Some(webhooks.clone());
-    config.settings.certificate_signer = Some(trust.clone());
     let webhook_client = Arc::new(MasterWebhookClient::new(tokio::runtime::Handle::current()));
-    config.settings.webhook_client = Some(webhook_client.clone());
     let audit = config.audit.clone().map(audit::FileAuditLog::start).transpose()?;
     let oidc = config.oidc.clone().map(crate::oidc::MasterOidcAuthenticator::load).transpose()?.map(Arc::new);
 
@@ -162,7 +156,8 @@ pub(crate) async fn run_with(
     let replica = consensus.replica();
     keys.attach_replica(replica.clone());
     // The first use of the kind registry parses all CustomResourceDefinitions, which must not stall an async thread.
-    let (kind_registry, restored) = (config.settings.kind_registry.clone(), replica.local_state());
+    let kinds = Arc::new(control::registry::KindRegistry::default());
+    let (kind_registry, restored) = (kinds.clone(), replica.local_state());
     if let Err(error) =
         task::catch_panic("kind_registry", "load", task::blocking(move || drop(kind_registry.kinds(&restored)))).await
     {
@@ -174,6 +169,20 @@ pub(crate) async fn run_with(
     if member_addresses.api().is_empty() {
         member_addresses.set(vec![config.member()]);
     }
+    let services = Arc::new(ControllerAndAdmissionConfig {
+        settings: control::Settings {
+            masters: maintenance::resolve(&member_addresses.api()).await,
+            root_ca_pem: trust.bundles().client,
+            mount_tokens: true,
+            ..config.settings.clone()
+        },
+        encryptor: Some(keys.clone()),
+        certificate_signer: Some(trust.clone()),
+        dynamic_admission: Arc::default(),
+        webhook_monitor: Some(webhooks.clone()),
+        webhook_client: Some(webhook_client.clone()),
+        kind_registry: kinds,
+    });
     let stop = CancellationToken::new();
     let serving = stop.child_token();
     let sessions = NodeSessionManager::new(NodeSessionDependencies {
@@ -185,7 +194,7 @@ pub(crate) async fn run_with(
         trust: trust.watch_node_trust(),
         now: now.clone(),
         seeds: seeds.clone(),
-        settings: Arc::new(config.settings.clone()),
+        settings: services.clone(),
         encryptor: keys.clone(),
         epochs: Some(RecoveryEpochProofSigner {
             trust: trust.clone(),
@@ -199,10 +208,10 @@ pub(crate) async fn run_with(
         }),
         shutdown: stop.clone(),
     });
-    config.settings.masters = maintenance::resolve(&member_addresses.api()).await;
-    let (settings, watched_settings) = watch::channel(Arc::new(config.settings.clone()));
+    let (settings, watched_settings) = watch::channel(services.clone());
     let shared = Arc::new(MasterContext {
         config: config.clone(),
+        settings: services.clone(),
         replica: replica.clone(),
         peers: peers.clone(),
         sessions: sessions.clone(),
@@ -250,7 +259,7 @@ pub(crate) async fn run_with(
     let cluster_api = MasterClusterApi::new(shared.clone(), usages.clone());
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),
-        settings: Arc::new(ControllerAndAdmissionConfig::clone(&config.settings)),
+        settings: services,
         streams,
         aggregation: backends.clone(),
         usages: usages.clone(),

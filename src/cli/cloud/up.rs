@@ -105,7 +105,7 @@ impl CloudUpArgs {
             ));
             return Ok(saved);
         }
-        let (cloud, defaults) = (self.cluster.settings_from_flags()?, control::ControllerAndAdmissionConfig::default());
+        let (cloud, defaults) = (self.cluster.settings_from_flags()?, control::Settings::default());
         ensure!((16..=24).contains(&self.cidr.prefix_len()), "--cidr must be from /16 to /24");
         for taken in [defaults.cluster_cidr, defaults.service_cidr, "172.17.0.0/16".parse()?] {
             ensure!(!taken.contains(&self.cidr), "--cidr overlaps {taken}, which pods, Services or Docker use");

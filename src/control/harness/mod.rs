@@ -59,7 +59,7 @@ impl ControllerTestHarness {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
             settings: ControllerAndAdmissionConfig {
-                masters: vec![([192, 0, 2, 1], 6443).into()],
+                settings: crate::Settings { masters: vec![([192, 0, 2, 1], 6443).into()], ..Default::default() },
                 ..ControllerAndAdmissionConfig::default()
             },
             index: 0,

@@ -146,7 +146,7 @@ fn immutable_settings_cannot_be_overridden() {
 fn the_default_pod_range_fits_500_nodes_and_an_existing_cluster_keeps_its_range() {
     let default = resolve("").expect("defaults").cluster_cidr;
     assert!(default.subnets(24).expect("wider than a node's range").count() >= 500);
-    assert_eq!(default, control::ControllerAndAdmissionConfig::default().cluster_cidr);
+    assert_eq!(default, control::Settings::default().cluster_cidr);
     let existing = resolve_all("", &[], &[("cluster-cidr", "10.244.0.0/16")]).expect("recorded");
     assert_eq!(existing.cluster_cidr.to_string(), "10.244.0.0/16");
 }

@@ -381,7 +381,7 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
 }
 
 /// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/reference/settings.md`).
-fn shared_settings(settings: &control::ControllerAndAdmissionConfig) -> std::collections::HashMap<String, String> {
+fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
     BTreeMap::from([

@@ -31,7 +31,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(30);
 /// Runs the cloud controller in `term`, and restarts it if it fails. A leader task.
 pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings, term: replica::Term) {
     loop {
-        let settings = Arc::new(shared.config.settings.clone());
+        let settings = shared.settings.clone();
         let host = Arc::new(MasterCloudControllerAdapter {
             shared: shared.clone(),
             settings,

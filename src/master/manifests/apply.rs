@@ -199,7 +199,7 @@ impl ManifestApplier {
     /// Returns the address of an object, in `namespace` if its kind has one.
     fn locate(&self, object: &ManifestObject, namespace: &str) -> Result<ObjectAddress, DocumentError> {
         let ManifestObject { api_version, name, .. } = object;
-        let kinds = self.shared.config.settings.kind_registry.kinds(&self.shared.replica.local_state());
+        let kinds = self.shared.settings.kind_registry.kinds(&self.shared.replica.local_state());
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version.as_str()));
         let kind = kinds
             .by_kind(group, &object.kind)

@@ -40,7 +40,7 @@ pub struct CreateClusterOptions {
     /// Name of the Node on this machine, if the machine also runs pods.
     pub node: Option<String>,
     /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
-    pub settings: control::ControllerAndAdmissionConfig,
+    pub settings: control::Settings,
     /// Validity periods of the new CAs and certificates.
     pub lifetimes: CertificateLifetimes,
 }

@@ -66,7 +66,7 @@ pub struct SnapshotRestoreOptions {
     /// The highest epoch that this machine knows of; 0 for an empty machine.
     pub known_epoch: u64,
     /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
-    pub settings: control::ControllerAndAdmissionConfig,
+    pub settings: control::Settings,
     /// Validity periods of the certificates issued during the restore.
     pub lifetimes: CertificateLifetimes,
 }

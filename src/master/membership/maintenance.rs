@@ -72,10 +72,7 @@ pub async fn run(
         settings.send_if_modified(|settings| {
             let differs = settings.root_ca_pem != root_ca_pem;
             if differs {
-                *settings = Arc::new(ControllerAndAdmissionConfig {
-                    root_ca_pem,
-                    ..ControllerAndAdmissionConfig::clone(settings)
-                });
+                Arc::make_mut(settings).root_ca_pem = root_ca_pem;
             }
             differs
         });
@@ -145,8 +142,7 @@ async fn resolve_periodically(
         settings.send_if_modified(|settings| {
             let differs = settings.masters != masters;
             if differs {
-                *settings =
-                    Arc::new(ControllerAndAdmissionConfig { masters, ..ControllerAndAdmissionConfig::clone(settings) });
+                Arc::make_mut(settings).masters = masters;
             }
             differs
         });

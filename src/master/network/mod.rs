@@ -126,7 +126,7 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
 impl ProxyNetworkConfigPublisher {
     async fn compile(self: Arc<Self>) {
         let mut applied = self.shared.replica.applied_rate_limited();
-        let settings = Arc::new(self.shared.config.settings.clone());
+        let settings = self.shared.settings.clone();
         let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));

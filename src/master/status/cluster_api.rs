@@ -263,7 +263,7 @@ impl ClusterApiBackend for MasterClusterApi {
                 })
             };
             let masters = Vec::from_iter(status.members.iter().filter_map(place));
-            let report = what_if::simulate(&state, &target, &masters, &shared.config.settings)
+            let report = what_if::simulate(&state, &target, &masters, &shared.settings)
                 .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))?;
             serde_json::to_string(&report).map(line).map_err(|error| WhatIfError::Internal(error.to_string()))
         };

@@ -62,7 +62,7 @@ async fn start_first_master_with(change: impl FnOnce(&mut Config)) -> RunningTes
         advertise_api: "127.0.0.1:0".into(),
         api_names: Vec::new(),
         node: Some("node-1".into()),
-        settings: control::ControllerAndAdmissionConfig::default(),
+        settings: control::Settings::default(),
         lifetimes: CertificateLifetimes::default(),
     })
     .expect("creates");
@@ -190,10 +190,7 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
     let first_answer = join(&options).await.expect("joins");
     let joined = join(&options).await.expect("joins again");
     assert_eq!((joined.member_id, first_answer.member_id), (Some(2), Some(2)));
-    assert_eq!(
-        joined.settings["service-cidr"],
-        control::ControllerAndAdmissionConfig::default().service_cidr.to_string()
-    );
+    assert_eq!(joined.settings["service-cidr"], control::Settings::default().service_cidr.to_string());
     let two = start(on_loopback(Config::new(data.path(), joined.cluster_id, 2)), data).await;
     let voters = async {
         loop {
