@@ -13,6 +13,8 @@ use apiserver::{
     PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
 };
 use axum::body::Body;
+use base::health::Registry;
+use base::task::Tasks;
 use consensus::RaftMemberHandle;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -211,9 +213,11 @@ impl SimControlPlane {
                 let exchanged = reporting.exchange_pings(&cluster, id, &replica, results);
                 tokio::time::timeout(RPC_TIMEOUT, exchanged).map(|targets| targets.ok().flatten().unwrap_or_default())
             };
+            let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
+            let raise = Arc::new(raise);
+            LeaderOnlyBackgroundTask::new("state-version", move |_| raise.clone().run()).spawn(&tasks, &replica);
             tokio::join!(
-                leader.run(shutdown.clone()),
-                shutdown.run_until_cancelled(LeaderOnlyBackgroundTask::state_version(raise).run(replica.clone())),
+                leader.run(tasks.clone()),
                 reporting.report(&cluster, id, &replica, &masters, &shutdown),
                 shutdown.run_until_cancelled(reporting.sessions.run_pings(exchange)),
             );

@@ -49,6 +49,9 @@ pub enum Error {
     /// Raft or its storage failed.
     #[error(transparent)]
     Consensus(#[from] consensus::Error),
+    /// An essential task ended.
+    #[error("{0}; see the log")]
+    Task(base::task::Failure),
 }
 
 impl Error {

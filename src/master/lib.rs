@@ -8,10 +8,11 @@
 //!        │             6444: TLS ─▶ peer      ─── gRPC  ─▶ grpc::peer
 //!        ├─ sessions   the nodes that dialled this master
 //!        ├─ manifests  the folder of manifests that this master applies
-//!        ├─ leader     while this member leads: the controllers, and the tasks in leader/tasks.rs
-//!        └─ maintenance  own membership, certificate renewal, reports to the leader
+//!        ├─ leader     while this member leads: the controllers, and the leader-only tasks
+//!        └─ membership becoming a voter, fencing, reports to the leader
 //! ```
-//! Start reading at [`run()`], which lists the start-up steps in order.
+//! Start reading at [`run()`], which lists the start-up stages and all tasks. Each component is a struct with the
+//! handles that it uses, and `startup` connects them.
 //!
 //! Controllers are in `control`, the Kubernetes HTTP API in `apiserver` and log replication in `consensus`.
 //!
@@ -20,7 +21,6 @@
 
 mod aggregation;
 mod config;
-mod context;
 mod error;
 mod fair_share;
 mod grpc;
@@ -29,10 +29,12 @@ mod machines;
 mod manifests;
 mod network;
 mod oidc;
+mod problem;
 pub mod quarantine;
 mod run;
 pub mod sessions;
 pub mod snapshot;
+mod startup;
 
 pub use apiserver::ApiServerLimits;
 pub use config::{AdvertisedAddressChangeStatus, Config, MasterBootstrapFile, RaftTimeoutConfig, host};

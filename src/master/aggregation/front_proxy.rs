@@ -13,11 +13,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::aggregation::{FRONT_PROXY_CLIENT_NAME, front_proxy_key};
 use control::object::encryption::{EncryptionError, SecretEncryptor};
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::pki::{CertificateLifetimes, CertifiedKeyPem, PkiError, authority, inspect};
 use serde::{Deserialize, Serialize};
 use state::{Command, Precondition, State};
 
-use crate::context::MasterContext;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::trust::MasterCertificateManager;
 use crate::storage::records;
 
 /// Interval at which the leader checks whether the certificates must be replaced or re-encrypted.
@@ -89,7 +92,7 @@ pub(super) fn plan(
     encryptor: &dyn SecretEncryptor,
     active_key: &str,
     cluster_ca: &str,
-    now: jiff::Timestamp,
+    now: Timestamp,
 ) -> Result<Option<Command>, FrontProxyError> {
     // A key that the log holds in plain text, or that cannot be decrypted, is replaced and not re-encrypted.
     let usable = FrontProxyRecord::find(state).filter(|stored| {
@@ -122,21 +125,31 @@ pub(super) fn plan(
     Ok(Some(records::command(vec![unchanged], records::put(key, &record, false, now), now)))
 }
 
-/// Keeps the front-proxy certificates up to date. A leader task.
-pub async fn run(shared: Arc<MasterContext>) {
-    loop {
-        let cluster_ca =
-            inspect::short_fingerprint(shared.trust.signing_cas().signing_certificates().client.as_bytes());
-        let active_key = shared.keys.active().unwrap_or_default();
-        let planned = plan(&shared.replica.local_state(), &*shared.keys, &active_key, &cluster_ca, shared.now());
-        match planned {
-            Ok(None) => {}
-            Ok(Some(command)) => match records::propose(&shared.replica, command).await {
-                Ok(outcome) if outcome.rejection.is_none() => tracing::info!("stored the front-proxy certificates"),
-                failure => tracing::debug!(?failure, "failed to store the front-proxy certificates; will retry"),
-            },
-            Err(error) => tracing::warn!(%error, "failed to create the front-proxy certificates; will retry"),
+/// Creates, replaces and re-encrypts the front-proxy certificates.
+#[derive(Clone)]
+pub struct Renewer {
+    pub replica: ReplicatedStoreHandle,
+    pub trust: Arc<MasterCertificateManager>,
+    pub keys: Arc<EncryptionKeyring>,
+}
+
+impl Renewer {
+    /// Keeps the front-proxy certificates up to date. A leader task.
+    pub async fn run(self) {
+        loop {
+            let cluster_ca =
+                inspect::short_fingerprint(self.trust.signing_cas().signing_certificates().client.as_bytes());
+            let active_key = self.keys.active().unwrap_or_default();
+            let planned = plan(&self.replica.local_state(), &*self.keys, &active_key, &cluster_ca, Timestamp::now());
+            match planned {
+                Ok(None) => {}
+                Ok(Some(command)) => match records::propose(&self.replica, command).await {
+                    Ok(outcome) if outcome.rejection.is_none() => tracing::info!("stored the front-proxy certificates"),
+                    failure => tracing::debug!(?failure, "failed to store the front-proxy certificates; will retry"),
+                },
+                Err(error) => tracing::warn!(%error, "failed to create the front-proxy certificates; will retry"),
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

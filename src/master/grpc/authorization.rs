@@ -17,9 +17,7 @@ use http_body_util::BodyExt;
 use rpc::AuthenticatedCertIdentity;
 use tonic::Status;
 
-use super::node::NodeGrpcService;
-use super::{caller, require_admin};
-use crate::context::MasterContext;
+use super::{caller, require_admin, require_node, require_node_allow_expired};
 use crate::server::connections::OpenConnectionGuard;
 
 /// Maximum size of a unary request from anyone but an administrator, in bytes. A `Join` with an instance identity is
@@ -66,17 +64,17 @@ impl GrpcMethodAccessLevel {
 }
 
 struct GrpcAuthorizationLayer {
-    nodes: NodeGrpcService,
+    cluster_id: String,
     public_calls: ConcurrencyPermitPool,
     node_calls: ConcurrencyPermitPool,
     node_sessions: ConcurrencyPermitPool,
 }
 
 /// Wraps a router so that every gRPC call is authorized and limited before its body is read.
-pub fn with_authorization(router: axum::Router, shared: Arc<MasterContext>) -> axum::Router {
+pub fn with_authorization(router: axum::Router, cluster_id: String) -> axum::Router {
     let per_caller = |max| ConcurrencyPermitPool::new(("", usize::MAX), ("", max));
     let layer = Arc::new(GrpcAuthorizationLayer {
-        nodes: NodeGrpcService(shared),
+        cluster_id,
         public_calls: per_caller(MAX_PUBLIC_CALLS),
         node_calls: per_caller(MAX_NODE_CALLS),
         node_sessions: per_caller(MAX_NODE_SESSIONS),
@@ -127,11 +125,13 @@ impl GrpcAuthorizationLayer {
             }
             GrpcMethodAccessLevel::Leave | GrpcMethodAccessLevel::Administrator => require_admin(head).map(|()| None),
             GrpcMethodAccessLevel::Renewal => {
-                self.nodes.require_node_allow_expired(head).map(|_| Some(&self.node_calls))
+                require_node_allow_expired(head, &self.cluster_id).map(|_| Some(&self.node_calls))
             }
-            GrpcMethodAccessLevel::NodeUnary => self.nodes.require_node(head).map(|_| Some(&self.node_calls)),
-            GrpcMethodAccessLevel::NodeSession => self.nodes.require_node(head).map(|_| Some(&self.node_sessions)),
-            GrpcMethodAccessLevel::NodeStream => self.nodes.require_node(head).map(|_| None),
+            GrpcMethodAccessLevel::NodeUnary => require_node(head, &self.cluster_id).map(|_| Some(&self.node_calls)),
+            GrpcMethodAccessLevel::NodeSession => {
+                require_node(head, &self.cluster_id).map(|_| Some(&self.node_sessions))
+            }
+            GrpcMethodAccessLevel::NodeStream => require_node(head, &self.cluster_id).map(|_| None),
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** every call is limited in size, requires an administrator and touches no object outside that group.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use base::task;
@@ -11,6 +12,8 @@ use base64::prelude::BASE64_STANDARD;
 use control::controllers::core::bench_ttl::{GROUP, RESOURCE};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
 use rpc::pb::{self, bench_server::Bench};
@@ -20,7 +23,6 @@ use state::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::require_admin;
-use crate::context::MasterContext;
 use crate::storage::{fsync_latency, records};
 
 const MAX_RUN_NAME_CHARS: usize = 40;
@@ -37,7 +39,11 @@ const HEAD: &str = r#"{"metadata":{"name":""#;
 const TAIL: &str = r#"},"spec":{"value":""#;
 
 /// The gRPC service behind `hactl bench`: a key-value store on Raft and an fsync latency test.
-pub struct BenchGrpcService(pub Arc<MasterContext>);
+#[derive(Clone)]
+pub struct BenchGrpcService {
+    pub replica: ReplicatedStoreHandle,
+    pub data_dir: PathBuf,
+}
 
 /// Returns the storage key of one object of a benchmark run. The number is zero-padded, so that keys sort numerically.
 ///
@@ -79,8 +85,8 @@ fn value(record: &Record) -> Option<Vec<u8>> {
 
 impl BenchGrpcService {
     async fn propose(&self, ops: Vec<StoreTransactionOp>) -> Result<StateMachineCommandOutcome, Status> {
-        let time_ms = self.0.now().as_millisecond();
-        let outcome = records::propose(&self.0.replica, Command { ops, time_ms, ..Command::default() }).await?;
+        let time_ms = Timestamp::now().as_millisecond();
+        let outcome = records::propose(&self.replica, Command { ops, time_ms, ..Command::default() }).await?;
         match outcome.rejection {
             None => Ok(outcome),
             Some(refusal) => Err(Status::failed_precondition(format!("rejected: {refusal:?}"))),
@@ -98,13 +104,13 @@ fn check_value_size(bytes: usize) -> Result<(), Status> {
 impl BenchGrpcService {
     async fn put_one(&self, request: pb::BenchPutRequest) -> Result<pb::BenchPutResponse, Status> {
         check_value_size(request.value.len())?;
-        let op = put(key(&request.run, request.key)?, &request.value, self.0.now().as_millisecond());
+        let op = put(key(&request.run, request.key)?, &request.value, Timestamp::now().as_millisecond());
         Ok(pb::BenchPutResponse { revision: self.propose(vec![op]).await?.revision })
     }
 
     async fn get_one(&self, request: pb::BenchGetRequest) -> Result<pb::BenchGetResponse, Status> {
         let key = key(&request.run, request.key)?;
-        let state = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let Some(record) = state.get(&key) else { return Ok(pb::BenchGetResponse::default()) };
         let value = value(record).ok_or_else(|| Status::data_loss(format!("{key} holds no value")))?;
         Ok(pb::BenchGetResponse { found: true, value: value.into(), revision: record.revision })
@@ -141,9 +147,9 @@ impl Bench for BenchGrpcService {
         request: Request<Streaming<pb::BenchRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         require_admin(&request)?;
-        let shared = self.0.clone();
+        let service = Arc::new(self.clone());
         let responses = request.into_inner().map(move |request| {
-            let service = Self(shared.clone());
+            let service = service.clone();
             async move { Ok(service.handle_request(request?).await) }
         });
         // One task handles all requests, so responses that are ready together are sent together.
@@ -158,7 +164,7 @@ impl Bench for BenchGrpcService {
             return Err(Status::invalid_argument(format!("{count} keys: 1 to {MAX_KEYS_PER_CALL} in one call")));
         }
         check_value_size(request.value.len().saturating_mul(count))?;
-        let now = self.0.now().as_millisecond();
+        let now = Timestamp::now().as_millisecond();
         let numbers = request.first..request.first.saturating_add(u64::from(request.count));
         let ops = numbers.map(|number| Ok(put(key(&request.run, number)?, &request.value, now)));
         let outcome = self.propose(ops.collect::<Result<_, Status>>()?).await?;
@@ -168,7 +174,7 @@ impl Bench for BenchGrpcService {
     async fn clear(&self, request: Request<pb::BenchClearRequest>) -> Result<Response<pb::BenchClearResponse>, Status> {
         require_admin(&request)?;
         let prefix = prefix(&request.get_ref().run)?;
-        let state = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let ops: Vec<StoreTransactionOp> = state
             .list(GROUP, RESOURCE, None)
             .skip_while(|(key, _)| key.name < prefix)
@@ -189,7 +195,7 @@ impl Bench for BenchGrpcService {
         if syncs > MAX_SYNCS || bytes > MAX_SYNC_BYTES {
             return Err(Status::invalid_argument(format!("at most {MAX_SYNCS} syncs of {MAX_SYNC_BYTES} bytes")));
         }
-        let dir = self.0.config.data_dir.clone();
+        let dir = self.data_dir.clone();
         let measured = task::blocking(move || fsync_latency::measure_fsync_latency(&dir, syncs, bytes));
         let measured = task::catch_panic("request", "disk benchmark", measured).await;
         let microseconds = measured

@@ -4,27 +4,47 @@
 
 use std::sync::Arc;
 
-use consensus::Error as ConsensusError;
+use consensus::RaftMemberHandle;
 use futures::stream::{BoxStream, TryStreamExt};
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, cluster_server::Cluster};
+use rpc::pki::unix_now;
 use rpc::token::JoinToken;
-use state::{Command, Key, Precondition, State, StateMachineRejection, StoreTransactionOp};
+use state::{Command, Key, Precondition, StateMachineRejection, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
 use super::audit_layer::add_audit_details;
-use super::{caller, invalid_argument, join_checks, require_admin, snapshots};
-use crate::context::MasterContext;
-use crate::pki::ca_rotation;
-use crate::pki::rotation::{self, RotationProgressStream};
-use crate::status;
+use super::{caller, invalid_argument, join_checks, linearizable_read, require_admin, snapshots};
+use crate::config::Config;
+use crate::grpc::join::Registrar;
+use crate::machines::Machines;
+use crate::membership::members::{Members, consensus_status};
+use crate::pki::ca_rotation::Authorities;
+use crate::pki::rotation::{RotationProgressStream, Rotations};
+use crate::pki::trust::MasterCertificateManager;
+use crate::snapshot::capture::Capturer;
+use crate::status::Reporter;
 use crate::storage::records;
 
 const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
-pub struct ClusterAdminGrpcService(pub Arc<MasterContext>);
+pub struct ClusterAdminGrpcService {
+    pub config: Arc<Config>,
+    pub replica: ReplicatedStoreHandle,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub members: Members,
+    pub trust: Arc<MasterCertificateManager>,
+    pub registrar: Registrar,
+    pub reporter: Arc<Reporter>,
+    pub capturer: Capturer,
+    pub machines: Machines,
+    pub rotations: Rotations,
+    pub authorities: Authorities,
+}
 
 fn roles(master: bool, node: bool) -> &'static str {
     match (master, node) {
@@ -34,28 +54,18 @@ fn roles(master: bool, node: bool) -> &'static str {
     }
 }
 
-fn consensus_status(error: ConsensusError) -> Status {
-    match error {
-        ConsensusError::NotLeader { .. } | ConsensusError::Stopped(_) => Status::unavailable(error.to_string()),
-        ConsensusError::Invalid(message) => Status::failed_precondition(message),
-        ConsensusError::Timeout(message) => Status::deadline_exceeded(message),
-        other => Status::internal(other.to_string()),
-    }
-}
-
 #[tonic::async_trait]
 impl Cluster for ClusterAdminGrpcService {
     async fn issuers(&self, request: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
-        let bundles = self.0.trust.bundles();
-        let token = records::token(&self.0.replica.local_state(), &request.get_ref().token_id);
+        let bundles = self.trust.bundles();
+        let token = records::token(&self.replica.local_state(), &request.get_ref().token_id);
         Ok(Response::new(pb::IssuersResponse {
             peer_issuer_pem: bundles.peer,
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
-            founder: self.0.config.founder.clone(),
-            unix_ms: self.0.now().as_millisecond(),
-            token_known: token
-                .is_some_and(|token| token.expires > self.0.unix_now() && token.pin == request.get_ref().pin),
+            founder: self.config.founder.clone(),
+            unix_ms: Timestamp::now().as_millisecond(),
+            token_known: token.is_some_and(|token| token.expires > unix_now() && token.pin == request.get_ref().pin),
         }))
     }
 
@@ -67,7 +77,7 @@ impl Cluster for ClusterAdminGrpcService {
             &request,
             format!("{role} with token {}, named {:?}", join_request.token_id, join_request.name),
         );
-        Ok(Response::new(self.handle_join(join_request).await?))
+        Ok(Response::new(self.registrar.handle_join(join_request).await?))
     }
 
     async fn check_peer_port(
@@ -75,7 +85,7 @@ impl Cluster for ClusterAdminGrpcService {
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
         join_checks::check_fields(request.get_ref())?;
-        Ok(Response::new(self.probe_joiner(request.get_ref()).await?))
+        Ok(Response::new(self.registrar.probe_joiner(request.get_ref()).await?))
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
@@ -92,19 +102,19 @@ impl Cluster for ClusterAdminGrpcService {
         let leave_request = request.into_inner();
         // This master may not have heard of a member that has just joined. Other removals need no read, so that a
         // master with a full disk can still remove itself.
-        let members = self.0.members();
+        let members = self.members.current();
         let is_removable = members.len() > 1 && members.iter().any(|member| member.id == leave_request.member_id);
         if leave_request.member_id != 0 && !is_removable {
-            self.linearizable_read().await?;
+            linearizable_read(&self.replica).await?;
         }
 
         // Check before anything is changed.
-        self.check_not_last_member(leave_request.member_id)?;
+        self.members.check_not_last(leave_request.member_id)?;
         if !leave_request.node.is_empty() {
             self.delete_node(&leave_request.node, own.filter(|_| is_self).map(|(_, uid)| uid)).await?;
         }
         if leave_request.member_id != 0 {
-            self.remove_member(leave_request.member_id).await?;
+            self.members.remove(leave_request.member_id).await?;
         }
         Ok(Response::new(pb::LeaveResponse {}))
     }
@@ -114,7 +124,7 @@ impl Cluster for ClusterAdminGrpcService {
         request: Request<pb::ClusterStatusRequest>,
     ) -> Result<Response<pb::ClusterStatusResponse>, Status> {
         require_admin(&request)?;
-        Ok(Response::new(status::cluster_status(&self.0).await))
+        Ok(Response::new(self.reporter.cluster_status().await))
     }
 
     async fn create_token(
@@ -136,9 +146,9 @@ impl Cluster for ClusterAdminGrpcService {
         if nodes_max > join_checks::MAX_NODES {
             return Err(invalid_argument(format!("--max-nodes must be at most {}", join_checks::MAX_NODES)));
         }
-        let pin = self.0.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
         let token = JoinToken::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
-        let expires = self.0.unix_now() + i64::try_from(ttl).unwrap_or(i64::MAX);
+        let expires = unix_now() + i64::try_from(ttl).unwrap_or(i64::MAX);
         let stored = records::JoinTokenRecord {
             id: token.id.clone(),
             hash: token.hashed(),
@@ -151,7 +161,7 @@ impl Cluster for ClusterAdminGrpcService {
             ..Default::default()
         };
         self.delete_expired_tokens().await?;
-        records::put_token(&self.0.replica, &stored, self.0.now()).await?;
+        records::put_token(&self.replica, &stored, Timestamp::now()).await?;
         Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires, nodes_max }))
     }
 
@@ -160,9 +170,9 @@ impl Cluster for ClusterAdminGrpcService {
         request: Request<pb::ListTokensRequest>,
     ) -> Result<Response<pb::ListTokensResponse>, Status> {
         require_admin(&request)?;
-        let state = self.linearizable_read().await?;
-        let now = self.0.unix_now();
-        let pin = self.0.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        let state = linearizable_read(&self.replica).await?;
+        let now = unix_now();
+        let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
         let tokens = records::tokens(&state)
             .into_iter()
             .filter(|token| token.expires > now)
@@ -185,11 +195,11 @@ impl Cluster for ClusterAdminGrpcService {
         require_admin(&request)?;
         add_audit_details(&request, format!("token {}", request.get_ref().id));
         let id = request.into_inner().id;
-        let state = self.linearizable_read().await?;
+        let state = linearizable_read(&self.replica).await?;
         if records::token(&state, &id).is_none() {
             return Err(Status::not_found(format!("there is no token {id}; `hactl cluster token list` shows all")));
         }
-        records::delete_tokens(&self.0.replica, &[id], self.0.now()).await?;
+        records::delete_tokens(&self.replica, &[id], Timestamp::now()).await?;
         Ok(Response::new(pb::RevokeTokenResponse {}))
     }
 
@@ -199,7 +209,7 @@ impl Cluster for ClusterAdminGrpcService {
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         require_admin(&request)?;
         add_audit_details(&request, format!("member {}", request.get_ref().to));
-        self.0.consensus.request_leader_transfer(request.get_ref().to).await.map_err(consensus_status)?;
+        self.consensus.request_leader_transfer(request.get_ref().to).await.map_err(consensus_status)?;
         Ok(Response::new(pb::TransferLeaderResponse {}))
     }
 
@@ -210,7 +220,7 @@ impl Cluster for ClusterAdminGrpcService {
         request: Request<pb::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         require_admin(&request)?;
-        Ok(Response::new(snapshots::save(&self.0).await?))
+        Ok(Response::new(snapshots::save(&self.capturer).await?))
     }
 
     type CollectDiagnosticsStream = BoxStream<'static, Result<pb::FileChunk, Status>>;
@@ -222,7 +232,7 @@ impl Cluster for ClusterAdminGrpcService {
         require_admin(&request)?;
         add_audit_details(&request, format!("machine {:?}", request.get_ref().machine));
         let pb::MachineDiagnosticsRequest { machine, options } = request.into_inner();
-        let agent = crate::machines::Machines::new(self.0.clone()).agent(&machine);
+        let agent = self.machines.agent(&machine);
         let files = agent.collect(options.unwrap_or_default()).await?;
         Ok(Response::new(Box::pin(files.map_err(Status::from))))
     }
@@ -232,7 +242,7 @@ impl Cluster for ClusterAdminGrpcService {
         request: Request<pb::SetRecoveryKeyRequest>,
     ) -> Result<Response<pb::SetRecoveryKeyResponse>, Status> {
         require_admin(&request)?;
-        Ok(Response::new(snapshots::set_key(&self.0, request.into_inner()).await?))
+        Ok(Response::new(snapshots::set_key(&self.replica, request.into_inner()).await?))
     }
 
     type RotateStream = RotationProgressStream;
@@ -240,7 +250,7 @@ impl Cluster for ClusterAdminGrpcService {
     async fn rotate(&self, request: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
         require_admin(&request)?;
         add_audit_details(&request, request.get_ref().what().as_str_name().to_owned());
-        let steps = rotation::rotate(&self.0, request.get_ref().what()).await?;
+        let steps = self.rotations.rotate(request.get_ref().what()).await?;
         Ok(Response::new(steps))
     }
 
@@ -257,16 +267,15 @@ impl Cluster for ClusterAdminGrpcService {
                 "user {name} is in several groups, so hactl did not issue that certificate: renew it with its issuer"
             )));
         };
-        let issuers = self.0.trust.signing_cas();
-        let ttl = self.0.config.lifetimes.user;
+        let issuers = self.trust.signing_cas();
+        let ttl = self.config.lifetimes.user;
         let csr = &request.get_ref().csr_pem;
-        let certificate_pem =
-            issuers.issue_user(csr, &name, Some(group), ttl, self.0.unix_now()).map_err(invalid_argument)?;
+        let certificate_pem = issuers.issue_user(csr, &name, Some(group), ttl, unix_now()).map_err(invalid_argument)?;
         let client_issuer_pem = issuers.bundles().client;
         let mut response = pb::RenewCertificatesResponse { certificate_pem, client_issuer_pem, ..Default::default() };
-        let members = if request.get_ref().only_user { Vec::new() } else { self.0.addresses.members() };
+        let members = if request.get_ref().only_user { Vec::new() } else { self.members.cached() };
         for member in members {
-            match ca_rotation::renew(&self.0, &member).await {
+            match self.authorities.renew(&member).await {
                 Ok(nodes) => {
                     response.masters.push(member.name);
                     response.nodes.extend(nodes);
@@ -280,10 +289,6 @@ impl Cluster for ClusterAdminGrpcService {
 }
 
 impl ClusterAdminGrpcService {
-    pub(super) async fn linearizable_read(&self) -> Result<Arc<State>, Status> {
-        self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
-    }
-
     pub(super) async fn delete_node(&self, name: &str, uid: Option<String>) -> Result<(), Status> {
         let key = Key::node(name);
         let mut preconditions = vec![Precondition::exists(key.clone())];
@@ -293,10 +298,10 @@ impl ClusterAdminGrpcService {
         let command = Command {
             preconditions,
             ops: vec![StoreTransactionOp::delete(key)],
-            time_ms: self.0.now().as_millisecond(),
+            time_ms: Timestamp::now().as_millisecond(),
             ..Command::default()
         };
-        match records::propose(&self.0.replica, command).await?.rejection {
+        match records::propose(&self.replica, command).await?.rejection {
             None | Some(StateMachineRejection::NotFound(_)) => Ok(()),
             Some(StateMachineRejection::Conflict(_)) => {
                 Err(Status::permission_denied(format!("node {name} is another machine now")))
@@ -305,36 +310,9 @@ impl ClusterAdminGrpcService {
         }
     }
 
-    /// Checks that a member can be removed.
-    ///
-    /// # Errors
-    /// Fails if it is the cluster's last master.
-    fn check_not_last_member(&self, id: u64) -> Result<(), Status> {
-        match self.0.members().as_slice() {
-            [last] if last.id == id => {
-                Err(Status::failed_precondition("this is the last master: removing it would destroy the cluster"))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Removes a member from Raft, and then revokes its certificate. A member that removes itself can no longer propose
-    /// the revocation, so the leader does that for it.
-    pub(crate) async fn remove_member(&self, id: u64) -> Result<(), Status> {
-        self.check_not_last_member(id)?;
-        if self.0.members().iter().any(|member| member.id == id) {
-            self.0.consensus.remove(id).await.map_err(consensus_status)?;
-            if id == self.0.config.member_id {
-                return Ok(());
-            }
-            self.0.peers.forget(id);
-        }
-        records::remove_member(&self.0.replica, id, self.0.now()).await
-    }
-
     async fn delete_expired_tokens(&self) -> Result<(), Status> {
-        let now = self.0.unix_now();
-        let expired: Vec<String> = records::tokens(&self.0.replica.local_state())
+        let now = unix_now();
+        let expired: Vec<String> = records::tokens(&self.replica.local_state())
             .into_iter()
             .filter(|token| token.expires <= now)
             .map(|token| token.id)
@@ -342,6 +320,6 @@ impl ClusterAdminGrpcService {
         if expired.is_empty() {
             return Ok(());
         }
-        records::delete_tokens(&self.0.replica, &expired, self.0.now()).await
+        records::delete_tokens(&self.replica, &expired, Timestamp::now()).await
     }
 }

@@ -6,56 +6,71 @@
 //! registers everything, on the condition that the token still exists.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::admission::{self, WriteBatchAuthor};
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use rpc::pki::files::NextOrPreviousCa;
-use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject};
+use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject, unix_now};
 use rpc::token;
 use state::{Command, Key, Precondition, State, StateMachineRejection};
 use tonic::Status;
 
-use super::cluster::ClusterAdminGrpcService;
 use super::join_checks::nonce_fingerprint;
 use super::join_receipts::{self, JoinId};
-use super::{invalid_argument, join_checks};
-use crate::config::{api_hosts, shared_ips};
-use crate::context::MasterContext;
+use super::{invalid_argument, join_checks, linearizable_read};
+use crate::config::{Config, api_hosts, shared_ips};
+use crate::membership::members::Members;
 use crate::membership::{bootstrap, port_probe};
-use crate::sessions;
-use crate::status;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::trust::MasterCertificateManager;
+use crate::sessions::{self, NodeSessionManager};
 use crate::storage::records;
 
 /// Maximum number of attempts to register a machine when concurrent joins conflict.
 const MAX_ATTEMPTS: usize = 16;
 
-impl ClusterAdminGrpcService {
+/// Admits joining machines.
+pub struct Registrar {
+    pub config: Arc<Config>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub sessions: NodeSessionManager,
+    pub trust: Arc<MasterCertificateManager>,
+    pub keys: Arc<EncryptionKeyring>,
+    /// `None` without a cloud provider that has instance identity.
+    pub instance_verifier: Option<cloud::identity::InstanceIdentityVerifier>,
+}
+
+impl Registrar {
     /// Validates a join request, registers the machine and issues its certificates.
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
-        let state = self.linearizable_read().await?;
+        let state = linearizable_read(&self.replica).await?;
         let token = self.check_token(&state, request)?;
         if token.instance_identity {
-            let verifier = self.0.instance_verifier.as_ref();
-            join_checks::admit_instance(verifier, &self.0.replica, &token, request, self.0.now()).await?;
+            let verifier = self.instance_verifier.as_ref();
+            join_checks::admit_instance(verifier, &self.replica, &token, request, Timestamp::now()).await?;
         }
-        let config = &self.0.config;
+        let config = &self.config;
         if request.epoch > config.epoch {
             return Err(Status::failed_precondition(bootstrap::stale_epoch_message(config.epoch, request.epoch)));
         }
-        let bundles = self.0.trust.bundles();
+        let bundles = self.trust.bundles();
         let mut response = pb::JoinResponse {
             cluster_id: config.cluster_id.clone(),
             epoch: config.epoch,
             peer_issuer_pem: bundles.peer,
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
-            api_addresses: self.0.members().into_iter().map(|member| member.api_address).collect(),
+            api_addresses: self.members.current().into_iter().map(|member| member.api_address).collect(),
             cluster_cidr: config.settings.cluster_cidr.to_string(),
             settings: shared_settings(&config.settings),
             ..Default::default()
         };
-        join_receipts::prune(&self.0.replica, self.0.now()).await?;
+        join_receipts::prune(&self.replica, Timestamp::now()).await?;
 
         for _ in 0..MAX_ATTEMPTS {
             match self.try_register(request, &mut response).await? {
@@ -86,7 +101,7 @@ impl ClusterAdminGrpcService {
         request: &pb::JoinRequest,
         response: &mut pb::JoinResponse,
     ) -> Result<Option<StateMachineRejection>, Status> {
-        let state = self.0.replica.local_state();
+        let state = self.replica.local_state();
         let token = self.check_token(&state, request)?;
         join_receipts::check_not_removed(&state, &token, request)?;
 
@@ -104,23 +119,23 @@ impl ClusterAdminGrpcService {
             // Every check has passed before anything is removed.
             if let Some(dead) = dead {
                 tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
-                self.remove_member(dead).await?;
+                self.members.remove(dead).await?;
             }
-            response.members = self.0.members();
+            response.members = self.members.current();
         }
         if command.ops.is_empty() {
             return Ok(None);
         }
 
         command.preconditions.push(Precondition::exists(records::token_key(&token.id)));
-        command.time_ms = self.0.now().as_millisecond();
+        command.time_ms = Timestamp::now().as_millisecond();
         command.system = true;
-        Ok(records::propose(&self.0.replica, command).await?.rejection)
+        Ok(records::propose(&self.replica, command).await?.rejection)
     }
 
     /// Probes the addresses that a machine which is about to join has given, and the peer ports of the members.
     pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
-        let state = self.linearizable_read().await?;
+        let state = linearizable_read(&self.replica).await?;
         self.check_token(&state, request)?;
         if !request.tunnel_probe_address.is_empty() {
             let address: std::net::SocketAddrV4 = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
@@ -141,12 +156,12 @@ impl ClusterAdminGrpcService {
                 ..Default::default()
             });
         }
-        let config = &self.0.config;
+        let config = &self.config;
         // A member at the joiner's address is the one that it replaces.
-        let others = self.0.members().into_iter().filter(|member| member.peer_address != request.peer_address);
+        let others = self.members.current().into_iter().filter(|member| member.peer_address != request.peer_address);
         let probes = others.map(|member| async move {
             let is_reachable =
-                member.id == self.0.config.member_id || port_probe::connect(&member.peer_address).await.is_ok();
+                member.id == self.members.own_id() || port_probe::connect(&member.peer_address).await.is_ok();
             is_reachable.then_some(member)
         });
         let (error, api_error, members) = tokio::join!(
@@ -163,7 +178,7 @@ impl ClusterAdminGrpcService {
             api_error,
             tunnel_error: String::new(),
             tunnel_probe_missed: false,
-            unix_ms: self.0.now().as_millisecond(),
+            unix_ms: Timestamp::now().as_millisecond(),
             cluster_id: config.cluster_id.clone(),
             settings: shared_settings(&config.settings),
             node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
@@ -182,7 +197,7 @@ impl ClusterAdminGrpcService {
         if stored.hash != token::hash(&request.token_id, &request.token_secret) {
             return Err(denied("the token's secret is wrong, so it was not copied whole"));
         }
-        if stored.expires <= self.0.unix_now() {
+        if stored.expires <= unix_now() {
             return Err(denied("the token has expired"));
         }
         let name = if request.master { &request.member_name } else { &request.name };
@@ -217,10 +232,10 @@ impl ClusterAdminGrpcService {
         }
         // All members of an earlier epoch are removed already. A restored snapshot may not know the joiner's former id,
         // or may have given it to another member.
-        let is_from_earlier_epoch = (1..self.0.config.epoch).contains(&request.epoch);
+        let is_from_earlier_epoch = (1..self.config.epoch).contains(&request.epoch);
         let matches_target =
             |id: u64, name: &str| name == target || (!is_from_earlier_epoch && id.to_string() == target);
-        let members = self.0.members();
+        let members = self.members.current();
         let found: Vec<_> = members.iter().filter(|member| matches_target(member.id, &member.name)).collect();
         let member = match found.as_slice() {
             [member] => *member,
@@ -249,7 +264,7 @@ impl ClusterAdminGrpcService {
         if !own.is_empty() && records::member(state, member.id).is_some_and(|record| record.joiner == own) {
             return Ok(None);
         }
-        if member.id == self.0.config.member_id || status::fetch_member_status(&self.0, member).await.is_some() {
+        if member.id == self.members.own_id() || self.members.status(member).await.is_some() {
             return Err(Status::failed_precondition(format!(
                 "master {} ({}) answers, so it is not dead: stop it first, or take it out with `hactl cluster remove {}`",
                 member.name, member.api_address, member.id
@@ -264,7 +279,7 @@ impl ClusterAdminGrpcService {
             return Err(invalid_argument("a master must advertise its API and peer addresses"));
         }
         let own = nonce_fingerprint(request);
-        let members = self.0.members();
+        let members = self.members.current();
         let same = |m: &&pb::MemberInfo| m.peer_address == request.peer_address || m.api_address == request.api_address;
         let another = |m: &&pb::MemberInfo| {
             own.is_empty() || records::member(state, m.id).is_none_or(|record| record.joiner != own)
@@ -289,7 +304,7 @@ impl ClusterAdminGrpcService {
         request: &pb::JoinRequest,
         response: &mut pb::JoinResponse,
     ) -> Result<Command, Status> {
-        let join = JoinId::new(&self.0.config.cluster_id, request);
+        let join = JoinId::new(&self.config.cluster_id, request);
         let existing = state.get(&Key::node(&request.name));
         let uid = match existing {
             Some(node) if join.created(&node.header.uid) => node.header.uid.clone(),
@@ -301,21 +316,20 @@ impl ClusterAdminGrpcService {
         if existing.is_none() {
             join_checks::check_new_node(state, token, &request.name)?;
             let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
-            command = node_registration(&self.0, state, &request.name, &uid, taint).await?;
+            command = node_registration(&self.sessions, state, &request.name, &uid, taint).await?;
         }
-        join_receipts::record(state, token, &join, &uid, self.0.now(), &mut command)?;
+        join_receipts::record(state, token, &join, &uid, Timestamp::now(), &mut command)?;
 
         let name = NodeCertSubject {
-            cluster_id: self.0.config.cluster_id.clone(),
+            cluster_id: self.config.cluster_id.clone(),
             name: request.name.clone(),
             uid: uid.clone(),
         };
-        let ttl = self.0.config.lifetimes.node;
+        let ttl = self.config.lifetimes.node;
         response.node_certificate_pem = self
-            .0
             .trust
             .signing_cas()
-            .issue_node(&request.node_csr_pem, &name, ttl, self.0.unix_now())
+            .issue_node(&request.node_csr_pem, &name, ttl, unix_now())
             .map_err(invalid_argument)?;
         response.node_uid = uid;
         Ok(command)
@@ -328,7 +342,7 @@ impl ClusterAdminGrpcService {
         request: &pb::JoinRequest,
         response: &mut pb::JoinResponse,
     ) -> Result<Command, Status> {
-        let config = &self.0.config;
+        let config = &self.config;
         let record = records::RaftMemberRecord {
             name: if request.member_name.is_empty() {
                 request.api_address.clone()
@@ -340,15 +354,15 @@ impl ClusterAdminGrpcService {
             removed: false,
             joiner: nonce_fingerprint(request),
         };
-        let now = self.0.unix_now();
-        let (id, command) = records::registration(state, &record, self.0.now());
+        let now = unix_now();
+        let (id, command) = records::registration(state, &record, Timestamp::now());
         let peer = RaftPeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
         let api = ApiServerCertSubject {
             member: id,
             hosts: api_hosts(&request.api_address, &[]),
             shared_ips: shared_ips(&config.settings),
         };
-        let issuers = self.0.trust.signing_cas();
+        let issuers = self.trust.signing_cas();
         let lifetimes = &config.lifetimes;
         response.member_id = id;
         if !config.tls_sans.is_empty() {
@@ -357,16 +371,15 @@ impl ClusterAdminGrpcService {
         response.peer_certificate_pem =
             issuers.issue_peer(&request.peer_csr_pem, &peer, lifetimes.peer, now).map_err(invalid_argument)?;
         response.api_certificate_pem = self
-            .0
             .trust
             .serving_cas()
             .issue_api(&request.api_csr_pem, &api, lifetimes.api, now)
             .map_err(invalid_argument)?;
         response.master_secrets = serde_json::to_vec(&issuers.keys_pem()).map_err(invalid_argument)?.into();
-        if let Some(keys) = self.0.trust.other_keys(NextOrPreviousCa::Previous).map_err(invalid_argument)? {
+        if let Some(keys) = self.trust.other_keys(NextOrPreviousCa::Previous).map_err(invalid_argument)? {
             response.previous_secrets = serde_json::to_vec(&keys).map_err(invalid_argument)?.into();
         }
-        response.data_keys = self.0.keys.to_json().map_err(invalid_argument)?.into();
+        response.data_keys = self.keys.to_json().map_err(invalid_argument)?.into();
         Ok(command)
     }
 }
@@ -409,18 +422,18 @@ fn name_taken_error(name: &str) -> Status {
 /// # Errors
 /// `INVALID_ARGUMENT` if the name is not a valid Node name, or admission rejects the Node.
 pub async fn node_registration(
-    shared: &MasterContext,
+    sessions: &NodeSessionManager,
     state: &State,
     name: &str,
     uid: &str,
     taint: Option<&str>,
 ) -> Result<Command, Status> {
-    let cx = shared.sessions.context();
-    let intent = sessions::new_node_intent(name, uid, taint, shared.now());
+    let cx = sessions.context();
+    let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
     let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx)
         .await
         .map_err(|rejection| invalid_argument(sessions::KubeletWriteRejection::from(rejection.error).1))?;
-    command.time_ms = shared.now().as_millisecond();
+    command.time_ms = Timestamp::now().as_millisecond();
     command.system = true;
     Ok(command)
 }

@@ -14,6 +14,9 @@ pub mod snapshots;
 pub(crate) mod stream_relay;
 pub(crate) mod usage;
 
+use std::sync::Arc;
+
+use replica::ReplicatedStoreHandle;
 use rpc::AuthenticatedCertIdentity;
 use tonic::{Request, Status};
 
@@ -34,6 +37,39 @@ pub fn require_admin<T>(request: &Request<T>) -> Result<(), Status> {
     Err(Status::permission_denied(format!(
         "{identity} may not do this; use an administrator's kubeconfig (group system:masters)"
     )))
+}
+
+/// Returns the name and UID of the calling node.
+///
+/// # Errors
+/// `PERMISSION_DENIED` unless the caller has a valid node certificate of this cluster.
+pub fn require_node<T>(request: &Request<T>, own_cluster: &str) -> Result<(String, String), Status> {
+    match caller(request) {
+        AuthenticatedCertIdentity::Node { cluster_id, name, uid } if cluster_id == own_cluster => Ok((name, uid)),
+        AuthenticatedCertIdentity::Node { cluster_id, .. } => {
+            Err(Status::permission_denied(format!("you are a node of cluster {cluster_id}, this is {own_cluster}")))
+        }
+        late @ AuthenticatedCertIdentity::ExpiredNode { .. } => {
+            Err(Status::permission_denied(format!("{late} must renew it first")))
+        }
+        other => Err(Status::permission_denied(format!("{other} is not a node"))),
+    }
+}
+
+/// Returns the name and UID of the calling node, accepting a recently expired certificate. The listener has checked
+/// that its Node exists.
+fn require_node_allow_expired<T>(request: &Request<T>, own_cluster: &str) -> Result<(String, String), Status> {
+    match caller(request) {
+        AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid } if cluster_id == own_cluster => {
+            Ok((name, uid))
+        }
+        _ => require_node(request, own_cluster),
+    }
+}
+
+/// Returns the state after a linearizable read, or `UNAVAILABLE`.
+async fn linearizable_read(replica: &ReplicatedStoreHandle) -> Result<Arc<state::State>, Status> {
+    replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 fn invalid_argument(error: impl std::fmt::Display) -> Status {

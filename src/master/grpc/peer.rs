@@ -2,57 +2,75 @@
 
 use std::sync::Arc;
 
+use consensus::RaftMemberHandle;
 use consensus::raft::transport::MembershipChange;
 use control::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::membership_request::Change as RequestedChange;
 use rpc::pb::{self, peer_server::Peer};
-use rpc::peer;
+use rpc::peer::{self, RaftPeerClientPool};
 use state::{Key, State};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::caller;
-use crate::context::MasterContext;
+use crate::config::Config;
 use crate::grpc::peer_transport;
+use crate::leader::NodeHeartbeats;
+use crate::machines::Machines;
 use crate::membership::addresses::{member_from_proto, member_to_proto};
 use crate::membership::hash_check;
-use crate::pki::ca_rotation;
-use crate::pki::rotation::{self, RotationProgressStream};
-use crate::status;
+use crate::pki::ca_rotation::Authorities;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::rotation::{RotationProgressStream, Rotations};
+use crate::sessions::NodeSessionManager;
+use crate::status::Reporter;
 use crate::storage::records;
 
 /// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
-pub struct MasterPeerGrpcService(pub Arc<MasterContext>);
+pub struct MasterPeerGrpcService {
+    pub config: Arc<Config>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub peers: RaftPeerClientPool,
+    pub heartbeats: NodeHeartbeats,
+    pub sessions: NodeSessionManager,
+    pub authorizer: RequestAuthorizer,
+    pub machines: Machines,
+    pub reporter: Arc<Reporter>,
+    pub keys: Arc<EncryptionKeyring>,
+    pub authorities: Authorities,
+    pub rotations: Rotations,
+}
 
 impl MasterPeerGrpcService {
     /// Returns the caller's member ID after checking its cluster, epoch and membership.
     fn require_member<T>(&self, request: &Request<T>) -> Result<u64, Status> {
-        let config = &self.0.config;
+        let config = &self.config;
         let caller = caller(request);
         let member = peer::check(request.metadata(), &caller, &config.cluster_id, config.epoch).inspect_err(|_| {
             // The certificate is signed by this cluster's CA, so the caller may be a master of a later epoch.
             if let AuthenticatedCertIdentity::Peer { cluster_id, epoch, .. } = &caller
                 && *cluster_id == config.cluster_id
             {
-                self.0.peers.record_epoch(*epoch);
+                self.peers.record_epoch(*epoch);
             }
         })?;
-        self.0.check_not_removed(member)?;
-        self.0.peers.record_contact(member);
+        check_not_removed(&self.replica, member)?;
+        self.peers.record_contact(member);
         Ok(member)
     }
 }
 
-impl MasterContext {
-    fn check_not_removed(&self, member: u64) -> Result<(), Status> {
-        if records::is_removed(&self.replica.local_state(), member) {
-            return Err(peer::removed(member));
-        }
-        Ok(())
+fn check_not_removed(replica: &ReplicatedStoreHandle, member: u64) -> Result<(), Status> {
+    if records::is_removed(&replica.local_state(), member) {
+        return Err(peer::removed(member));
     }
+    Ok(())
 }
 
 fn body(bytes: bytes::Bytes) -> Response<pb::RaftMessage> {
@@ -63,7 +81,7 @@ fn body(bytes: bytes::Bytes) -> Response<pb::RaftMessage> {
 impl Peer for MasterPeerGrpcService {
     async fn vote(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
         self.require_member(&request)?;
-        Ok(body(self.0.consensus.peers().vote(request.into_inner().body).await?))
+        Ok(body(self.consensus.peers().vote(request.into_inner().body).await?))
     }
 
     type HeartbeatsStream = BoxStream<'static, Result<pb::RaftMessage, Status>>;
@@ -73,13 +91,19 @@ impl Peer for MasterPeerGrpcService {
         request: Request<Streaming<pb::RaftMessage>>,
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
         let member = self.require_member(&request)?;
-        let shared = self.0.clone();
+        let replica = self.replica.clone();
+        let peers = self.peers.clone();
+        let consensus = self.consensus.clone();
+
         let responses = request.into_inner().then(move |message| {
-            let shared = shared.clone();
+            let membership = check_not_removed(&replica, member);
+            if membership.is_ok() {
+                peers.record_contact(member);
+            }
+            let consensus = consensus.clone();
             async move {
-                shared.check_not_removed(member)?;
-                shared.peers.record_contact(member);
-                let body = shared.consensus.peers().heartbeat(message?.body).await?;
+                membership?;
+                let body = consensus.peers().heartbeat(message?.body).await?;
                 Ok(pb::RaftMessage { body })
             }
         });
@@ -94,7 +118,7 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         self.require_member(&request)?;
         let requests = request.into_inner().map(|message| message.map(|message| message.body));
-        let responses = self.0.consensus.peers().append(requests);
+        let responses = self.consensus.peers().append(requests);
         Ok(Response::new(responses.map(|response| response.map(|body| pb::RaftMessage { body })).boxed()))
     }
 
@@ -104,7 +128,7 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<pb::RaftMessage>, Status> {
         self.require_member(&request)?;
         let chunks = request.into_inner().map(|chunk| chunk.map(peer_transport::chunk_from_proto));
-        Ok(body(self.0.consensus.peers().snapshot(chunks.boxed()).await?))
+        Ok(body(self.consensus.peers().snapshot(chunks.boxed()).await?))
     }
 
     type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
@@ -114,18 +138,18 @@ impl Peer for MasterPeerGrpcService {
         request: Request<pb::RaftMessage>,
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
         self.require_member(&request)?;
-        let chunks = self.0.consensus.peers().fetch_snapshot(request.into_inner().body).await?;
+        let chunks = self.consensus.peers().fetch_snapshot(request.into_inner().body).await?;
         Ok(Response::new(chunks.map(|chunk| chunk.map(peer_transport::chunk_to_proto)).boxed()))
     }
 
     async fn transfer_leader(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
         self.require_member(&request)?;
-        Ok(body(self.0.consensus.peers().transfer_leader(request.into_inner().body).await?))
+        Ok(body(self.consensus.peers().transfer_leader(request.into_inner().body).await?))
     }
 
     async fn propose(&self, request: Request<pb::ProposeRequest>) -> Result<Response<pb::ProposeResponse>, Status> {
         self.require_member(&request)?;
-        let proposed = self.0.consensus.peers().propose(request.into_inner().commands).await?;
+        let proposed = self.consensus.peers().propose(request.into_inner().commands).await?;
         Ok(Response::new(pb::ProposeResponse { outcomes: proposed.outcomes, index: proposed.index }))
     }
 
@@ -134,7 +158,7 @@ impl Peer for MasterPeerGrpcService {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         self.require_member(&request)?;
-        let index = self.0.consensus.peers().read_index().await?;
+        let index = self.consensus.peers().read_index().await?;
         Ok(Response::new(pb::ReadIndexResponse { index }))
     }
 
@@ -144,13 +168,13 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<pb::NodesAliveResponse>, Status> {
         self.require_member(&request)?;
         let request = request.into_inner();
-        self.0.heartbeats.record_report(&request);
+        self.heartbeats.record_report(&request);
         // The caller must learn that no leader received its report, so that it can send its nodes to another master.
-        let leadership = self.0.replica.leadership().borrow().clone();
+        let leadership = self.replica.leadership().borrow().clone();
         if leadership.leading.is_none() {
             return Err(Status::failed_precondition("this master is not the leader"));
         }
-        let ping_targets = self.0.heartbeats.reachability().exchange(&request.ping_results);
+        let ping_targets = self.heartbeats.reachability().exchange(&request.ping_results);
         Ok(Response::new(pb::NodesAliveResponse { term: leadership.term, ping_targets }))
     }
 
@@ -159,7 +183,7 @@ impl Peer for MasterPeerGrpcService {
         request: Request<pb::SessionSilenceRequest>,
     ) -> Result<Response<pb::SessionSilenceResponse>, Status> {
         self.require_member(&request)?;
-        Ok(Response::new(self.0.sessions.session_silence(&request.get_ref().node)))
+        Ok(Response::new(self.sessions.session_silence(&request.get_ref().node)))
     }
 
     type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;
@@ -172,8 +196,8 @@ impl Peer for MasterPeerGrpcService {
             .await?
             .and_then(|frame| frame.open)
             .ok_or_else(|| Status::invalid_argument("the first frame must open a stream"))?;
-        authorize_stream(&open, &self.0.replica.local_state(), &self.0.authorizer)?;
-        match self.0.sessions.open_stream(open.clone()).await {
+        authorize_stream(&open, &self.replica.local_state(), &self.authorizer)?;
+        match self.sessions.open_stream(open.clone()).await {
             Some(stream) => Ok(Response::new(crate::sessions::forward_to_master(stream?, frames.boxed()))),
             None => Err(Status::not_found(format!("no session of node {} here", open.node))),
         }
@@ -186,14 +210,14 @@ impl Peer for MasterPeerGrpcService {
         request: Request<Streaming<pb::StreamFrame>>,
     ) -> Result<Response<Self::CallMachineStream>, Status> {
         self.require_member(&request)?;
-        Ok(Response::new(crate::machines::accept_from_master(&self.0, request.into_inner().boxed()).await?))
+        Ok(Response::new(self.machines.accept_from_master(request.into_inner().boxed()).await?))
     }
 
     type UsagesStream = BoxStream<'static, Result<pb::HeldUsage, Status>>;
 
     async fn usages(&self, request: Request<pb::UsagesRequest>) -> Result<Response<Self::UsagesStream>, Status> {
         self.require_member(&request)?;
-        let usages = self.0.sessions.usages(request.get_ref());
+        let usages = self.sessions.usages(request.get_ref());
         Ok(Response::new(futures::stream::iter(usages.into_iter().map(Ok)).boxed()))
     }
 
@@ -214,12 +238,12 @@ impl Peer for MasterPeerGrpcService {
             RequestedChange::Remove(id) => MembershipChange::Remove(id),
             RequestedChange::Transfer(id) => MembershipChange::Transfer(id),
         };
-        self.0.consensus.peers().change_membership(change.clone()).await?;
+        self.consensus.peers().change_membership(change.clone()).await?;
         if let MembershipChange::Remove(id) = change {
-            records::remove_member(&self.0.replica, id, self.0.now()).await?;
-            self.0.peers.forget(id);
+            records::remove_member(&self.replica, id, Timestamp::now()).await?;
+            self.peers.forget(id);
         }
-        let leader = self.0.replica.leadership().borrow().leader.unwrap_or_default();
+        let leader = self.replica.leadership().borrow().leader.unwrap_or_default();
         Ok(Response::new(pb::MembershipResponse { leader }))
     }
 
@@ -230,10 +254,10 @@ impl Peer for MasterPeerGrpcService {
         let caller = self.require_member(&request)?;
         let at = request.get_ref().hash_at_revision;
         objects::quarantine::load(&request.get_ref().crash_log);
-        let mut response = status::local_status(&self.0).await;
-        response.crash_log = crate::quarantine::crash_log_for_peer(&self.0.config.data_dir).await;
-        response.state_hash_at = self.0.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
-        let members = self.0.consensus.members();
+        let mut response = self.reporter.local_status().await;
+        response.crash_log = crate::quarantine::crash_log_for_peer(&self.config.data_dir).await;
+        response.state_hash_at = self.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
+        let members = self.consensus.members();
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();
         let known = members.into_iter().find(|known| known.member.id == caller);
         response.acknowledged_index = known.and_then(|known| known.matched).unwrap_or_default();
@@ -246,7 +270,7 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<pb::InstallDataKeysResponse>, Status> {
         self.require_member(&request)?;
         let request = request.into_inner();
-        self.0.keys.install(request.data_keys, request.only).await?;
+        self.keys.install(request.data_keys, request.only).await?;
         Ok(Response::new(pb::InstallDataKeysResponse {}))
     }
 
@@ -255,20 +279,20 @@ impl Peer for MasterPeerGrpcService {
         request: Request<pb::InstallIssuersRequest>,
     ) -> Result<Response<pb::InstallIssuersResponse>, Status> {
         self.require_member(&request)?;
-        ca_rotation::install_locally(&self.0, request.into_inner()).await?;
+        self.authorities.install_locally(request.into_inner()).await?;
         Ok(Response::new(pb::InstallIssuersResponse {}))
     }
 
     async fn renew_own(&self, request: Request<pb::RenewOwnRequest>) -> Result<Response<pb::RenewOwnResponse>, Status> {
         self.require_member(&request)?;
-        Ok(Response::new(pb::RenewOwnResponse { nodes: ca_rotation::renew_locally(&self.0).await? }))
+        Ok(Response::new(pb::RenewOwnResponse { nodes: self.authorities.renew_locally().await? }))
     }
 
     type RotateStream = RotationProgressStream;
 
     async fn rotate(&self, request: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
         self.require_member(&request)?;
-        Ok(Response::new(rotation::rotate_as_leader(&self.0, request.get_ref().what())?))
+        Ok(Response::new(self.rotations.rotate_as_leader(request.get_ref().what())?))
     }
 }
 

@@ -1,10 +1,11 @@
 //! Handles requests to download a snapshot file and to set the recovery key to which snapshots are encrypted.
 
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use tonic::Status;
 
-use crate::context::MasterContext;
-use crate::snapshot::capture::capture;
+use crate::snapshot::capture::Capturer;
 use crate::snapshot::key::{self, AuthenticationKey};
 use crate::snapshot::source::SnapshotPartStream;
 use crate::storage::records::{self, SnapshotKeys};
@@ -13,8 +14,8 @@ use crate::storage::records::{self, SnapshotKeys};
 ///
 /// # Errors
 /// Fails without a leader or a recovery key, and while this master is saving another snapshot.
-pub async fn save(shared: &MasterContext) -> Result<SnapshotPartStream, Status> {
-    let source = capture(shared).await?;
+pub async fn save(capturer: &Capturer) -> Result<SnapshotPartStream, Status> {
+    let source = capturer.capture().await?;
     tracing::info!(revision = source.header.revision, "saving a snapshot");
     Ok(source.stream())
 }
@@ -24,7 +25,7 @@ pub async fn save(shared: &MasterContext) -> Result<SnapshotPartStream, Status> 
 /// # Errors
 /// Fails if a key is invalid or there is no leader.
 pub async fn set_key(
-    shared: &MasterContext,
+    replica: &ReplicatedStoreHandle,
     request: pb::SetRecoveryKeyRequest,
 ) -> Result<pb::SetRecoveryKeyResponse, Status> {
     key::recipient(&request.recipient).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -33,14 +34,14 @@ pub async fn set_key(
         bytes => Some(AuthenticationKey::from_bytes(bytes).map_err(super::invalid_argument)?),
     };
 
-    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let state = replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     match records::snapshot_keys(&state) {
         Some(SnapshotKeys { recipient, .. }) if request.only_first => {
             Ok(pb::SetRecoveryKeyResponse { recipient, changed: false })
         }
         _ => {
             let keys = SnapshotKeys { recipient: request.recipient, authentication_key };
-            records::put_snapshot_keys(&shared.replica, &keys, shared.now()).await?;
+            records::put_snapshot_keys(replica, &keys, Timestamp::now()).await?;
             Ok(pb::SetRecoveryKeyResponse { recipient: keys.recipient, changed: true })
         }
     }

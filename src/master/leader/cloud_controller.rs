@@ -7,18 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::ReconcileContext;
+use base::error::BoxError;
+use consensus::RaftMemberHandle;
 use control::cloud::boot::JoinTokenAllowedMachines;
 use control::cloud::masters::ObservedMasterHealth;
+use control::{ControllerAndAdmissionConfig, ReconcileContext};
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::token::JoinToken;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::context::MasterContext;
-use crate::grpc::cluster::ClusterAdminGrpcService;
 use crate::grpc::join_checks;
-use crate::status;
+use crate::leader::NodeHeartbeats;
+use crate::membership::members::Members;
+use crate::pki::trust::MasterCertificateManager;
 use crate::storage::records;
 
 /// Time without a heartbeat after which a node is reported as unresponsive. The heartbeat interval and forwarding by
@@ -26,41 +29,47 @@ use crate::storage::records;
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
 /// Lifetime of a join token for new cloud machines unless a leader extends or deletes it, in seconds.
 const TOKEN_TTL_SECONDS: i64 = 10 * 60;
-const RESTART_DELAY: Duration = Duration::from_secs(30);
 
-/// Runs the cloud controller in `term`, and restarts it if it fails. A leader task.
-pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings, term: replica::Term) {
-    loop {
-        let settings = shared.settings.clone();
+/// Starts the cloud controller.
+#[derive(Clone)]
+pub struct Runner {
+    pub cloud: control::cloud::CloudSettings,
+    pub settings: Arc<ControllerAndAdmissionConfig>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub heartbeats: NodeHeartbeats,
+    pub trust: Arc<MasterCertificateManager>,
+}
+
+impl Runner {
+    /// Runs the cloud controller in `term`. A leader task.
+    ///
+    /// # Errors
+    /// Fails if the controller cannot be created from the cloud settings.
+    pub async fn run(self, term: replica::Term) -> Result<(), BoxError> {
         let host = Arc::new(MasterCloudControllerAdapter {
-            shared: shared.clone(),
-            settings,
-            started: (shared.now(), Instant::now()),
+            master: self.clone(),
+            started: (Timestamp::now(), Instant::now()),
             unresponsive_since: Mutex::default(),
         });
-        let controller = match cloud::CloudController::new(&cloud, shared.replica.clone(), term, host) {
-            Ok(controller) => AbortOnDropHandle::new(tokio::spawn(controller.run())),
-            Err(problem) => return tracing::error!(%problem, "failed to create the cloud controller"),
-        };
-        let ended = controller.await;
-        tracing::error!(?ended, "the cloud controller failed; restarting it");
-        metrics::counter!("hactl_panics_total", "component" => "cloud").increment(1);
-        tokio::time::sleep(RESTART_DELAY).await;
+        let controller = cloud::CloudController::new(&self.cloud, self.replica, term, host)?;
+        controller.run().await;
+        Ok(())
     }
 }
 
 /// Gives the cloud controller access to this master's clock, members, node heartbeats and join tokens.
 struct MasterCloudControllerAdapter {
-    shared: Arc<MasterContext>,
-    settings: Arc<control::ControllerAndAdmissionConfig>,
-    started: (jiff::Timestamp, Instant),
+    master: Runner,
+    started: (Timestamp, Instant),
     /// The members that do not respond to status requests, by ID, with the time of the first failure.
     unresponsive_since: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl MasterCloudControllerAdapter {
     async fn set_tokens(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) -> Result<(), tonic::Status> {
-        let (replica, now) = (&self.shared.replica, self.shared.now());
+        let (replica, now) = (&self.master.replica, Timestamp::now());
         let mut stale = BTreeMap::from_iter(
             records::tokens(&replica.local_state())
                 .into_iter()
@@ -109,14 +118,14 @@ impl MasterCloudControllerAdapter {
 #[tonic::async_trait]
 impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     fn context(&self) -> ReconcileContext {
-        let (state, now) = (self.shared.replica.local_state(), self.started.0 + self.started.1.elapsed());
-        ReconcileContext::new(&state, now, rand::random(), self.settings.clone())
+        let (state, now) = (self.master.replica.local_state(), self.started.0 + self.started.1.elapsed());
+        ReconcileContext::new(&state, now, rand::random(), self.master.settings.clone())
     }
 
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
         // Before it became leader, this master received no heartbeats of nodes connected to other masters.
         let all = self
-            .shared
+            .master
             .heartbeats
             .ages_ms()
             .into_iter()
@@ -127,12 +136,12 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     async fn members(&self) -> Vec<ObservedMasterHealth> {
         let (mut unresponsive, mut all) = (self.unresponsive_since.lock().await, Vec::new());
         let before = std::mem::take(&mut *unresponsive);
-        for info in self.shared.members() {
-            let (id, leads) = (info.id, info.id == self.shared.config.member_id);
-            if !leads && status::fetch_member_status(&self.shared, &info).await.is_none() {
+        for info in self.master.members.current() {
+            let (id, leads) = (info.id, info.id == self.master.members.own_id());
+            if !leads && self.master.members.status(&info).await.is_none() {
                 unresponsive.insert(id, before.get(&id).copied().unwrap_or_else(Instant::now));
             }
-            let voter = self.shared.consensus.members().iter().any(|one| one.member.id == id && one.voter);
+            let voter = self.master.consensus.members().iter().any(|one| one.member.id == id && one.voter);
             all.push(ObservedMasterHealth {
                 id,
                 name: info.name,
@@ -148,11 +157,8 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     async fn remove_member(&self, member: &ObservedMasterHealth) {
         tracing::warn!(name = member.name, silent = ?member.unresponsive_for, "removing a master that is dead, outdated or surplus");
         let done = match member.is_leader {
-            true => self.shared.consensus.transfer_leader(0).await.map_err(|error| error.to_string()),
-            false => ClusterAdminGrpcService(self.shared.clone())
-                .remove_member(member.id)
-                .await
-                .map_err(|status| status.message().to_owned()),
+            true => self.master.consensus.transfer_leader(0).await.map_err(|error| error.to_string()),
+            false => self.master.members.remove(member.id).await.map_err(|status| status.message().to_owned()),
         };
         if let Err(reason) = done {
             tracing::warn!(reason, "failed to remove the master; will retry");
@@ -162,9 +168,9 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     fn join_token(&self, owner: &str) -> JoinToken {
         // CAs that are in use always have a pin; a token without one would admit no machine.
         JoinToken::derive(
-            &self.shared.trust.signing_cas().keys_pem()[0],
+            &self.master.trust.signing_cas().keys_pem()[0],
             owner,
-            self.shared.trust.bundles().pin().unwrap_or_default(),
+            self.master.trust.bundles().pin().unwrap_or_default(),
         )
     }
 
@@ -175,7 +181,7 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     }
 
     async fn prune_joined_instances(&self, listed: BTreeSet<String>) {
-        if let Err(status) = join_checks::prune_joined_instances(&self.shared.replica, &listed, self.shared.now()).await
+        if let Err(status) = join_checks::prune_joined_instances(&self.master.replica, &listed, Timestamp::now()).await
         {
             tracing::warn!(why = status.message(), "failed to delete the records of ended instances");
         }

@@ -11,7 +11,7 @@
 //! leading changes ─▶ the token is cancelled and every loop awaited before the next term begins
 //! ```
 //!
-//! The leader's tasks that need the components of a running master, such as its keys, are listed in `tasks.rs`.
+//! The leader's tasks that need the components of a running master, such as its keys, are listed in `run.rs`.
 //!
 //! **Invariant:** the loops propose only on their own member and with their term, so a deposed leader writes nothing.
 //! They hold no state that a new leader would miss.
@@ -20,7 +20,7 @@
 //! loop.
 
 mod autoscaling;
-mod cloud_controller;
+pub(crate) mod cloud_controller;
 mod compaction;
 mod controllers;
 mod deferred_writes;
@@ -49,7 +49,6 @@ pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::{catch_panic, poll_in_place};
 pub use reachability::PodReachabilityTracker;
 pub use tasks::LeaderOnlyBackgroundTask;
-pub(crate) use tasks::all_tasks;
 
 use crate::ClusterStoreSizeLimits;
 
@@ -204,8 +203,13 @@ mod tests {
     async fn a_loop_that_panics_is_started_again_within_its_term() {
         let starts = std::sync::atomic::AtomicUsize::new(0);
         let run = |_, _, _| async { assert!(starts.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 2, "a bug") };
-        leader(memory::start()).supervise("test", 1, CancellationToken::new(), run).await;
+        let tasks = base::task::Tasks::new(&CancellationToken::new(), &base::health::Registry::<()>::default());
+        let replica = memory::start();
+        let before = replica.local_state().applied().index;
+
+        leader(replica.clone()).supervise(&tasks, "test", 1, &CancellationToken::new(), run).await;
         assert_eq!(starts.into_inner(), 3);
+        assert_eq!(replica.local_state().applied().index, before + 2, "a barrier precedes each restart");
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,8 +11,6 @@ use state::{Key, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
-/// Delay before a failed leader loop or task is restarted.
-pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Initial delay before an object that caused a panic is retried.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);

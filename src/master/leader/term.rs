@@ -1,22 +1,25 @@
 //! Starts the leader loops when this member begins to lead, restarts one that panics, and stops them when it no longer
 //! leads.
 
-use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use base::task::report_panic;
+use base::task::Supervisor;
 use control::controllers::ALL;
-use futures::FutureExt as _;
 use replica::Term;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::panic_isolation::RESTART_DELAY;
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
 
+/// Delay before all loops start again if one has returned while its term continues.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
 impl LeaderContext {
-    /// Runs the leader loops whenever this member leads, until `shutdown`. Returns when the last loop has stopped.
-    pub async fn run(self, shutdown: CancellationToken) {
+    /// Runs the leader loops whenever this member leads, until `tasks` stop. Returns when the last loop has stopped.
+    pub async fn run(self, tasks: Supervisor) {
+        let shutdown = tasks.stop_token();
         let mut leadership = self.replica.leadership();
         let mut last_term = None;
         let mut lapsed = None;
@@ -49,7 +52,7 @@ impl LeaderContext {
             }
             last_term = Some(term);
             let term_ended = shutdown.child_token();
-            let mut loops = self.start(term, &term_ended);
+            let mut loops = self.start(&tasks, term, &term_ended);
             let failed = tokio::select! {
                 () = shutdown.cancelled() => false,
                 _ = leadership.wait_for(|now| now.leading != Some(term)) => false,
@@ -72,6 +75,7 @@ impl LeaderContext {
                 continue;
             }
             // The term continues after a failure. A short delay keeps a failing loop from spinning.
+            tracing::warn!(term, "a leader loop ended while this member leads; restarting all leader loops");
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(RESTART_DELAY) => {}
@@ -83,7 +87,7 @@ impl LeaderContext {
         self.replica.leadership().borrow().leading == Some(term)
     }
 
-    fn start(&self, term: Term, term_ended: &CancellationToken) -> JoinSet<()> {
+    fn start(&self, tasks: &Supervisor, term: Term, term_ended: &CancellationToken) -> JoinSet<()> {
         tracing::info!(
             term,
             revision = self.replica.local_state().revision(),
@@ -92,30 +96,46 @@ impl LeaderContext {
         let mut loops = JoinSet::new();
         let controllers = |leader, term, term_ended| controllers::run(ALL, leader, term, term_ended);
         let autoscaling = |leader, term, _| autoscaling::run(leader, term);
-        loops.spawn(self.clone().supervise("controllers", term, term_ended.clone(), controllers));
-        loops.spawn(self.clone().supervise("scheduling", term, term_ended.clone(), scheduling::run));
-        loops.spawn(self.clone().supervise("autoscaling", term, term_ended.clone(), autoscaling));
-        loops.spawn(self.clone().supervise("nodes", term, term_ended.clone(), node_lifecycle::run));
-        loops.spawn(self.clone().supervise("history", term, term_ended.clone(), compaction::run));
-        loops.spawn(self.clone().supervise("quota", term, term_ended.clone(), quota::run));
+        loops.spawn(self.clone().supervise(tasks, "controllers", term, term_ended, controllers));
+        loops.spawn(self.clone().supervise(tasks, "scheduling", term, term_ended, scheduling::run));
+        loops.spawn(self.clone().supervise(tasks, "autoscaling", term, term_ended, autoscaling));
+        loops.spawn(self.clone().supervise(tasks, "nodes", term, term_ended, node_lifecycle::run));
+        loops.spawn(self.clone().supervise(tasks, "history", term, term_ended, compaction::run));
+        loops.spawn(self.clone().supervise(tasks, "quota", term, term_ended, quota::run));
         loops
     }
 
     /// Runs one leader loop, and restarts it after a panic while the other loops continue.
-    pub(super) async fn supervise<F: Future<Output = ()>>(
+    ///
+    /// A loop returns when it finds its term over, possibly before [`Self::run`] does, so that is not a failure.
+    pub(super) fn supervise<R, F>(
         self,
+        tasks: &Supervisor,
         name: &'static str,
         term: Term,
-        term_ended: CancellationToken,
-        run: impl Fn(Self, Term, CancellationToken) -> F,
-    ) {
-        while AssertUnwindSafe(run(self.clone(), term, term_ended.clone())).catch_unwind().await.is_err() {
-            report_panic("leader", name);
-            tokio::time::sleep(RESTART_DELAY).await;
-            // The loop's last proposals may still be applied, and must not be planned a second time.
-            if !self.commit_barrier(term).await {
-                return;
-            }
+        term_ended: &CancellationToken,
+        run: R,
+    ) -> impl Future<Output = ()> + Send + use<R, F>
+    where
+        R: Fn(Self, Term, CancellationToken) -> F + Send + Sync,
+        F: Future<Output = ()> + Send,
+    {
+        let tasks = tasks.clone();
+        let loop_ended = term_ended.child_token();
+
+        async move {
+            let has_started = AtomicBool::new(false);
+            let start = || async {
+                // The loop's last proposals may still be applied, and must not be planned a second time.
+                let is_restart = has_started.swap(true, Ordering::Relaxed);
+                if !is_restart || self.commit_barrier(term).await {
+                    run(self.clone(), term, loop_ended.clone()).await;
+                }
+
+                loop_ended.cancel();
+                std::future::pending::<()>().await;
+            };
+            loop_ended.run_until_cancelled(tasks.run_restarting(name, start)).await;
         }
     }
 }

@@ -13,9 +13,12 @@ use std::sync::Arc;
 
 use base::task;
 use bytes::Bytes;
+use control::registry::KindRegistry;
 use futures::future::BoxFuture;
 use http::StatusCode;
+use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use replica::ReplicatedStoreHandle;
 use serde_json::Value;
 use state::{Key, Revision, State};
 
@@ -23,7 +26,6 @@ use super::api::{ApiRequestError, InProcessApiClient};
 use super::claims::{self, ClaimScope};
 use super::error::{DocumentError, ManifestError};
 use super::parse::{Manifest, ManifestObject};
-use crate::context::MasterContext;
 use crate::storage::records;
 
 /// The characters that are escaped in a segment of a URL path.
@@ -61,7 +63,10 @@ struct ObjectAddress {
 
 /// The component that writes manifests through a master's API.
 pub(super) struct ManifestApplier {
-    pub shared: Arc<MasterContext>,
+    /// The name of this master.
+    pub master: String,
+    pub replica: ReplicatedStoreHandle,
+    pub kinds: Arc<KindRegistry>,
     pub api: InProcessApiClient,
 }
 
@@ -69,8 +74,8 @@ impl ManifestApplier {
     /// Makes the cluster match a manifest. Fails with the first error, or if a newer file supersedes it.
     pub fn sync<'a>(&'a self, file: &'a mut SyncedManifest) -> BoxFuture<'a, Result<(), ManifestError>> {
         Box::pin(async move {
-            let state = self.shared.replica.local_state();
-            claims::plan(&state, &self.shared.config.name, &file.manifest, ClaimScope::File, self.shared.now())?;
+            let state = self.replica.local_state();
+            claims::plan(&state, &self.master, &file.manifest, ClaimScope::File, Timestamp::now())?;
             let is_accepted = claims::is_accepted(&state, &file.manifest);
             drop(state);
             if !is_accepted && self.dry_run(&file.manifest, true).await? {
@@ -84,13 +89,12 @@ impl ManifestApplier {
     }
 
     async fn claim(&self, manifest: &Manifest, scope: ClaimScope) -> Result<(), ManifestError> {
-        let MasterContext { replica, config, .. } = &*self.shared;
         for _ in 0..MAX_CLAIM_ATTEMPTS {
-            let command = claims::plan(&replica.local_state(), &config.name, manifest, scope, self.shared.now())?;
+            let command = claims::plan(&self.replica.local_state(), &self.master, manifest, scope, Timestamp::now())?;
             if command.ops.is_empty() {
                 return Ok(());
             }
-            let outcome = records::propose(replica, command).await;
+            let outcome = records::propose(&self.replica, command).await;
             if outcome.map_err(|status| ManifestError::Claim(status.message().to_owned()))?.rejection.is_none() {
                 return Ok(());
             }
@@ -130,7 +134,7 @@ impl ManifestApplier {
     /// Validates the fields of an object by a dry run of creating it in a namespace that exists.
     async fn validate_elsewhere(&self, object: &ManifestObject) -> Result<(), DocumentError> {
         let address = self.locate(object, STAND_IN_NAMESPACE)?;
-        if self.shared.replica.local_state().get(&address.key).is_some() {
+        if self.replica.local_state().get(&address.key).is_some() {
             return Ok(());
         }
         match self.api.apply(&address.path, &object.json, true).await {
@@ -162,7 +166,7 @@ impl ManifestApplier {
         synced: &mut Option<Revision>,
     ) -> Result<bool, DocumentError> {
         let address = self.locate(object, &object.namespace)?;
-        if synced.is_some() && *synced == revision(&self.shared.replica.local_state(), &address.key) {
+        if synced.is_some() && *synced == revision(&self.replica.local_state(), &address.key) {
             return Ok(false);
         }
         *synced = self.revision_if_in_sync(object, &address).await?;
@@ -171,7 +175,7 @@ impl ManifestApplier {
         }
         // The claims were checked in the local state, which may lag, and another master may have taken the object
         // over since. The next sync reports that.
-        let current = self.shared.replica.read().await?;
+        let current = self.replica.read().await?;
         if !claims::applies(&current, object) {
             return Ok(false);
         }
@@ -188,7 +192,7 @@ impl ManifestApplier {
         address: &ObjectAddress,
     ) -> Result<Option<Revision>, ApiRequestError> {
         let desired = self.api.apply(&address.path, &object.json, true).await?;
-        let Some(revision) = revision(&self.shared.replica.local_state(), &address.key) else { return Ok(None) };
+        let Some(revision) = revision(&self.replica.local_state(), &address.key) else { return Ok(None) };
         let live = match self.api.get(&address.path).await {
             Err(ApiRequestError::Status { code: StatusCode::NOT_FOUND, .. }) => return Ok(None),
             live => live?,
@@ -199,7 +203,7 @@ impl ManifestApplier {
     /// Returns the address of an object, in `namespace` if its kind has one.
     fn locate(&self, object: &ManifestObject, namespace: &str) -> Result<ObjectAddress, DocumentError> {
         let ManifestObject { api_version, name, .. } = object;
-        let kinds = self.shared.settings.kind_registry.kinds(&self.shared.replica.local_state());
+        let kinds = self.kinds.kinds(&self.replica.local_state());
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version.as_str()));
         let kind = kinds
             .by_kind(group, &object.kind)

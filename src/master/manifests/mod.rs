@@ -21,16 +21,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::health::Registry;
 use base::{backoff, task};
+use control::registry::KindRegistry;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::api::InProcessApiClient;
 use self::apply::{ManifestApplier, SyncedManifest};
 use self::error::ManifestError;
 use self::folder::FileStamp;
-use crate::context::MasterContext;
+use crate::problem::Problem;
 
 /// Interval after which the objects of an unchanged file are checked for drift, in scans.
 const SCANS_PER_REPAIR: u32 = 10;
@@ -59,40 +63,60 @@ impl ManifestFolderConfig {
     }
 }
 
-/// The files of this master's manifests folder that cannot be applied, for `hactl cluster status`.
-#[derive(Debug, Default)]
-pub struct ManifestProblems(Mutex<Vec<String>>);
-
-impl ManifestProblems {
-    /// Returns the problems as phrases that follow the master's name.
-    pub fn get(&self) -> Vec<String> {
-        self.0.lock().clone()
+/// Publishes the files that cannot be applied, as phrases that follow the master's name.
+fn publish_problems(health: &Registry<Problem>, mut problems: Vec<String>) {
+    metrics::gauge!("hactl_manifest_files_failing").set(problems.len() as f64);
+    let unlisted = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
+    if unlisted > 0 {
+        problems.truncate(MAX_LISTED_PROBLEMS);
+        problems.push(format!("cannot apply {unlisted} more manifests: see its log"));
     }
 
-    fn set(&self, mut problems: Vec<String>) {
-        metrics::gauge!("hactl_manifest_files_failing").set(problems.len() as f64);
-        let unlisted = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
-        problems.truncate(MAX_LISTED_PROBLEMS);
-        problems.extend((unlisted > 0).then(|| format!("cannot apply {unlisted} more manifests: see its log")));
-        *self.0.lock() = problems;
+    // The subject of a condition is its line in the list, which keeps their order.
+    for line in 0..=MAX_LISTED_PROBLEMS {
+        let health = health.about(&format!("{line:02}"));
+        match problems.get(line) {
+            Some(problem) => health.raise(Problem::Manifests, "ApplyFailed", problem),
+            None => health.clear(Problem::Manifests),
+        }
     }
 }
 
-/// Keeps the folder applied through `router`, the master's API, until the future is dropped.
-pub(crate) fn run(
-    shared: Arc<MasterContext>,
-    router: axum::Router,
-    config: ManifestFolderConfig,
-) -> BoxFuture<'static, ()> {
-    let applier = ManifestApplier { shared, api: InProcessApiClient(router) };
-    let mut folder = ManifestFolder { applier, config, files: BTreeMap::new(), ignored: BTreeSet::new() };
+/// Applies this master's manifests folder.
+#[derive(Clone)]
+pub struct Syncer {
+    pub config: ManifestFolderConfig,
+    /// The name of this master.
+    pub master: String,
+    pub replica: ReplicatedStoreHandle,
+    pub kinds: Arc<KindRegistry>,
+    /// The master's API, through which objects are written.
+    pub api: axum::Router,
+    pub health: Registry<Problem>,
+    /// Cancelled when this master is quarantined, after which it applies nothing.
+    pub serving: CancellationToken,
+}
+
+impl Syncer {
+    /// Keeps the folder applied until the future is dropped.
+    pub async fn run(self) {
+        let Self { config, master, replica, kinds, api, health, serving } = self;
+        let applier = ManifestApplier { master, replica, kinds, api: InProcessApiClient(api) };
+        let folder = ManifestFolder { applier, config, health, files: BTreeMap::new(), ignored: BTreeSet::new() };
+
+        serving.run_until_cancelled(keep_applied(folder)).await;
+        std::future::pending().await
+    }
+}
+
+fn keep_applied(mut folder: ManifestFolder) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tracing::info!(dir = ?folder.config.dir, "watching the manifests folder");
-        folder.applier.shared.manifest_problems.set(Vec::new());
+        publish_problems(&folder.health, Vec::new());
         loop {
             folder.scan().await;
             // Without a leader the local state may be stale, and every file would fail.
-            let is_serving = folder.applier.shared.replica.leadership().borrow().serving;
+            let is_serving = folder.applier.replica.leadership().borrow().serving;
             if is_serving {
                 folder.sync_due_files().await;
                 folder.report().await;
@@ -133,6 +157,7 @@ impl TrackedFile {
 /// The state of the loop that applies the folder.
 struct ManifestFolder {
     applier: ManifestApplier,
+    health: Registry<Problem>,
     config: ManifestFolderConfig,
     /// The entries by their paths relative to the folder. The empty path is the folder itself.
     files: BTreeMap<PathBuf, TrackedFile>,
@@ -226,7 +251,7 @@ impl ManifestFolder {
 
     /// Publishes the failing files. Each new error is also logged and recorded as an Event.
     async fn report(&mut self) {
-        let (shared, mut problems) = (&self.applier.shared, Vec::new());
+        let mut problems = Vec::new();
         for (name, file) in &mut self.files {
             let path = self.config.dir.join(name);
             let is_new = file.error != file.logged_error;
@@ -238,8 +263,8 @@ impl ManifestFolder {
                 file.event_due = Some(Instant::now());
             }
             if file.event_due.take_if(|due| *due <= Instant::now()).is_some() {
-                let message = format!("master {} {problem}", shared.config.name);
-                let recorded = self.applier.api.record_event(&name.to_string_lossy(), &message, shared.now()).await;
+                let message = format!("master {} {problem}", self.applier.master);
+                let recorded = self.applier.api.record_event(&name.to_string_lossy(), &message, Timestamp::now()).await;
                 if let Err(error) = recorded {
                     tracing::debug!(%error, "failed to record the Event of a manifest");
                     file.event_due = Some(Instant::now() + self.config.scan_interval * SCANS_PER_REPAIR);
@@ -247,6 +272,6 @@ impl ManifestFolder {
             }
             problems.push(problem);
         }
-        shared.manifest_problems.set(problems);
+        publish_problems(&self.health, problems);
     }
 }

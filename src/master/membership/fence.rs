@@ -24,7 +24,7 @@ use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
 use tonic::Status;
 
-use crate::context::MasterContext;
+use crate::membership::addresses::MasterAddressList;
 use crate::{Config, Error};
 
 /// Base timeout for a member's status response. It is short, because masters that start together do not serve each
@@ -204,62 +204,75 @@ pub async fn wait_until_superseded(peers: &RaftPeerClientPool, config: &Config) 
     }
 }
 
-/// Runs the fencing checks until this master must stop, and returns the reason.
-pub async fn run(shared: Arc<MasterContext>) -> Error {
-    tokio::select! {
-        reason = wait_until_superseded(&shared.peers, &shared.config) => Error::Fenced(reason),
-        reason = watch_own_address(&shared) => Error::Invalid(reason),
-        never = check_epochs(&shared) => match never {},
-    }
+/// The checks of a running master.
+#[derive(Clone)]
+pub struct Fence {
+    pub config: Arc<Config>,
+    /// The random ID of this process.
+    pub incarnation: u64,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub peers: RaftPeerClientPool,
+    pub addresses: MasterAddressList,
 }
 
-/// Returns an error message once another process responds as this member at its address.
-async fn watch_own_address(shared: &MasterContext) -> String {
-    let config = &shared.config;
-    loop {
-        // The other members use the recorded address, even while this master requests a new one.
-        let own = shared.addresses.member(Some(config.member_id)).unwrap_or_else(|| config.member());
-        if has_duplicate_at(shared, &own.peer_address).await {
-            return duplicate_message(config, &own.peer_address);
+impl Fence {
+    /// Runs the fencing checks until this master must stop, and returns the reason.
+    pub async fn run(&self) -> Error {
+        tokio::select! {
+            reason = wait_until_superseded(&self.peers, &self.config) => Error::Fenced(reason),
+            reason = self.watch_own_address() => Error::Invalid(reason),
+            never = self.check_epochs() => match never {},
         }
-        tokio::time::sleep(DUPLICATE_CHECK_INTERVAL).await;
     }
-}
 
-/// Returns whether another process responds as this member at the peer address `address`.
-pub async fn has_duplicate_at(shared: &MasterContext, address: &str) -> bool {
-    let response =
-        request_status(shared.peers.client(shared.config.member_id, address, RaftPeerTrafficClass::General), address)
-            .await;
-    response.is_ok_and(|response| response.incarnation != shared.incarnation)
-}
-
-/// Detects a restored master at the address of an unresponsive member. It has a new member ID, so Raft's own calls fail
-/// in the TLS handshake and never learn its epoch; the remaining members could continue as a second cluster.
-async fn check_epochs(shared: &MasterContext) -> std::convert::Infallible {
-    let peers = &shared.peers;
-    loop {
-        tokio::time::sleep(EPOCH_CHECK_INTERVAL).await;
-        let is_silent = |id| {
-            id != shared.config.member_id && peers.since_last_contact(id).is_none_or(|ago| ago > EPOCH_CHECK_INTERVAL)
-        };
-        let silent =
-            shared.consensus.members().into_iter().map(|known| known.member).filter(|member| is_silent(member.id));
-        let checks = silent.map(|member| async move {
-            // Followers exchange no Raft traffic. Try the open connection first, which needs no handshake.
-            if request_status(
-                peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General),
-                &member.peer_address,
-            )
-            .await
-            .is_err()
-                && let Err(Some(status)) =
-                    request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
-            {
-                peers.record_rejection(&status);
+    /// Returns an error message once another process responds as this member at its address.
+    async fn watch_own_address(&self) -> String {
+        let config = &self.config;
+        loop {
+            // The other members use the recorded address, even while this master requests a new one.
+            let own = self.addresses.member(Some(config.member_id)).unwrap_or_else(|| config.member());
+            if self.has_duplicate_at(&own.peer_address).await {
+                return duplicate_message(config, &own.peer_address);
             }
-        });
-        futures::future::join_all(checks).await;
+            tokio::time::sleep(DUPLICATE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether another process responds as this member at the peer address `address`.
+    pub async fn has_duplicate_at(&self, address: &str) -> bool {
+        let response =
+            request_status(self.peers.client(self.config.member_id, address, RaftPeerTrafficClass::General), address)
+                .await;
+        response.is_ok_and(|response| response.incarnation != self.incarnation)
+    }
+
+    /// Detects a restored master at the address of an unresponsive member. It has a new member ID, so Raft's own calls
+    /// fail in the TLS handshake and never learn its epoch; the remaining members could continue as a second cluster.
+    async fn check_epochs(&self) -> std::convert::Infallible {
+        let peers = &self.peers;
+        loop {
+            tokio::time::sleep(EPOCH_CHECK_INTERVAL).await;
+            let is_silent = |id| {
+                id != self.config.member_id && peers.since_last_contact(id).is_none_or(|ago| ago > EPOCH_CHECK_INTERVAL)
+            };
+            let silent =
+                self.consensus.members().into_iter().map(|known| known.member).filter(|member| is_silent(member.id));
+            let checks = silent.map(|member| async move {
+                // Followers exchange no Raft traffic. Try the open connection first, which needs no handshake.
+                if request_status(
+                    peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General),
+                    &member.peer_address,
+                )
+                .await
+                .is_err()
+                    && let Err(Some(status)) =
+                        request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
+                {
+                    peers.record_rejection(&status);
+                }
+            });
+            futures::future::join_all(checks).await;
+        }
     }
 }
 

@@ -16,11 +16,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::health::Registry;
+use consensus::RaftMemberHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::MasterContext;
-use crate::status;
+use crate::membership::members::Members;
+use crate::problem::Problem;
+use crate::sessions::NodeSessionManager;
 
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -63,83 +66,89 @@ fn compare_hashes<'a>(
     }
 }
 
-/// Runs the hash check until `shutdown`. Cancels `serving` and quarantines this member if its state differs from the
-/// majority's.
-pub async fn run(shared: Arc<MasterContext>, serving: CancellationToken, shutdown: CancellationToken) {
-    metrics::gauge!("hactl_state_quarantined").set(0.0);
-    let mut ticker = tokio::time::interval(HASH_CHECK_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = ticker.tick() => {}
-        }
-        let Some(reason) = quarantine_reason(&shared).await else { continue };
-        // Watches and node sessions end and resume on another master.
-        serving.cancel();
-        shared.sessions.disconnect_all();
-        shared.consensus.quarantine(&reason).await;
-    }
+/// Compares this member's state with that of the others.
+#[derive(Clone)]
+pub struct Checker {
+    pub consensus: Arc<RaftMemberHandle>,
+    pub members: Members,
+    pub sessions: NodeSessionManager,
+    pub health: Registry<Problem>,
+    pub serving: CancellationToken,
 }
 
-/// Runs one hash check and returns the reason why this member must be quarantined, if it must.
-async fn quarantine_reason(shared: &MasterContext) -> Option<String> {
-    if let Some(reason) = shared.consensus.quarantined() {
-        // Repeat the quarantine, because this member may have become leader again.
-        return Some(reason);
-    }
-    let others: Vec<_> =
-        shared.addresses.members().into_iter().filter(|member| member.id != shared.config.member_id).collect();
-    let mut at = None;
-    for member in &others {
-        let Some(response) = status::fetch_member_status(shared, member).await else { continue };
-        let Some(own) = shared.consensus.hash_at(response.revision) else { continue };
-        let equal = format_hash(own) == response.state_hash;
-        let result = if equal { "equal" } else { "different" };
-        metrics::counter!("hactl_state_comparisons_total", "result" => result).increment(1);
-        if !equal {
-            at = Some((response.revision, format_hash(own)));
+impl Checker {
+    /// Runs the hash check until the future is dropped. Cancels `serving` and quarantines this member if its state
+    /// differs from the majority's.
+    pub async fn run(self) {
+        metrics::gauge!("hactl_state_quarantined").set(0.0);
+        let mut ticker = tokio::time::interval(HASH_CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            let Some(reason) = self.quarantine_reason().await else { continue };
+            // Watches and node sessions end and resume on another master.
+            self.serving.cancel();
+            self.sessions.disconnect_all();
+            self.consensus.quarantine(&reason).await;
         }
     }
-    let (revision, own) = at?;
-    let voters = shared.consensus.members().into_iter().filter(|member| member.voter);
-    let voters: Vec<u64> = voters.map(|member| member.member.id).collect();
-    let requested = others.iter().filter(|member| voters.contains(&member.id)).map(async |member| {
-        let response = status::fetch_member_status_at(shared, member, revision).await?;
-        (!response.state_hash_at.is_empty()).then(|| (member.name.clone(), response.state_hash_at))
-    });
-    let reported: Vec<_> = futures::future::join_all(requested).await.into_iter().flatten().collect();
-    match compare_hashes(&own, voters.contains(&shared.config.member_id), &reported, voters.len()) {
-        StateHashComparison::Minority { others, hash } => Some(format!(
-            "at revision {revision} its state differs from that of {} (hash {own}, there {hash}). This must never happen: keep \
-             its data dir and report it",
-            others.join(" and ")
-        )),
-        StateHashComparison::Majority { others } => {
-            tracing::error!(
-                revision,
-                "state hash mismatch: {} differ(s) from the majority, which includes this master",
-                others.join(", ")
-            );
-            None
-        }
-        StateHashComparison::NoMajority => {
-            report_mismatch(
-                shared,
-                format!(
-                    "has a state hash mismatch with another master at revision {revision} (hash {own}), and no majority is \
-                 available to resolve it: this is a bug. Keep all data dirs and report it; `hactl cluster snapshot restore` goes back \
-                 to one state"
-                ),
-            );
-            None
-        }
-    }
-}
 
-fn report_mismatch(shared: &MasterContext, problem: String) {
-    tracing::error!("this master {problem}");
-    shared.hash_mismatch.set(Some(problem));
+    /// Runs one hash check and returns the reason why this member must be quarantined, if it must.
+    async fn quarantine_reason(&self) -> Option<String> {
+        if let Some(reason) = self.consensus.quarantined() {
+            // Repeat the quarantine, because this member may have become leader again.
+            return Some(reason);
+        }
+        let others: Vec<_> =
+            self.members.cached().into_iter().filter(|member| member.id != self.members.own_id()).collect();
+        let mut at = None;
+        for member in &others {
+            let Some(response) = self.members.status(member).await else { continue };
+            let Some(own) = self.consensus.hash_at(response.revision) else { continue };
+            let equal = format_hash(own) == response.state_hash;
+            let result = if equal { "equal" } else { "different" };
+            metrics::counter!("hactl_state_comparisons_total", "result" => result).increment(1);
+            if !equal {
+                at = Some((response.revision, format_hash(own)));
+            }
+        }
+        let (revision, own) = at?;
+        let voters = self.consensus.members().into_iter().filter(|member| member.voter);
+        let voters: Vec<u64> = voters.map(|member| member.member.id).collect();
+        let requested = others.iter().filter(|member| voters.contains(&member.id)).map(async |member| {
+            let response = self.members.status_at(member, revision).await?;
+            (!response.state_hash_at.is_empty()).then(|| (member.name.clone(), response.state_hash_at))
+        });
+        let reported: Vec<_> = futures::future::join_all(requested).await.into_iter().flatten().collect();
+        match compare_hashes(&own, voters.contains(&self.members.own_id()), &reported, voters.len()) {
+            StateHashComparison::Minority { others, hash } => Some(format!(
+                "at revision {revision} its state differs from that of {} (hash {own}, there {hash}). This must never \
+                 happen: keep its data dir and report it",
+                others.join(" and ")
+            )),
+            StateHashComparison::Majority { others } => {
+                tracing::error!(
+                    revision,
+                    "state hash mismatch: {} differ(s) from the majority, which includes this master",
+                    others.join(", ")
+                );
+                None
+            }
+            StateHashComparison::NoMajority => {
+                self.report_mismatch(format!(
+                    "has a state hash mismatch with another master at revision {revision} (hash {own}), and no \
+                     majority is available to resolve it: this is a bug. Keep all data dirs and report it; `hactl \
+                     cluster snapshot restore` goes back to one state"
+                ));
+                None
+            }
+        }
+    }
+
+    fn report_mismatch(&self, problem: String) {
+        tracing::error!("this master {problem}");
+        self.health.raise(Problem::StateHash, "HashMismatch", problem);
+    }
 }
 
 #[cfg(test)]

@@ -12,9 +12,8 @@ use futures::future::BoxFuture;
 use replica::ReplicatedStoreHandle;
 use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
 
-use crate::context::MasterContext;
 use crate::storage::records;
-use crate::{status, upgrade};
+use crate::upgrade;
 
 /// Delay before the leader checks the state version again after an attempt to raise it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,10 +34,10 @@ pub struct StateVersionUpgrader {
 
 impl StateVersionUpgrader {
     /// Creates the upgrader of a running master.
-    pub(crate) fn new(shared: Arc<MasterContext>) -> Self {
-        let (replica, now) = (shared.replica.clone(), shared.now.clone());
-        let query_members = Box::new(move || query_supported_versions(shared.clone()).boxed());
-        Self { replica, newest: state::VERSION, query_members, now }
+    pub(crate) fn new(cluster: Arc<upgrade::LiveCluster>) -> Self {
+        let replica = cluster.replica.clone();
+        let query_members = Box::new(move || query_supported_versions(cluster.clone()).boxed());
+        Self { replica, newest: state::VERSION, query_members, now: Arc::new(jiff::Timestamp::now) }
     }
 
     /// Raises the state version whenever all members support a newer one. A leader task. The first check is immediate,
@@ -82,15 +81,14 @@ impl StateVersionUpgrader {
     }
 }
 
-async fn query_supported_versions(shared: Arc<MasterContext>) -> Vec<Option<u32>> {
-    let others = shared.addresses.members().into_iter().filter(|member| member.id != shared.config.member_id);
-    let shared = &shared;
-    let responses =
-        others.map(|member| async move { Some(status::fetch_member_status(shared, &member).await?.supported_version) });
+async fn query_supported_versions(cluster: Arc<upgrade::LiveCluster>) -> Vec<Option<u32>> {
+    let members = &cluster.members;
+    let others = members.cached().into_iter().filter(|member| member.id != members.own_id());
+    let responses = others.map(|member| async move { Some(members.status(&member).await?.supported_version) });
     let mut versions = futures::future::join_all(responses).await;
     // The skipped machines are asked only if they alone could prevent a change.
-    if common_version(&versions, state::VERSION) > Some(shared.replica.local_state().version()) {
-        versions.extend(upgrade::query_skipped_machines(shared.clone()).await);
+    if common_version(&versions, state::VERSION) > Some(cluster.replica.local_state().version()) {
+        versions.extend(cluster.query_skipped_machines().await);
     }
     versions
 }

@@ -12,7 +12,7 @@
 //! **Invariant:** a proxy is never sent an older state than it already has.
 
 mod budget;
-mod checks;
+pub(crate) mod checks;
 mod compile;
 mod groups;
 mod hosts;
@@ -24,20 +24,20 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::{Arc, Once};
 
-use base::task;
+use base::task::{self, Supervisor};
 use control::object::event::{self, EventSpec};
 use control::object::record;
-use control::{PreAdmissionWriteBatch, ReconcileContext};
+use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext};
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use state::{Key, Revision, State};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::context::MasterContext;
-use crate::grpc::node::NodeGrpcService;
-use crate::sessions::{NodeWriteRateLimitClass, StoreSizeQuotaTier};
+use crate::config::Config;
+use crate::grpc::require_node;
+use crate::sessions::{NodeSessionManager, NodeWriteRateLimitClass, StoreSizeQuotaTier};
 use compile::{NetworkObjectWarningEvent, ProxyNetworkConfigCompiler, ProxyNetworkConfigSnapshot};
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
@@ -56,8 +56,11 @@ struct ProxyNetworkConfigHistory {
 
 /// Compiles the network feed on this master and streams it to the connected proxies.
 pub struct ProxyNetworkConfigPublisher {
-    shared: Arc<MasterContext>,
-    shutdown: CancellationToken,
+    config: Arc<Config>,
+    replica: ReplicatedStoreHandle,
+    sessions: NodeSessionManager,
+    settings: Arc<ControllerAndAdmissionConfig>,
+    tasks: Supervisor,
     compiler_started: Once,
     /// The compiled feed versions. Watchers are notified only when items change.
     compiled: watch::Sender<ProxyNetworkConfigHistory>,
@@ -66,19 +69,32 @@ pub struct ProxyNetworkConfigPublisher {
 }
 
 /// The gRPC service through which node proxies follow the network feed and run health checks.
-pub struct ProxyConfigGrpcService(Arc<ProxyNetworkConfigPublisher>);
+pub struct ProxyConfigGrpcService {
+    feed: Arc<ProxyNetworkConfigPublisher>,
+    checker: checks::Checker,
+}
 
 impl ProxyConfigGrpcService {
     /// Creates the network service. The feed is compiled only once the first proxy connects.
-    pub fn new(shared: Arc<MasterContext>, shutdown: CancellationToken) -> Self {
-        let (compiled, progress) = Default::default();
-        Self(Arc::new(ProxyNetworkConfigPublisher {
-            shared,
-            shutdown,
+    pub fn new(
+        config: Arc<Config>,
+        replica: ReplicatedStoreHandle,
+        sessions: NodeSessionManager,
+        settings: Arc<ControllerAndAdmissionConfig>,
+        tasks: Supervisor,
+        checker: checks::Checker,
+    ) -> Self {
+        let feed = Arc::new(ProxyNetworkConfigPublisher {
+            config,
+            replica,
+            sessions,
+            settings,
+            tasks,
             compiler_started: Once::new(),
-            compiled,
-            progress,
-        }))
+            compiled: watch::Sender::default(),
+            progress: watch::Sender::default(),
+        });
+        Self { feed, checker }
     }
 }
 
@@ -90,21 +106,20 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
         &self,
         request: Request<Streaming<pb::ProxyReport>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        let feed = self.0.clone();
-        let (node, uid) = NodeGrpcService(feed.shared.clone()).require_node(&request)?;
+        let feed = self.feed.clone();
+        let (node, uid) = require_node(&request, &feed.config.cluster_id)?;
         let mut up = request.into_inner();
         let proxy_version = up.message().await?.and_then(|first| first.resume).unwrap_or_default();
-        if proxy_version.epoch > feed.shared.config.epoch {
+        if proxy_version.epoch > feed.config.epoch {
             return Err(Status::failed_precondition("this master's epoch was superseded by a recovery"));
         }
-        let disconnect = feed.shared.sessions.disconnect_token();
-        let state = feed.shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let disconnect = feed.sessions.disconnect_token();
+        let state = feed.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         crate::sessions::check_node(&state, &node, &uid)?;
-        feed.compiler_started
-            .call_once(|| drop(tokio::spawn(feed.shutdown.clone().run_until_cancelled_owned(feed.clone().compile()))));
+        feed.compiler_started.call_once(|| feed.start_compiler());
         let (down, updates) = mpsc::channel(1);
         let (min_revision, requested) = watch::channel(state.revision());
-        let bytes_are_read = watch::Sender::new(feed.shared.sessions.are_traffic_bytes_read());
+        let bytes_are_read = watch::Sender::new(feed.sessions.are_traffic_bytes_read());
         task::spawn("proxy-connection", async move {
             tokio::select! {
                 () = disconnect.cancelled() => {}
@@ -116,22 +131,31 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
     }
 
     async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckResponse>, Status> {
-        let shared = &self.0.shared;
-        let (node, uid) = NodeGrpcService(shared.clone()).require_node(&request)?;
-        crate::sessions::check_node(&shared.replica.local_state(), &node, &uid)?;
-        Ok(Response::new(checks::check(shared, &node, request.into_inner()).await))
+        let feed = &self.feed;
+        let (node, uid) = require_node(&request, &feed.config.cluster_id)?;
+        crate::sessions::check_node(&feed.replica.local_state(), &node, &uid)?;
+        Ok(Response::new(self.checker.check(&node, request.into_inner()).await))
     }
 }
 
 impl ProxyNetworkConfigPublisher {
-    async fn compile(self: Arc<Self>) {
-        let mut applied = self.shared.replica.applied_rate_limited();
-        let settings = self.shared.settings.clone();
-        let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
+    fn start_compiler(self: &Arc<Self>) {
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
-        tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));
+        let feed = self.clone();
+        self.tasks.restarting("network-compiler", move || feed.clone().compile(warnings.clone()));
+
+        // The queue outlives a restart of its reader.
+        let queued = Arc::new(Mutex::new(queued));
+        let feed = self.clone();
+        self.tasks.restarting("network-events", move || feed.clone().write_events(queued.clone()));
+    }
+
+    async fn compile(self: Arc<Self>, warnings: mpsc::Sender<NetworkObjectWarningEvent>) {
+        let mut applied = self.replica.applied_rate_limited();
+        let settings = self.settings.clone();
+        let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
         loop {
-            let (state, settings) = (self.shared.replica.local_state(), settings.clone());
+            let (state, settings) = (self.replica.local_state(), settings.clone());
             let quiet = |since| state.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
             match &mut cached_compiler {
                 Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
@@ -163,15 +187,16 @@ impl ProxyNetworkConfigPublisher {
     }
 
     /// Writes the compiler's warnings. Equal warnings of several masters become one Event.
-    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<NetworkObjectWarningEvent>) {
+    async fn write_events(self: Arc<Self>, warnings: Arc<Mutex<mpsc::Receiver<NetworkObjectWarningEvent>>>) {
+        let mut warnings = warnings.lock().await;
         while let Some(NetworkObjectWarningEvent { key, reason, message }) = warnings.recv().await {
-            let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
+            let (state, mut cx) = (self.replica.local_state(), self.sessions.context());
             let event = task::blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
                 event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
             });
             if let Ok(Some(event)) = task::catch_panic("network", "event", event).await
-                && let Err(error) = self.shared.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
+                && let Err(error) = self.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
@@ -209,7 +234,7 @@ impl ProxyNetworkConfigPublisher {
                 let compiled = compiled.borrow_and_update();
                 (compiled.revision, compiled.versions.front()?.clone())
             };
-            let position = Some(pb::FeedPosition { epoch: self.shared.config.epoch, revision, digest: items.digest });
+            let position = Some(pb::FeedPosition { epoch: self.config.epoch, revision, digest: items.digest });
             let bytes_are_unread = !*bytes_are_read.borrow_and_update();
             permit.send(Ok(pb::FeedUpdate {
                 position,
@@ -238,7 +263,7 @@ impl ProxyNetworkConfigPublisher {
         min_revision: &watch::Sender<Revision>,
         bytes_are_read: &watch::Sender<bool>,
     ) -> Option<()> {
-        let MasterContext { replica, sessions, .. } = &*self.shared;
+        let Self { replica, sessions, .. } = self;
         // The proxy sends its key once. It is checked at every report, because the Node may not be able to have it yet.
         let mut wireguard_key = String::new();
         loop {

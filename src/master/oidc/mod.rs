@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use apiserver::{OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens};
 use arc_swap::ArcSwap;
+use base::health::Registry;
 use base::task;
 use control::auth::oidc::{AuthenticationConfigError, JwtAuthenticator, parse_authentication_config};
 use control::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
@@ -32,7 +33,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
-use crate::context::MasterBackgroundTaskProblem;
+use crate::problem::Problem;
 
 /// Interval at which the configuration file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -109,8 +110,7 @@ enum ConsoleClientError {
 pub struct MasterOidcAuthenticator {
     config: OidcConfig,
     loaded: ArcSwap<LoadedConfiguration>,
-    /// The reason why the file on disk is not the one in use.
-    reload_failure: MasterBackgroundTaskProblem,
+    health: Registry<Problem>,
     token_requests: Semaphore,
 }
 
@@ -122,7 +122,7 @@ impl MasterOidcAuthenticator {
     ///
     /// # Errors
     /// Fails if a file cannot be read, or names the invalid fields of the configuration.
-    pub fn load(config: OidcConfig) -> Result<Self, Error> {
+    pub fn load(config: OidcConfig, health: Registry<Problem>) -> Result<Self, Error> {
         let invalid = |setting: &str, path: &Path, error: &dyn std::error::Error| {
             Error::Invalid(format!("{setting} {}: {error}", path.display()))
         };
@@ -136,22 +136,25 @@ impl MasterOidcAuthenticator {
         }
 
         let setting = "authentication-config";
-        let reload_failure = MasterBackgroundTaskProblem::default();
+        let mut failure = None;
         let loaded = match read_file(&config.path) {
             Ok(text) => LoadedConfiguration::new(text, &[]).map_err(|error| invalid(setting, &config.path, &error))?,
             Err(error @ trusted_path::Error::Untrusted(_)) => {
                 tracing::error!(%error, "ignoring {setting}");
-                reload_failure.set(Some(error.to_string()));
+                failure = Some(error.to_string());
                 LoadedConfiguration { text: String::new(), issuers: Vec::new() }
             }
             Err(error) => return Err(invalid(setting, &config.path, &error)),
         };
-        Ok(Self {
+
+        let authenticator = Self {
             config,
             loaded: ArcSwap::from_pointee(loaded),
-            reload_failure,
+            health,
             token_requests: Semaphore::new(MAX_TOKEN_REQUESTS),
-        })
+        };
+        authenticator.set_load_failure(failure.as_deref());
+        Ok(authenticator)
     }
 
     /// Reloads the file when it changes, and runs one task for each provider. Dropping the future stops them.
@@ -193,20 +196,28 @@ impl MasterOidcAuthenticator {
             },
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = failure.as_ref().filter(|_| failure != self.reload_failure.get()) {
+
+        let before = self.health.current().get(Problem::AuthenticationConfig);
+        self.set_load_failure(failure.as_deref());
+        if let Some(error) = failure
+            && before != self.health.current().get(Problem::AuthenticationConfig)
+        {
             tracing::error!(error, "failed to reload authentication-config; the previous version stays in use");
         }
-        self.reload_failure.set(failure);
     }
 
-    /// Returns the problems for `hactl cluster status`, as phrases that follow the master's name.
+    /// Reports why the file on disk is not the one in use; `None` if it is.
+    fn set_load_failure(&self, failure: Option<&str>) {
+        let Some(error) = failure else { return self.health.clear(Problem::AuthenticationConfig) };
+        let path = self.config.path.display();
+        let effect = if self.loaded.load().text.is_empty() { "ignores" } else { "uses the previous version of" };
+        let message = format!("{effect} {path} until the file is corrected: {error}");
+        self.health.raise(Problem::AuthenticationConfig, "LoadFailed", message);
+    }
+
+    /// Returns the problems of the configuration in use, as phrases that follow the master's name.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        if let Some(error) = self.reload_failure.get() {
-            let path = self.config.path.display();
-            let effect = if self.loaded.load().text.is_empty() { "ignores" } else { "uses the previous version of" };
-            problems.push(format!("{effect} {path} until the file is corrected: {error}"));
-        }
         for issuer in &self.loaded.load().issuers {
             let Some(error) = issuer.provider.failure() else { continue };
             problems.push(format!(

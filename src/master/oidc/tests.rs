@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use apiserver::{OidcAuthenticator, OidcLoginError, OidcLoginRequest};
 use axum::body::Body;
+use base::health::Registry;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use control::auth::oidc::JwtIssuer;
@@ -196,7 +197,8 @@ impl FakeProvider {
             client_secret_file: Some(secret),
             scopes: vec!["email".to_owned(), "openid".to_owned()],
         };
-        let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: Some(console) }).expect("valid");
+        let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: Some(console) }, Registry::default())
+            .expect("valid");
         Self { url, state, oidc: Arc::new(oidc), server, _dir: dir }
     }
 
@@ -223,7 +225,7 @@ impl FakeProvider {
 
     #[track_caller]
     fn assert_problem(&self, expected: &str) {
-        let problems = self.oidc.problems();
+        let problems = all_problems(&self.oidc);
         assert!(problems.iter().any(|problem| problem.contains(expected)), "{problems:?}");
     }
 }
@@ -262,11 +264,14 @@ async fn an_invalid_file_or_provider_is_reported() {
         provider.edit_file(from, to);
         provider.assert_problem(field);
         assert!(provider.user(&key).await.is_some(), "the previous file stays in use");
-        let error = MasterOidcAuthenticator::load(provider.oidc.config.clone()).err().expect(field).to_string();
+        let error = MasterOidcAuthenticator::load(provider.oidc.config.clone(), Registry::default())
+            .err()
+            .expect(field)
+            .to_string();
         assert!(error.starts_with("authentication-config /") && error.contains(field), "{error}");
         std::fs::write(&provider.oidc.config.path, &provider.oidc.loaded.load().text).expect("written");
         provider.oidc.reload();
-        assert_eq!(provider.oidc.problems(), Vec::<String>::new());
+        assert_eq!(all_problems(&provider.oidc), Vec::<String>::new());
     }
 
     let discovery = "/.well-known/openid-configuration";
@@ -340,13 +345,20 @@ fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_correc
     chmod(&path, 0o600);
     chmod(dir.path(), 0o777);
 
-    let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: None }).expect("the master starts");
+    let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: None }, Registry::default())
+        .expect("the master starts");
     oidc.reload();
     assert!(oidc.issuer("https://issuer.example").is_none());
-    assert!(oidc.problems().concat().contains("other than root"));
+    assert!(all_problems(&oidc).concat().contains("other than root"));
 
     chmod(dir.path(), 0o700);
     oidc.reload();
     assert!(oidc.issuer("https://issuer.example").is_some());
-    assert!(oidc.problems().is_empty());
+    assert!(all_problems(&oidc).is_empty());
+}
+
+/// Returns what the status shows about `oidc`.
+fn all_problems(oidc: &MasterOidcAuthenticator) -> Vec<String> {
+    let raised = oidc.health.current();
+    raised.iter().map(|(_, condition)| condition.message.clone()).chain(oidc.problems()).collect()
 }

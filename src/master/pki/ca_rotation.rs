@@ -17,18 +17,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::task;
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::files::NextOrPreviousCa;
-use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect};
+use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect, unix_now};
 use state::State;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use crate::context::MasterContext;
-use crate::pki::rotation_state::KeyRotationProgressReporter;
-use crate::pki::trust::CaRotationKeySet;
-use crate::status;
+use crate::config::Config;
+use crate::membership::members::Members;
+use crate::pki::rotation_state::{KeyRotationLock, KeyRotationProgressReporter};
+use crate::pki::trust::{CaRotationKeySet, MasterCertificateManager};
+use crate::sessions::NodeSessionManager;
+use crate::status::{self, Reporter};
 use crate::storage::records;
 
 /// Timeout for all masters and nodes to complete one step of a CA rotation.
@@ -66,14 +70,14 @@ impl CaRotationStage {
     }
 
     /// Returns the rotation stage that this master's files represent.
-    fn local(shared: &MasterContext) -> Result<Self, PkiError> {
-        let issuers = shared.trust.signing_cas();
+    fn local(trust: &MasterCertificateManager) -> Result<Self, PkiError> {
+        let issuers = trust.signing_cas();
         Self::new(CaRotationKeySet {
             bundles: issuers.bundles(),
             // Next keys that are already the signing keys were left behind by a crash.
-            next: shared.trust.other_keys(NextOrPreviousCa::Next)?.filter(|next| *next != issuers.keys_pem()),
+            next: trust.other_keys(NextOrPreviousCa::Next)?.filter(|next| *next != issuers.keys_pem()),
             keys: issuers.keys_pem(),
-            previous: shared.trust.other_keys(NextOrPreviousCa::Previous)?,
+            previous: trust.other_keys(NextOrPreviousCa::Previous)?,
         })
     }
 
@@ -95,147 +99,272 @@ impl CaRotationStage {
     }
 }
 
-/// Creates new CAs, distributes them and switches signing to them.
-///
-/// # Errors
-/// Fails if a master or node does not complete a step or this member loses leadership. Calling it again resumes the
-/// rotation.
-pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
-    let current = shared.trust.signing_cas();
-    let mut stage = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
-    // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
-    if stage.generations.next.is_none() && stage.generations.previous.is_none() {
-        check_all_up_to_date(shared, &stage).await?;
-        let cluster_id = &shared.config.cluster_id;
-        let created = CertificateAuthorities::create(cluster_id, &shared.config.lifetimes, shared.unix_now())
-            .map_err(|e| internal(&e))?;
-        let bundles = current.bundles().union(&created.bundles()).map_err(|error| internal(&error))?;
-        let next = Some(created.keys_pem());
-        stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: current.keys_pem(), next, previous: None })
-            .map_err(|error| internal(&error))?;
-        progress.report("created new CAs".to_owned()).await;
-    }
-    if let Some(next) = stage.generations.next.clone() {
-        roll_out(shared, progress, &stage).await?;
-        progress.report("all masters and nodes trust the new CAs".to_owned()).await;
-        let CaRotationKeySet { bundles, keys: previous, .. } = stage.generations;
-        stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: next, next: None, previous: Some(previous) })
-            .map_err(|error| internal(&error))?;
-    }
-    roll_out(shared, progress, &stage).await?;
-    progress.report("the new CAs sign; masters and nodes have new certificates".to_owned()).await;
-    Ok(())
+/// Rotates and distributes the CAs, and renews the certificates that they sign.
+#[derive(Clone)]
+pub struct Authorities {
+    pub config: Arc<Config>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub reporter: Arc<Reporter>,
+    pub sessions: NodeSessionManager,
+    pub trust: Arc<MasterCertificateManager>,
+    pub rotation_lock: KeyRotationLock,
 }
 
-/// Completes a CA rotation by dropping the previous CAs.
-///
-/// # Errors
-/// Fails in the same cases as `rotate`, and if no rotation is ready to be completed.
-pub async fn finish(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
-    let current = shared.trust.signing_cas();
-    let stage = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
-    if stage.generations.next.is_some() {
-        return Err(Status::failed_precondition(
-            "the new CAs do not sign yet; run `hactl cluster certs rotate-issuers` again to resume",
-        ));
+impl Authorities {
+    /// Periodically sends the current CAs to members that lack them, such as one that joined during a rotation. A
+    /// leader task.
+    pub async fn run(self) {
+        loop {
+            tokio::time::sleep(RESYNC_INTERVAL).await;
+            if self.rotation_lock.is_in_progress() {
+                continue;
+            }
+            if let Err(status) = self.sync_members().await {
+                tracing::warn!(message = status.message(), "failed to sync the CAs to all masters");
+            }
+        }
     }
-    if !current.are_rotating() && find_outdated(shared, &stage).await.is_empty() {
-        return Err(Status::failed_precondition(
-            "there is only one generation of CAs: start with `hactl cluster certs rotate-issuers`",
-        ));
-    }
-    if current.are_rotating() {
-        roll_out(shared, progress, &stage).await?;
-    }
-    let final_stage = CaRotationKeySet {
-        bundles: current.signing_certificates(),
-        keys: current.keys_pem(),
-        next: None,
-        previous: None,
-    };
-    let final_stage = CaRotationStage::new(final_stage).map_err(|error| internal(&error))?;
-    roll_out(shared, progress, &final_stage).await?;
-    progress.report("dropped the previous CAs".to_owned()).await;
-    Ok(())
-}
 
-/// Checks that every master and node has reached `stage` before a new rotation starts.
-async fn check_all_up_to_date(shared: &MasterContext, stage: &CaRotationStage) -> Result<(), Status> {
-    let behind = find_outdated(shared, stage).await;
-    if behind.is_empty() {
-        return Ok(());
+    /// Creates new CAs, distributes them and switches signing to them.
+    ///
+    /// # Errors
+    /// Fails if a master or node does not complete a step or this member loses leadership. Calling it again resumes the
+    /// rotation.
+    pub async fn rotate(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+        let current = self.trust.signing_cas();
+        let mut stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
+        // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
+        if stage.generations.next.is_none() && stage.generations.previous.is_none() {
+            self.check_all_up_to_date(&stage).await?;
+            let cluster_id = &self.config.cluster_id;
+            let created = CertificateAuthorities::create(cluster_id, &self.config.lifetimes, unix_now())
+                .map_err(|e| internal(&e))?;
+            let bundles = current.bundles().union(&created.bundles()).map_err(|error| internal(&error))?;
+            let next = Some(created.keys_pem());
+            stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: current.keys_pem(), next, previous: None })
+                .map_err(|error| internal(&error))?;
+            progress.report("created new CAs".to_owned()).await;
+        }
+        if let Some(next) = stage.generations.next.clone() {
+            self.roll_out(progress, &stage).await?;
+            progress.report("all masters and nodes trust the new CAs".to_owned()).await;
+            let CaRotationKeySet { bundles, keys: previous, .. } = stage.generations;
+            stage =
+                CaRotationStage::new(CaRotationKeySet { bundles, keys: next, next: None, previous: Some(previous) })
+                    .map_err(|error| internal(&error))?;
+        }
+        self.roll_out(progress, &stage).await?;
+        progress.report("the new CAs sign; masters and nodes have new certificates".to_owned()).await;
+        Ok(())
     }
-    Err(Status::failed_precondition(format!(
-        "nothing was changed, because all masters and nodes must be up to date: {}",
-        reasons(&behind)
-    )))
+
+    /// Completes a CA rotation by dropping the previous CAs.
+    ///
+    /// # Errors
+    /// Fails in the same cases as `rotate`, and if no rotation is ready to be completed.
+    pub async fn finish(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+        let current = self.trust.signing_cas();
+        let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
+        if stage.generations.next.is_some() {
+            return Err(Status::failed_precondition(
+                "the new CAs do not sign yet; run `hactl cluster certs rotate-issuers` again to resume",
+            ));
+        }
+        if !current.are_rotating() && self.find_outdated(&stage).await.is_empty() {
+            return Err(Status::failed_precondition(
+                "there is only one generation of CAs: start with `hactl cluster certs rotate-issuers`",
+            ));
+        }
+        if current.are_rotating() {
+            self.roll_out(progress, &stage).await?;
+        }
+        let final_stage = CaRotationKeySet {
+            bundles: current.signing_certificates(),
+            keys: current.keys_pem(),
+            next: None,
+            previous: None,
+        };
+        let final_stage = CaRotationStage::new(final_stage).map_err(|error| internal(&error))?;
+        self.roll_out(progress, &final_stage).await?;
+        progress.report("dropped the previous CAs".to_owned()).await;
+        Ok(())
+    }
+
+    /// Checks that every master and node has reached `stage` before a new rotation starts.
+    async fn check_all_up_to_date(&self, stage: &CaRotationStage) -> Result<(), Status> {
+        let behind = self.find_outdated(stage).await;
+        if behind.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "nothing was changed, because all masters and nodes must be up to date: {}",
+            reasons(&behind)
+        )))
+    }
+
+    /// Installs a rotation stage on all masters, and waits until all masters and nodes report it.
+    async fn roll_out(&self, progress: &KeyRotationProgressReporter, stage: &CaRotationStage) -> Result<(), Status> {
+        let since = Instant::now();
+        let mut last_reported = String::new();
+        records::set_active_cas(&self.replica, &stage.trust, &stage.signs_with, Timestamp::now()).await?;
+        loop {
+            if self.replica.leadership().borrow().leading.is_none() {
+                return Err(Status::unavailable(
+                    "this master is no longer the leader; run the same command again to resume",
+                ));
+            }
+            for member in self.members.cached() {
+                self.install(&member, stage).await.unwrap_or_else(|status| {
+                    tracing::warn!(
+                        member = member.name,
+                        message = status.message(),
+                        "failed to install the CAs on a master; will retry"
+                    );
+                });
+            }
+            let behind = self.find_outdated(stage).await;
+            if behind.is_empty() {
+                return Ok(());
+            }
+            let reasons = reasons(&behind);
+            if since.elapsed() > STEP_TIMEOUT {
+                return Err(Status::failed_precondition(format!(
+                    "the rotation timed out: {reasons}. Start, repair or remove them (`hactl cluster remove`, `kubectl \
+                     delete node`); then run the same command again to resume"
+                )));
+            }
+            if reasons != last_reported {
+                progress.report(format!("waiting: {reasons}")).await;
+                last_reported = reasons;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the masters and nodes that have not reached a rotation stage, each with the reason.
+    async fn find_outdated(&self, stage: &CaRotationStage) -> BTreeMap<String, &'static str> {
+        let mut behind = BTreeMap::new();
+        for member in self.members.cached() {
+            let last_reported = if member.id == self.members.own_id() {
+                Some(self.reporter.local_status().await)
+            } else {
+                self.members.status(&member).await
+            };
+            let name = format!("master {}", member.name);
+            match last_reported {
+                None => drop(behind.insert(name, "does not respond")),
+                Some(status) if !stage.is_installed_on(&status) => drop(behind.insert(name, "has different CAs")),
+                Some(_) => {}
+            }
+        }
+        behind.extend(outdated_nodes(&self.replica.local_state(), stage));
+        behind
+    }
+
+    async fn install(&self, member: &pb::MemberInfo, stage: &CaRotationStage) -> Result<(), Status> {
+        if member.id == self.members.own_id() {
+            return self.install_locally(stage.request()?).await;
+        }
+        let mut request = Request::new(stage.request()?);
+        request.set_timeout(CALL_TIMEOUT);
+        let mut client = self.members.client(member, RaftPeerTrafficClass::General);
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.install_issuers(request)).await;
+        response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
+        Ok(())
+    }
+
+    /// Installs the CAs sent by the leader on this master, unless they are already installed.
+    ///
+    /// # Errors
+    /// Fails if the keys are invalid or cannot be written.
+    pub async fn install_locally(&self, request: pb::InstallIssuersRequest) -> Result<(), Status> {
+        let keys = |json: &[u8]| -> Result<[String; 3], Status> {
+            serde_json::from_slice(json).map_err(|_| Status::invalid_argument("the CA keys are invalid"))
+        };
+        let bundles = CaBundles {
+            peer: request.peer_issuer_pem,
+            node: request.node_issuer_pem,
+            client: request.client_issuer_pem,
+        };
+        let other = |json: &[u8]| if json.is_empty() { Ok(None) } else { keys(json).map(Some) };
+        let generations = CaRotationKeySet {
+            bundles,
+            keys: keys(&request.master_secrets)?,
+            next: other(&request.next_secrets)?,
+            previous: other(&request.previous_secrets)?,
+        };
+        let own = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
+        let requested = CaRotationStage::new(generations).map_err(|error| internal(&error))?;
+        let same = |a: &CaRotationKeySet, b: &CaRotationKeySet| a.next == b.next && a.previous == b.previous;
+        if own.trust == requested.trust
+            && own.signs_with == requested.signs_with
+            && same(&own.generations, &requested.generations)
+        {
+            return Ok(());
+        }
+        let (trust, now, generations) = (self.trust.clone(), unix_now(), requested.generations);
+        let installed = task::blocking(move || trust.install(&generations, now));
+        let installed = task::catch_panic("certificates", "install", installed).await;
+        installed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
+        tracing::info!(
+            trust = requested.trust,
+            signs_with = requested.signs_with,
+            "installed new certificate authorities"
+        );
+        Ok(())
+    }
+
+    /// Makes a master renew its certificates now, and returns the names of the nodes connected to it, which also renew
+    /// theirs.
+    ///
+    /// # Errors
+    /// Fails if the master does not respond or cannot renew.
+    pub async fn renew(&self, member: &pb::MemberInfo) -> Result<Vec<String>, Status> {
+        if member.id == self.members.own_id() {
+            return self.renew_locally().await;
+        }
+        let mut request = Request::new(pb::RenewOwnRequest {});
+        request.set_timeout(CALL_TIMEOUT);
+        let mut client = self.members.client(member, RaftPeerTrafficClass::General);
+        let response = tokio::time::timeout(CALL_TIMEOUT, client.renew_own(request)).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner().nodes)
+    }
+
+    /// Renews this master's certificates now, and returns the names of the nodes connected to it.
+    ///
+    /// # Errors
+    /// Fails if the certificates cannot be written.
+    pub async fn renew_locally(&self) -> Result<Vec<String>, Status> {
+        let (trust, now) = (self.trust.clone(), unix_now());
+        let renewed = task::blocking(move || trust.renew_all(now));
+        let renewed = task::catch_panic("certificates", "renew", renewed).await;
+        renewed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
+        Ok(self.sessions.nodes())
+    }
+
+    async fn sync_members(&self) -> Result<(), Status> {
+        // Before the first rotation there is nothing that a member could lack.
+        let Some((trust, signs_with)) = records::active_cas(&self.replica.local_state()) else { return Ok(()) };
+        let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
+        if stage.trust != trust || stage.signs_with != signs_with {
+            return Err(Status::failed_precondition(
+                "the leader lacks the current CAs: transfer leadership (`hactl cluster transfer-leadership`)",
+            ));
+        }
+        for member in self.members.cached() {
+            let last_reported =
+                if member.id == self.members.own_id() { None } else { self.members.status(&member).await };
+            if last_reported.is_some_and(|status| !stage.is_installed_on(&status)) {
+                self.install(&member, &stage).await?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn reasons(behind: &BTreeMap<String, &'static str>) -> String {
     behind.iter().map(|(who, reason)| format!("{who} {reason}")).collect::<Vec<_>>().join("; ")
-}
-
-/// Installs a rotation stage on all masters, and waits until all masters and nodes report it.
-async fn roll_out(
-    shared: &MasterContext,
-    progress: &KeyRotationProgressReporter,
-    stage: &CaRotationStage,
-) -> Result<(), Status> {
-    let since = Instant::now();
-    let mut last_reported = String::new();
-    records::set_active_cas(&shared.replica, &stage.trust, &stage.signs_with, shared.now()).await?;
-    loop {
-        if shared.replica.leadership().borrow().leading.is_none() {
-            return Err(Status::unavailable(
-                "this master is no longer the leader; run the same command again to resume",
-            ));
-        }
-        for member in shared.addresses.members() {
-            install(shared, &member, stage).await.unwrap_or_else(|status| {
-                tracing::warn!(
-                    member = member.name,
-                    message = status.message(),
-                    "failed to install the CAs on a master; will retry"
-                );
-            });
-        }
-        let behind = find_outdated(shared, stage).await;
-        if behind.is_empty() {
-            return Ok(());
-        }
-        let reasons = reasons(&behind);
-        if since.elapsed() > STEP_TIMEOUT {
-            return Err(Status::failed_precondition(format!(
-                "the rotation timed out: {reasons}. Start, repair or remove them (`hactl cluster remove`, `kubectl delete \
-                 node`); then run the same command again to resume"
-            )));
-        }
-        if reasons != last_reported {
-            progress.report(format!("waiting: {reasons}")).await;
-            last_reported = reasons;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the masters and nodes that have not reached a rotation stage, each with the reason.
-async fn find_outdated(shared: &MasterContext, stage: &CaRotationStage) -> BTreeMap<String, &'static str> {
-    let mut behind = BTreeMap::new();
-    for member in shared.addresses.members() {
-        let last_reported = if member.id == shared.config.member_id {
-            Some(status::local_status(shared).await)
-        } else {
-            status::fetch_member_status(shared, &member).await
-        };
-        let name = format!("master {}", member.name);
-        match last_reported {
-            None => drop(behind.insert(name, "does not respond")),
-            Some(status) if !stage.is_installed_on(&status) => drop(behind.insert(name, "has different CAs")),
-            Some(_) => {}
-        }
-    }
-    behind.extend(outdated_nodes(&shared.replica.local_state(), stage));
-    behind
 }
 
 fn outdated_nodes(state: &State, stage: &CaRotationStage) -> Vec<(String, &'static str)> {
@@ -253,116 +382,6 @@ fn outdated_nodes(state: &State, stage: &CaRotationStage) -> Vec<(String, &'stat
         Some((format!("node {}", node.name), reason))
     });
     nodes.collect()
-}
-
-async fn install(shared: &MasterContext, member: &pb::MemberInfo, stage: &CaRotationStage) -> Result<(), Status> {
-    if member.id == shared.config.member_id {
-        return install_locally(shared, stage.request()?).await;
-    }
-    let mut request = Request::new(stage.request()?);
-    request.set_timeout(CALL_TIMEOUT);
-    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
-    let response = tokio::time::timeout(CALL_TIMEOUT, client.install_issuers(request)).await;
-    response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
-    Ok(())
-}
-
-/// Installs the CAs sent by the leader on this master, unless they are already installed.
-///
-/// # Errors
-/// Fails if the keys are invalid or cannot be written.
-pub async fn install_locally(shared: &MasterContext, request: pb::InstallIssuersRequest) -> Result<(), Status> {
-    let keys = |json: &[u8]| -> Result<[String; 3], Status> {
-        serde_json::from_slice(json).map_err(|_| Status::invalid_argument("the CA keys are invalid"))
-    };
-    let bundles =
-        CaBundles { peer: request.peer_issuer_pem, node: request.node_issuer_pem, client: request.client_issuer_pem };
-    let other = |json: &[u8]| if json.is_empty() { Ok(None) } else { keys(json).map(Some) };
-    let generations = CaRotationKeySet {
-        bundles,
-        keys: keys(&request.master_secrets)?,
-        next: other(&request.next_secrets)?,
-        previous: other(&request.previous_secrets)?,
-    };
-    let own = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
-    let requested = CaRotationStage::new(generations).map_err(|error| internal(&error))?;
-    let same = |a: &CaRotationKeySet, b: &CaRotationKeySet| a.next == b.next && a.previous == b.previous;
-    if own.trust == requested.trust
-        && own.signs_with == requested.signs_with
-        && same(&own.generations, &requested.generations)
-    {
-        return Ok(());
-    }
-    let (trust, now, generations) = (shared.trust.clone(), shared.unix_now(), requested.generations);
-    let installed = task::blocking(move || trust.install(&generations, now));
-    let installed = task::catch_panic("certificates", "install", installed).await;
-    installed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
-    tracing::info!(trust = requested.trust, signs_with = requested.signs_with, "installed new certificate authorities");
-    Ok(())
-}
-
-/// Makes a master renew its certificates now, and returns the names of the nodes connected to it, which also renew
-/// theirs.
-///
-/// # Errors
-/// Fails if the master does not respond or cannot renew.
-pub async fn renew(shared: &MasterContext, member: &pb::MemberInfo) -> Result<Vec<String>, Status> {
-    if member.id == shared.config.member_id {
-        return renew_locally(shared).await;
-    }
-    let mut request = Request::new(pb::RenewOwnRequest {});
-    request.set_timeout(CALL_TIMEOUT);
-    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
-    let response = tokio::time::timeout(CALL_TIMEOUT, client.renew_own(request)).await;
-    Ok(response.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner().nodes)
-}
-
-/// Renews this master's certificates now, and returns the names of the nodes connected to it.
-///
-/// # Errors
-/// Fails if the certificates cannot be written.
-pub async fn renew_locally(shared: &MasterContext) -> Result<Vec<String>, Status> {
-    let (trust, now) = (shared.trust.clone(), shared.unix_now());
-    let renewed = task::blocking(move || trust.renew_all(now));
-    let renewed = task::catch_panic("certificates", "renew", renewed).await;
-    renewed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
-    Ok(shared.sessions.nodes())
-}
-
-/// Periodically sends the current CAs to members that lack them, such as one that joined during a rotation. A leader
-/// task.
-pub async fn run(shared: Arc<MasterContext>) {
-    loop {
-        tokio::time::sleep(RESYNC_INTERVAL).await;
-        if shared.rotations.is_in_progress() {
-            continue;
-        }
-        if let Err(status) = sync_members(&shared).await {
-            tracing::warn!(message = status.message(), "failed to sync the CAs to all masters");
-        }
-    }
-}
-
-async fn sync_members(shared: &MasterContext) -> Result<(), Status> {
-    // Before the first rotation there is nothing that a member could lack.
-    let Some((trust, signs_with)) = records::active_cas(&shared.replica.local_state()) else { return Ok(()) };
-    let stage = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
-    if stage.trust != trust || stage.signs_with != signs_with {
-        return Err(Status::failed_precondition(
-            "the leader lacks the current CAs: transfer leadership (`hactl cluster transfer-leadership`)",
-        ));
-    }
-    for member in shared.addresses.members() {
-        let last_reported = if member.id == shared.config.member_id {
-            None
-        } else {
-            status::fetch_member_status(shared, &member).await
-        };
-        if last_reported.is_some_and(|status| !stage.is_installed_on(&status)) {
-            install(shared, &member, &stage).await?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

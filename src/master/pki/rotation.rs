@@ -1,19 +1,21 @@
 //! Runs the rotations that an administrator requests: of the Secret encryption key, the token signing key and the CAs.
 //! Any master accepts the request. The leader runs one rotation at a time and streams its progress.
 
-use std::sync::Arc;
-
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use replica::ReplicatedStoreHandle;
 use rpc::pb::{self, rotate_request::What};
 use rpc::peer::RaftPeerTrafficClass;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::context::MasterContext;
-use crate::pki::rotation_state::KeyRotationProgressReporter;
-use crate::pki::{ca_rotation, encryption_keys, token_signing};
+use crate::membership::members::Members;
+use crate::pki::ca_rotation::Authorities;
+use crate::pki::encryption_keys::EncryptionKeys;
+use crate::pki::rotation_state::{KeyRotationLock, KeyRotationProgressReporter};
+use crate::pki::token_signing::SigningKeys;
 
 /// The stream of progress messages of a key or CA rotation.
 pub type RotationProgressStream = BoxStream<'static, Result<pb::Progress, Status>>;
@@ -22,55 +24,68 @@ pub type RotationProgressStream = BoxStream<'static, Result<pb::Progress, Status
 /// disconnected.
 const MAX_PENDING_STEPS: usize = 64;
 
-/// Starts a rotation on this master if it leads, or else forwards the request to the leader.
-///
-/// # Errors
-/// Fails if there is no leader or another rotation is in progress.
-pub async fn rotate(shared: &Arc<MasterContext>, what: What) -> Result<RotationProgressStream, Status> {
-    let leadership = shared.replica.leadership().borrow().clone();
-    if leadership.leading.is_some() {
-        return rotate_as_leader(shared, what);
-    }
-    let leader = shared.addresses.member(leadership.leader).filter(|leader| leader.id != shared.config.member_id);
-    let leader = leader.ok_or_else(|| Status::unavailable("no leader; try again"))?;
-    let mut client = shared.peers.client(leader.id, &leader.peer_address, RaftPeerTrafficClass::General);
-    let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
-    Ok(steps.boxed())
+/// Starts the rotations that an administrator requests.
+#[derive(Clone)]
+pub struct Rotations {
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub rotation_lock: KeyRotationLock,
+    pub authorities: Authorities,
+    pub encryption_keys: EncryptionKeys,
+    pub signing_keys: SigningKeys,
+    /// The main runtime. Callers may be on the Raft runtime, whose single thread must never block.
+    pub runtime: Handle,
 }
 
-/// Starts a rotation on this master, which must be the leader. The rotation continues if the client disconnects.
-///
-/// # Errors
-/// Fails if this member is not the leader or another rotation is in progress.
-pub fn rotate_as_leader(shared: &Arc<MasterContext>, what: What) -> Result<RotationProgressStream, Status> {
-    if shared.replica.leadership().borrow().leading.is_none() {
-        return Err(Status::failed_precondition("this master is not the leader; try again"));
+impl Rotations {
+    /// Starts a rotation on this master if it leads, or else forwards the request to the leader.
+    ///
+    /// # Errors
+    /// Fails if there is no leader or another rotation is in progress.
+    pub async fn rotate(&self, what: What) -> Result<RotationProgressStream, Status> {
+        let leadership = self.replica.leadership().borrow().clone();
+        if leadership.leading.is_some() {
+            return self.rotate_as_leader(what);
+        }
+        let leader = self.members.remote_leader().ok_or_else(|| Status::unavailable("no leader; try again"))?;
+        let mut client = self.members.client(&leader, RaftPeerTrafficClass::General);
+        let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
+        Ok(steps.boxed())
     }
-    let Some(guard) = shared.rotations.try_lock() else {
-        return Err(Status::failed_precondition("another rotation is in progress; wait until it has finished"));
-    };
-    let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
-    let runtime = shared.runtime.clone();
-    let shared = shared.clone();
-    runtime.spawn(async move {
-        let progress = KeyRotationProgressReporter(sender.clone());
-        let result = match what {
-            What::DataKey => encryption_keys::rotate(&shared, &progress).await,
-            What::Issuers => ca_rotation::rotate(&shared, &progress).await,
-            What::IssuersFinish => ca_rotation::finish(&shared, &progress).await,
-            What::TokenKey => token_signing::rotate(&shared, &progress).await,
-            What::TokenKeyFinish => token_signing::finish(&shared, &progress).await,
-            What::Unspecified => Err(Status::invalid_argument("this master does not know that rotation")),
+
+    /// Starts a rotation on this master, which must be the leader. The rotation continues if the client disconnects.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader or another rotation is in progress.
+    pub fn rotate_as_leader(&self, what: What) -> Result<RotationProgressStream, Status> {
+        if self.replica.leadership().borrow().leading.is_none() {
+            return Err(Status::failed_precondition("this master is not the leader; try again"));
+        }
+        let Some(guard) = self.rotation_lock.try_lock() else {
+            return Err(Status::failed_precondition("another rotation is in progress; wait until it has finished"));
         };
-        drop(guard);
-        let last = match result {
-            Ok(()) => Ok(pb::Progress { step: String::new(), done: true }),
-            Err(status) => {
-                tracing::warn!(message = status.message(), "rotation failed");
-                Err(status)
-            }
-        };
-        let _ = sender.send(last).await;
-    });
-    Ok(ReceiverStream::new(steps).boxed())
+        let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
+        let rotations = self.clone();
+        self.runtime.spawn(async move {
+            let progress = KeyRotationProgressReporter(sender.clone());
+            let result = match what {
+                What::DataKey => rotations.encryption_keys.rotate(&progress).await,
+                What::Issuers => rotations.authorities.rotate(&progress).await,
+                What::IssuersFinish => rotations.authorities.finish(&progress).await,
+                What::TokenKey => rotations.signing_keys.rotate(&progress).await,
+                What::TokenKeyFinish => rotations.signing_keys.finish(&progress).await,
+                What::Unspecified => Err(Status::invalid_argument("this master does not know that rotation")),
+            };
+            drop(guard);
+            let last = match result {
+                Ok(()) => Ok(pb::Progress { step: String::new(), done: true }),
+                Err(status) => {
+                    tracing::warn!(message = status.message(), "rotation failed");
+                    Err(status)
+                }
+            };
+            let _ = sender.send(last).await;
+        });
+        Ok(ReceiverStream::new(steps).boxed())
+    }
 }

@@ -7,8 +7,8 @@ use rpc::pb;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Ensures that at most one key or CA rotation runs at a time.
-#[derive(Debug, Default)]
+/// Ensures that at most one key or CA rotation runs at a time. Clones share the lock.
+#[derive(Clone, Debug, Default)]
 pub struct KeyRotationLock(Arc<AtomicBool>);
 
 impl KeyRotationLock {

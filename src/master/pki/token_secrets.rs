@@ -15,38 +15,122 @@ use control::admission::{self, WriteBatchAuthor};
 use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};
 use control::object::header::SecretHeader;
 use control::object::{encryption, record, write};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use replica::Term;
 use replica::watch::{StoreWatchCursor, WatchFilter};
+use replica::{ReplicatedStoreHandle, Term};
 use state::{Command, Key, Record, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
-use crate::context::MasterContext;
+use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::token_signing::MasterServiceAccountSigner;
+use crate::pki::trust::MasterCertificateManager;
+use crate::sessions::NodeSessionManager;
 
 /// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Reconciles ServiceAccount token Secrets in `term`. A leader task.
-pub async fn run(shared: Arc<MasterContext>, signer: Arc<MasterServiceAccountSigner>, term: Term) {
-    let watch = |resource: &str| {
-        shared.replica.watch(WatchFilter::resource("", resource), shared.replica.local_state().revision())
-    };
-    let (mut secrets, mut accounts) = (watch("secrets"), watch("serviceaccounts"));
-    let mut all = tokio::time::interval(RESYNC_INTERVAL);
-    all.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
-    let mut done = BTreeMap::new();
-    loop {
-        let failed = reconcile_all(&shared, &signer, term, &mut done).await;
-        let delay = if failed > 0 { RETRY_DELAY } else { RESYNC_INTERVAL };
-        tokio::select! {
-            () = tokio::time::sleep(delay) => {}
-            _ = all.tick() => done.clear(),
-            () = next_event(&mut secrets, &watch, "secrets") => {}
-            () = next_event(&mut accounts, &watch, "serviceaccounts") => done.clear(),
+/// The controller of ServiceAccount token Secrets.
+#[derive(Clone)]
+pub struct Controller {
+    pub replica: ReplicatedStoreHandle,
+    pub sessions: NodeSessionManager,
+    pub trust: Arc<MasterCertificateManager>,
+    pub keys: Arc<EncryptionKeyring>,
+    pub signer: Arc<MasterServiceAccountSigner>,
+}
+
+impl Controller {
+    /// Reconciles ServiceAccount token Secrets in `term`. A leader task.
+    pub async fn run(self, term: Term) {
+        let watch = |resource: &str| {
+            self.replica.watch(WatchFilter::resource("", resource), self.replica.local_state().revision())
+        };
+        let (mut secrets, mut accounts) = (watch("secrets"), watch("serviceaccounts"));
+        let mut all = tokio::time::interval(RESYNC_INTERVAL);
+        all.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
+        let mut done = BTreeMap::new();
+        loop {
+            let failed = self.reconcile_all(term, &mut done).await;
+            let delay = if failed > 0 { RETRY_DELAY } else { RESYNC_INTERVAL };
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                _ = all.tick() => done.clear(),
+                () = next_event(&mut secrets, &watch, "secrets") => {}
+                () = next_event(&mut accounts, &watch, "serviceaccounts") => done.clear(),
+            }
         }
+    }
+
+    /// Reconciles the token Secrets that are not known to be up to date, and returns the number of failures.
+    async fn reconcile_all(&self, term: Term, done: &mut BTreeMap<Key, Revision>) -> usize {
+        let state = self.replica.local_state();
+        let of_type =
+            |record: &Record| SecretHeader::new(record).secret_type() == SECRET_TYPE && record.header.deletion_ms == 0;
+        let mut failed = 0;
+        for (key, record) in state.list("", "secrets", None).filter(|(_, record)| of_type(record)) {
+            if done.get(key) == Some(&record.revision) {
+                continue;
+            }
+            let reconcile = self.reconcile_secret(term, (key, record), &state);
+            let Ok(result) = task::catch_panic("controller", &key.to_string(), reconcile).await else {
+                // The next full resync retries the Secret.
+                done.insert(key.clone(), record.revision);
+                continue;
+            };
+            match result {
+                Ok(false) => drop(done.insert(key.clone(), record.revision)),
+                Ok(true) => {
+                    tracing::info!(secret = %key, "updated ServiceAccount token Secret")
+                }
+                Err(reason) => {
+                    tracing::debug!(secret = %key, %reason, "failed to reconcile token Secret; will retry");
+                    failed += 1;
+                }
+            }
+        }
+        failed
+    }
+
+    /// Reconciles one token Secret, and returns whether a write was needed. Every error is retried in the same way.
+    async fn reconcile_secret(
+        &self,
+        term: Term,
+        (key, record): (&Key, &Arc<Record>),
+        state: &State,
+    ) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
+        let mut secret = record::read::<Secret>(&*encryption::decrypt_record(record, Some(&*self.keys))?)?;
+        let token_claims = self.signer.verify(token_secrets::token(&secret), state);
+        let token_claims = token_claims.and_then(|claims_json| serde_json::from_slice(&claims_json).ok());
+        let id = uuid::Uuid::new_v4().to_string();
+        let cx = self.sessions.context();
+        let action = token_secrets::reconcile(&secret, token_claims.as_ref(), state, Timestamp::now(), id);
+        let has_new_token = matches!(action, ServiceAccountTokenSecretAction::IssueToken(_));
+        let intent = match action {
+            ServiceAccountTokenSecretAction::Nothing => return Ok(false),
+            ServiceAccountTokenSecretAction::Delete => write::delete(key, record, &cx),
+            ServiceAccountTokenSecretAction::IssueToken(claims) => {
+                let claims_json = serde_json::to_vec(&claims)?;
+                let token = self.signer.sign(&claims_json, claims.exp).await?;
+                token_secrets::populate(secret.edit(), &token, &claims, &self.trust.bundles().client);
+                write::update(key, record, &secret.into_json(), &cx)
+            }
+        };
+        let Some(intent) = intent else { return Ok(false) };
+        let admitted = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx).await;
+        let mut command = admitted.map_err(|rejection| rejection.to_string())?;
+        // A Secret that only gets a deletion timestamp is still ciphertext.
+        for op in command.ops.iter_mut().filter(|_| has_new_token) {
+            if let Some(op::OpKind::Put(put)) = &mut op.kind {
+                *put = encryption::encrypt_put(std::mem::take(put), &*self.keys)?;
+            }
+        }
+        let command = Command { time_ms: Timestamp::now().as_millisecond(), ..command };
+        // A rejection means a concurrent write, which triggers another reconcile.
+        self.replica.propose_as_leader(term, command).await?;
+        Ok(true)
     }
 }
 
@@ -55,79 +139,4 @@ async fn next_event(watcher: &mut StoreWatchCursor, watch: impl Fn(&str) -> Stor
     if watcher.next().await.is_err() {
         *watcher = watch(resource);
     }
-}
-
-/// Reconciles the token Secrets that are not known to be up to date, and returns the number of failures.
-async fn reconcile_all(
-    shared: &MasterContext,
-    signer: &MasterServiceAccountSigner,
-    term: Term,
-    done: &mut BTreeMap<Key, Revision>,
-) -> usize {
-    let state = shared.replica.local_state();
-    let of_type =
-        |record: &Record| SecretHeader::new(record).secret_type() == SECRET_TYPE && record.header.deletion_ms == 0;
-    let mut failed = 0;
-    for (key, record) in state.list("", "secrets", None).filter(|(_, record)| of_type(record)) {
-        if done.get(key) == Some(&record.revision) {
-            continue;
-        }
-        let reconcile = reconcile_secret(shared, signer, term, (key, record), &state);
-        let Ok(result) = task::catch_panic("controller", &key.to_string(), reconcile).await else {
-            // The next full resync retries the Secret.
-            done.insert(key.clone(), record.revision);
-            continue;
-        };
-        match result {
-            Ok(false) => drop(done.insert(key.clone(), record.revision)),
-            Ok(true) => {
-                tracing::info!(secret = %key, "updated ServiceAccount token Secret")
-            }
-            Err(reason) => {
-                tracing::debug!(secret = %key, %reason, "failed to reconcile token Secret; will retry");
-                failed += 1;
-            }
-        }
-    }
-    failed
-}
-
-/// Reconciles one token Secret, and returns whether a write was needed. Every error is retried in the same way.
-async fn reconcile_secret(
-    shared: &MasterContext,
-    signer: &MasterServiceAccountSigner,
-    term: Term,
-    (key, record): (&Key, &Arc<Record>),
-    state: &State,
-) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
-    let mut secret = record::read::<Secret>(&*encryption::decrypt_record(record, Some(&*shared.keys))?)?;
-    let token_claims = signer.verify(token_secrets::token(&secret), state);
-    let token_claims = token_claims.and_then(|claims_json| serde_json::from_slice(&claims_json).ok());
-    let id = uuid::Uuid::new_v4().to_string();
-    let cx = shared.sessions.context();
-    let action = token_secrets::reconcile(&secret, token_claims.as_ref(), state, shared.now(), id);
-    let has_new_token = matches!(action, ServiceAccountTokenSecretAction::IssueToken(_));
-    let intent = match action {
-        ServiceAccountTokenSecretAction::Nothing => return Ok(false),
-        ServiceAccountTokenSecretAction::Delete => write::delete(key, record, &cx),
-        ServiceAccountTokenSecretAction::IssueToken(claims) => {
-            let claims_json = serde_json::to_vec(&claims)?;
-            let token = signer.sign(&claims_json, claims.exp).await?;
-            token_secrets::populate(secret.edit(), &token, &claims, &shared.trust.bundles().client);
-            write::update(key, record, &secret.into_json(), &cx)
-        }
-    };
-    let Some(intent) = intent else { return Ok(false) };
-    let admitted = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx).await;
-    let mut command = admitted.map_err(|rejection| rejection.to_string())?;
-    // A Secret that only gets a deletion timestamp is still ciphertext.
-    for op in command.ops.iter_mut().filter(|_| has_new_token) {
-        if let Some(op::OpKind::Put(put)) = &mut op.kind {
-            *put = encryption::encrypt_put(std::mem::take(put), &*shared.keys)?;
-        }
-    }
-    let command = Command { time_ms: shared.now().as_millisecond(), ..command };
-    // A rejection means a concurrent write, which triggers another reconcile.
-    shared.replica.propose_as_leader(term, command).await?;
-    Ok(true)
 }

@@ -19,15 +19,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
+use jiff::Timestamp;
 use replica::ReplicatedStoreHandle;
-use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
+use rpc::pki::{PkiError, unix_now};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{Command, Key, Precondition, Record, State, StateMachineRejection, StoreTransactionOp};
 use tonic::Status;
 
-use crate::context::MasterContext;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation_state::KeyRotationProgressReporter;
 use crate::pki::signature_cache::VerifiedSignatureCache;
@@ -97,7 +97,7 @@ impl StoredTokenSigningKey {
     }
 
     /// Returns a command that replaces this key's record, provided that its revision is unchanged.
-    fn update_command(&self, stored: &TokenSigningKeyRecord, now: jiff::Timestamp) -> Command {
+    fn update_command(&self, stored: &TokenSigningKeyRecord, now: Timestamp) -> Command {
         let put = records::put(self.key.clone(), stored, false, now);
         records::command(vec![Precondition::revision(self.key.clone(), self.revision)], put, now)
     }
@@ -196,137 +196,154 @@ impl apiserver::ServiceAccountJwtSignerVerifier for MasterServiceAccountSigner {
     }
 }
 
-/// Creates a new signing key, unless another one has been added after the key numbered `last`.
-async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
-    let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
-    let (key, now) = (key(last + 1), shared.now());
-    let stored = TokenSigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)?;
-    let put = records::put(key.clone(), &stored, false, now);
-    match records::propose(&shared.replica, records::command(vec![Precondition::absent(key)], put, now))
-        .await?
-        .rejection
-    {
-        None | Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => Ok(()),
-        Some(refusal) => Err(Status::internal(format!("{refusal:?}"))),
-    }
+/// Creates, rotates and deletes the token signing keys.
+#[derive(Clone)]
+pub struct SigningKeys {
+    pub replica: ReplicatedStoreHandle,
+    pub keys: Arc<EncryptionKeyring>,
 }
 
-/// Deletes the old signing keys for which `is_expired` returns true, and returns their number.
-async fn delete_old_keys(
-    shared: &MasterContext,
-    state: &State,
-    is_expired: impl Fn(&TokenSigningKeyRecord) -> bool,
-) -> Result<usize, Status> {
-    let mut old_keys = list_signing_keys(state);
-    old_keys.pop();
-    old_keys.retain(|entry| is_expired(&entry.stored));
-    if old_keys.is_empty() {
-        return Ok(0);
-    }
-    // The preconditions keep a key that has meanwhile signed a longer-lived token.
-    let command = Command {
-        preconditions: old_keys.iter().map(|entry| Precondition::revision(entry.key.clone(), entry.revision)).collect(),
-        ops: old_keys.iter().map(|entry| StoreTransactionOp::delete(entry.key.clone())).collect(),
-        time_ms: shared.now().as_millisecond(),
-        system: true,
-        ..Command::default()
-    };
-    match records::propose(&shared.replica, command).await?.rejection {
-        None => Ok(old_keys.len()),
-        Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
-    }
-}
-
-/// Creates a new token signing key, which signs from now on. Runs on the leader.
-///
-/// # Errors
-/// Fails if the key cannot be stored, for example because there is no leader.
-pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
-    let last = list_signing_keys(&shared.replica.local_state()).last().map_or(0, StoredTokenSigningKey::number);
-    create_key(shared, last).await?;
-    progress
-        .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
-        .await;
-    Ok(())
-}
-
-/// Deletes all signing keys except the newest, which invalidates every token that they signed.
-///
-/// # Errors
-/// Fails if there is no old key, or the deletion cannot be committed.
-pub async fn finish(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
-    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    match delete_old_keys(shared, &state, |_| true).await? {
-        0 => Err(Status::failed_precondition(
-            "there is only one token signing key: start with `hactl cluster secrets rotate-token-key`",
-        )),
-        _ => {
-            progress.report("deleted the old keys: tokens signed with them are no longer valid".to_owned()).await;
-            Ok(())
+impl SigningKeys {
+    /// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
+    pub async fn run(self) {
+        loop {
+            let pause = match self.reconcile().await {
+                Ok(()) => CHECK_INTERVAL,
+                Err(status) => {
+                    tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
+                    RETRY_DELAY
+                }
+            };
+            tokio::time::sleep(pause).await;
         }
     }
-}
 
-/// Re-encrypts the signing keys that are not encrypted with the active encryption key, and returns their number.
-///
-/// # Errors
-/// Fails if the leader cannot be reached.
-pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, Status> {
-    let newest = list_signing_keys(&shared.replica.local_state()).pop();
-    if let Some(plain) = newest.filter(|entry| entry.stored.sealed_with.is_empty()) {
-        // Replace a key that the log and snapshots hold in plain text.
-        create_key(shared, plain.number()).await?;
+    /// Creates a new signing key, unless another one has been added after the key numbered `last`.
+    async fn create_key(&self, last: u64) -> Result<(), Status> {
+        let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
+        let (key, now) = (key(last + 1), Timestamp::now());
+        let stored =
+            TokenSigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*self.keys)?;
+        let put = records::put(key.clone(), &stored, false, now);
+        match records::propose(&self.replica, records::command(vec![Precondition::absent(key)], put, now))
+            .await?
+            .rejection
+        {
+            None | Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => Ok(()),
+            Some(refusal) => Err(Status::internal(format!("{refusal:?}"))),
+        }
     }
-    let (mut count, mut damaged) = (0, BTreeSet::new());
-    loop {
-        let mut remaining = list_signing_keys(&shared.replica.local_state()).into_iter();
-        let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));
-        let Some(entry) = remaining else { return Ok(count) };
-        let StoredTokenSigningKey { key, stored, .. } = &entry;
-        let pkcs8 = match stored.decrypt(key, &*shared.keys) {
-            Ok(pkcs8) => pkcs8,
-            Err(reason) => {
-                tracing::warn!(%key, %reason, "failed to decrypt a token signing key; it cannot sign");
-                damaged.insert(key.clone());
-                continue;
-            }
+
+    /// Deletes the old signing keys for which `is_expired` returns true, and returns their number.
+    async fn delete_old_keys(
+        &self,
+        state: &State,
+        is_expired: impl Fn(&TokenSigningKeyRecord) -> bool,
+    ) -> Result<usize, Status> {
+        let mut old_keys = list_signing_keys(state);
+        old_keys.pop();
+        old_keys.retain(|entry| is_expired(&entry.stored));
+        if old_keys.is_empty() {
+            return Ok(0);
+        }
+        // The preconditions keep a key that has meanwhile signed a longer-lived token.
+        let command = Command {
+            preconditions: old_keys
+                .iter()
+                .map(|entry| Precondition::revision(entry.key.clone(), entry.revision))
+                .collect(),
+            ops: old_keys.iter().map(|entry| StoreTransactionOp::delete(entry.key.clone())).collect(),
+            time_ms: Timestamp::now().as_millisecond(),
+            system: true,
+            ..Command::default()
         };
-        let fresh = TokenSigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys)?;
-        if fresh.sealed_with != active {
-            return Ok(count);
-        }
-        // A rejection means a concurrent write; the next pass checks the key again.
-        if records::propose(&shared.replica, entry.update_command(&fresh, shared.now())).await?.rejection.is_none() {
-            count += 1;
+        match records::propose(&self.replica, command).await?.rejection {
+            None => Ok(old_keys.len()),
+            Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
         }
     }
-}
 
-/// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
-pub async fn run(shared: Arc<MasterContext>) {
-    loop {
-        let pause = match reconcile(&shared).await {
-            Ok(()) => CHECK_INTERVAL,
-            Err(status) => {
-                tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
-                RETRY_DELAY
+    /// Creates a new token signing key, which signs from now on. Runs on the leader.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be stored, for example because there is no leader.
+    pub async fn rotate(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+        let last = list_signing_keys(&self.replica.local_state()).last().map_or(0, StoredTokenSigningKey::number);
+        self.create_key(last).await?;
+        progress
+            .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
+            .await;
+        Ok(())
+    }
+
+    /// Deletes all signing keys except the newest, which invalidates every token that they signed.
+    ///
+    /// # Errors
+    /// Fails if there is no old key, or the deletion cannot be committed.
+    pub async fn finish(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        match self.delete_old_keys(&state, |_| true).await? {
+            0 => Err(Status::failed_precondition(
+                "there is only one token signing key: start with `hactl cluster secrets rotate-token-key`",
+            )),
+            _ => {
+                progress.report("deleted the old keys: tokens signed with them are no longer valid".to_owned()).await;
+                Ok(())
             }
-        };
-        tokio::time::sleep(pause).await;
+        }
     }
-}
 
-async fn reconcile(shared: &MasterContext) -> Result<(), Status> {
-    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let newest = list_signing_keys(&state).pop();
-    if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*shared.keys).is_err()) {
-        create_key(shared, newest.as_ref().map_or(0, StoredTokenSigningKey::number)).await?;
-        tracing::info!("created a ServiceAccount token signing key");
+    /// Re-encrypts the signing keys that are not encrypted with the active encryption key, and returns their number.
+    ///
+    /// # Errors
+    /// Fails if the leader cannot be reached.
+    pub async fn reencrypt(&self, active: &str) -> Result<usize, Status> {
+        let newest = list_signing_keys(&self.replica.local_state()).pop();
+        if let Some(plain) = newest.filter(|entry| entry.stored.sealed_with.is_empty()) {
+            // Replace a key that the log and snapshots hold in plain text.
+            self.create_key(plain.number()).await?;
+        }
+        let (mut count, mut damaged) = (0, BTreeSet::new());
+        loop {
+            let mut remaining = list_signing_keys(&self.replica.local_state()).into_iter();
+            let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));
+            let Some(entry) = remaining else { return Ok(count) };
+            let StoredTokenSigningKey { key, stored, .. } = &entry;
+            let pkcs8 = match stored.decrypt(key, &*self.keys) {
+                Ok(pkcs8) => pkcs8,
+                Err(reason) => {
+                    tracing::warn!(%key, %reason, "failed to decrypt a token signing key; it cannot sign");
+                    damaged.insert(key.clone());
+                    continue;
+                }
+            };
+            let fresh = TokenSigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*self.keys)?;
+            if fresh.sealed_with != active {
+                return Ok(count);
+            }
+            // A rejection means a concurrent write; the next pass checks the key again.
+            if records::propose(&self.replica, entry.update_command(&fresh, Timestamp::now()))
+                .await?
+                .rejection
+                .is_none()
+            {
+                count += 1;
+            }
+        }
     }
-    let now = shared.unix_now();
-    let count = delete_old_keys(shared, &state, |stored| stored.until + CLOCK_SKEW_SECONDS < now).await?;
-    if count > 0 {
-        tracing::info!(count, "deleted old token signing keys whose tokens have all expired");
+
+    async fn reconcile(&self) -> Result<(), Status> {
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let newest = list_signing_keys(&state).pop();
+        if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*self.keys).is_err()) {
+            self.create_key(newest.as_ref().map_or(0, StoredTokenSigningKey::number)).await?;
+            tracing::info!("created a ServiceAccount token signing key");
+        }
+        let now = unix_now();
+        let count = self.delete_old_keys(&state, |stored| stored.until + CLOCK_SKEW_SECONDS < now).await?;
+        if count > 0 {
+            tracing::info!(count, "deleted old token signing keys whose tokens have all expired");
+        }
+        Ok(())
     }
-    Ok(())
 }

@@ -3,13 +3,19 @@
 use std::sync::Arc;
 
 use apiserver::{HealthCheckResult, MasterHealthCheckProvider};
+use consensus::RaftMemberHandle;
+use replica::ReplicatedStoreHandle;
+use rpc::peer::RaftPeerClientPool;
 
-use crate::context::MasterContext;
+use crate::config::Config;
 
 /// Provides the API server with this master's liveness and readiness checks.
+#[derive(Clone)]
 pub struct MasterLivezReadyzChecks {
-    /// The components of the running master that the checks inspect.
-    pub shared: Arc<MasterContext>,
+    pub config: Arc<Config>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub peers: RaftPeerClientPool,
 }
 
 const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
@@ -18,7 +24,7 @@ impl MasterLivezReadyzChecks {
     /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
     pub async fn publish(self) {
         loop {
-            self.shared.config.ready.send_replace(self.readiness().iter().all(|check| check.failure.is_none()));
+            self.config.ready.send_replace(self.readiness().iter().all(|check| check.failure.is_none()));
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     }
@@ -30,11 +36,12 @@ impl MasterHealthCheckProvider for MasterLivezReadyzChecks {
     }
 
     fn no_leader_diagnosis(&self) -> String {
-        crate::server::no_leader::no_leader_message(&self.shared)
+        let leadership = self.replica.leadership().borrow().clone();
+        super::no_leader::no_leader_message(&self.config, &leadership, &self.consensus, &self.peers)
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        let now = self.shared.replica.leadership().borrow().clone();
+        let now = self.replica.leadership().borrow().clone();
         let leader = match now.leader {
             Some(_) => None,
             None => Some("no leader: too few masters are running or can reach each other".to_owned()),
@@ -50,11 +57,11 @@ impl MasterHealthCheckProvider for MasterLivezReadyzChecks {
             HealthCheckResult { name: "caught-up", failure: serving },
             HealthCheckResult {
                 name: "state",
-                failure: self.shared.consensus.quarantined().map(|reason| format!("this master {reason}")),
+                failure: self.consensus.quarantined().map(|reason| format!("this master {reason}")),
             },
             HealthCheckResult {
                 name: "disk",
-                failure: self.shared.consensus.disk_problem().map(|reason| format!("this master {reason}")),
+                failure: self.consensus.disk_problem().map(|reason| format!("this master {reason}")),
             },
         ]
     }

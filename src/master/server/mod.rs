@@ -8,5 +8,6 @@ pub(crate) mod listeners;
 pub(crate) mod metrics;
 pub(crate) mod no_leader;
 pub(crate) mod response_budget;
+pub(crate) mod revocation;
 pub(crate) mod slow_clients;
 pub(crate) mod webhook_monitor;

@@ -3,7 +3,11 @@
 
 use std::time::Duration;
 
-use crate::context::MasterContext;
+use consensus::RaftMemberHandle;
+use replica::RaftLeaderAndTerm;
+use rpc::peer::RaftPeerClientPool;
+
+use crate::config::Config;
 
 /// A master counts as alive if a message from it arrived within this time. Heartbeats and votes arrive several times a
 /// second.
@@ -22,24 +26,28 @@ impl RaftVoterLastContact {
 }
 
 /// Explains why there is no leader and what to do. Returns an empty string while a leader is reachable.
-pub fn no_leader_message(shared: &MasterContext) -> String {
-    let leadership = shared.replica.leadership().borrow().clone();
+pub fn no_leader_message(
+    config: &Config,
+    leadership: &RaftLeaderAndTerm,
+    consensus: &RaftMemberHandle,
+    peers: &RaftPeerClientPool,
+) -> String {
     // A leader without a quorum still names itself, and it calls its own address to detect duplicates.
     let led = leadership
         .leader
-        .filter(|id| *id != shared.config.member_id)
-        .and_then(|id| shared.peers.since_last_contact(id))
+        .filter(|id| *id != config.member_id)
+        .and_then(|id| peers.since_last_contact(id))
         .is_some_and(|ago| ago < LIVENESS_THRESHOLD);
     if leadership.leading.is_some() || led {
         return String::new();
     }
-    let voters = shared.consensus.members().into_iter().filter(|known| known.voter);
-    let others = voters.filter(|known| known.member.id != shared.config.member_id);
+    let voters = consensus.members().into_iter().filter(|known| known.voter);
+    let others = voters.filter(|known| known.member.id != config.member_id);
     let others = others.map(|known| RaftVoterLastContact {
-        last_contact: shared.peers.since_last_contact(known.member.id),
+        last_contact: peers.since_last_contact(known.member.id),
         name: known.member.name,
     });
-    describe(&shared.config.name, &others.collect::<Vec<_>>())
+    describe(&config.name, &others.collect::<Vec<_>>())
 }
 
 fn describe(own: &str, others: &[RaftVoterLastContact]) -> String {

@@ -14,14 +14,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::Term;
+use base::health::Registry;
+use jiff::Timestamp;
+use replica::{ReplicatedStoreHandle, Term};
 use rpc::pb;
+use rpc::pki::unix_now;
+use state::State;
 
 use super::SnapshotFileHeader;
-use super::capture::capture;
 use super::target::AutoSnapshotConfig;
 use crate::Error;
-use crate::context::MasterContext;
+use crate::config::Config;
+use crate::problem::Problem;
+use crate::snapshot::capture::Capturer;
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
 /// The start of the file name of every automatic snapshot.
@@ -35,46 +40,104 @@ const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Saves automatic snapshots in `term`. A leader task.
-pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, term: Term) {
-    let _clear_failure = ClearSnapshotFailureOnDrop(&shared);
-    wait_for_recovery_key(&shared).await;
-    loop {
-        let last = records::automatic_snapshot(&shared.replica.local_state());
-        let mut delay = time_until_next(last, shared.unix_now(), config.interval);
-        if delay.is_zero() {
-            attempt(&shared, &config, term).await;
-            // Avoid spinning if even the attempt could not be recorded.
-            delay = MIN_ATTEMPT_INTERVAL;
-        }
-        tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
-    }
+/// Saves and prunes automatic snapshots.
+#[derive(Clone)]
+pub(crate) struct Saver {
+    pub config: Arc<Config>,
+    pub replica: ReplicatedStoreHandle,
+    pub capturer: Capturer,
+    pub health: Registry<Problem>,
 }
 
-/// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
-async fn wait_for_recovery_key(shared: &MasterContext) {
-    loop {
-        let state = shared.replica.local_state();
-        if records::snapshot_keys(&state).is_some() {
-            return shared.snapshot_failure.set(None);
+impl Saver {
+    /// Saves automatic snapshots in `term`. A leader task.
+    pub(crate) async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
+        let _clear_failure = ClearSnapshotFailureOnDrop(&self.health);
+        self.wait_for_recovery_key().await;
+        loop {
+            let last = records::automatic_snapshot(&self.replica.local_state());
+            let mut delay = time_until_next(last, unix_now(), schedule.interval);
+            if delay.is_zero() {
+                self.attempt(&schedule, term).await;
+                // Avoid spinning if even the attempt could not be recorded.
+                delay = MIN_ATTEMPT_INTERVAL;
+            }
+            tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
         }
-        let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with `hactl \
-                       cluster recovery-key rotate`, or set `snapshot-interval: off`";
-        shared.snapshot_failure.set(Some(problem.to_owned()));
-        let mut changes = shared.replica.watch(records::recovery_key_filter(), state.revision());
-        drop(state);
-        if changes.next().await.is_err() {
-            // The watch fell behind compaction, or the replica is stopping.
-            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+    }
+
+    /// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
+    async fn wait_for_recovery_key(&self) {
+        loop {
+            let state = self.replica.local_state();
+            if records::snapshot_keys(&state).is_some() {
+                return self.health.clear(Problem::Snapshots);
+            }
+            let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with \
+                           `hactl cluster recovery-key rotate`, or set `snapshot-interval: off`";
+            self.health.raise(Problem::Snapshots, "NoRecoveryKey", problem);
+            let mut changes = self.replica.watch(records::recovery_key_filter(), state.revision());
+            drop(state);
+            if changes.next().await.is_err() {
+                // The watch fell behind compaction, or the replica is stopping.
+                tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+            }
         }
+    }
+
+    async fn attempt(&self, schedule: &AutoSnapshotConfig, term: Term) {
+        match self.save(schedule, term).await {
+            Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
+                tracing::info!(name, to = %schedule.target, "automatic snapshot saved");
+                metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
+                match prune(schedule, &self.config.cluster_id, saved).await {
+                    Ok(()) => self.health.clear(Problem::Snapshots),
+                    Err(error) => {
+                        let message = format!("cannot remove old snapshots from {}: {error}", schedule.target);
+                        self.health.raise(Problem::Snapshots, "PruneFailed", message);
+                    }
+                }
+            }
+            // Losing leadership is not a snapshot failure.
+            Ok(None) => {}
+            Err(error) => {
+                tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
+                metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
+                let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
+                self.health.raise(Problem::Snapshots, "SaveFailed", message);
+            }
+        }
+    }
+
+    /// Saves one automatic snapshot and returns its record, or `None` if this member no longer leads.
+    async fn save(&self, schedule: &AutoSnapshotConfig, term: Term) -> Result<Option<AutomaticSnapshotRecord>, Error> {
+        let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
+        let before = records::automatic_snapshot(&self.replica.local_state()).unwrap_or_default();
+        let attempted = AutomaticSnapshotRecord { tried: unix_now(), ..before };
+        if !records::record_automatic_snapshot(&self.replica, term, &attempted, Timestamp::now())
+            .await
+            .map_err(to_error)?
+        {
+            return Ok(None);
+        }
+        let expected_bytes = self.replica.local_state().bytes();
+        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
+        let source = self.capturer.capture().await.map_err(to_error)?;
+        let (name, created) = (name(&self.config.cluster_id, source.header.created), source.header.created);
+        schedule.target.put(&name, source).await?;
+        let (destination, master) = (schedule.target.to_string(), self.config.name.clone());
+        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
+        // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
+        records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
+        Ok(Some(saved))
     }
 }
 
 /// Returns this master's schedule and the cluster's last automatic snapshot, for `hactl cluster status`.
-pub(crate) fn status(shared: &MasterContext) -> pb::AutomaticSnapshotStatus {
-    let last = records::automatic_snapshot(&shared.replica.local_state()).unwrap_or_default();
+pub(crate) fn status(config: &Config, state: &State) -> pb::AutomaticSnapshotStatus {
+    let last = records::automatic_snapshot(state).unwrap_or_default();
     pb::AutomaticSnapshotStatus {
-        enabled: shared.config.automatic_snapshots.is_some(),
+        enabled: config.automatic_snapshots.is_some(),
         saved: last.saved,
         location: Path::new(&last.destination).join(&last.name).display().to_string(),
         master: last.master,
@@ -82,24 +145,24 @@ pub(crate) fn status(shared: &MasterContext) -> pb::AutomaticSnapshotStatus {
 }
 
 /// Keeps the metrics of automatic snapshots current on every master, so that they survive a change of leader.
-pub(crate) async fn export_metrics(shared: Arc<MasterContext>) {
-    let Some(config) = &shared.config.automatic_snapshots else { return };
-    metrics::gauge!("hactl_snapshot_interval_seconds").set(config.interval.as_secs_f64());
+pub(crate) async fn export_metrics(replica: ReplicatedStoreHandle, interval: Duration) {
+    metrics::gauge!("hactl_snapshot_interval_seconds").set(interval.as_secs_f64());
     for result in ["saved", "failed"] {
         metrics::counter!("hactl_snapshots_total", "result" => result).increment(0);
     }
     loop {
-        metrics::gauge!("hactl_snapshot_last_saved_seconds").set(status(&shared).saved as f64);
+        let last = records::automatic_snapshot(&replica.local_state()).unwrap_or_default();
+        metrics::gauge!("hactl_snapshot_last_saved_seconds").set(last.saved as f64);
         tokio::time::sleep(METRICS_INTERVAL).await;
     }
 }
 
 /// Clears the last snapshot failure when the term ends, because only the current leader reports one.
-struct ClearSnapshotFailureOnDrop<'a>(&'a MasterContext);
+struct ClearSnapshotFailureOnDrop<'a>(&'a Registry<Problem>);
 
 impl Drop for ClearSnapshotFailureOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.snapshot_failure.set(None);
+        self.0.clear(Problem::Snapshots);
     }
 }
 
@@ -112,50 +175,6 @@ fn time_until_next(last: Option<AutomaticSnapshotRecord>, now: i64, interval: Du
     // Cap the delay, because the clock that recorded the last snapshot may have been ahead.
     let next = regular.max(retry).min(now.saturating_add(seconds(interval)));
     Duration::from_secs(u64::try_from(next.saturating_sub(now)).unwrap_or(0))
-}
-
-async fn attempt(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) {
-    match save(shared, config, term).await {
-        Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
-            tracing::info!(name, to = %config.target, "automatic snapshot saved");
-            metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
-            let kept = prune(config, &shared.config.cluster_id, saved).await;
-            shared
-                .snapshot_failure
-                .set(kept.err().map(|error| format!("cannot remove old snapshots from {}: {error}", config.target)));
-        }
-        // Losing leadership is not a snapshot failure.
-        Ok(None) => {}
-        Err(error) => {
-            tracing::error!(to = %config.target, %error, "failed to save automatic snapshot");
-            metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
-            shared.snapshot_failure.set(Some(format!("cannot save automatic snapshots to {}: {error}", config.target)));
-        }
-    }
-}
-
-/// Saves one automatic snapshot and returns its record, or `None` if this member no longer leads.
-async fn save(
-    shared: &MasterContext,
-    config: &AutoSnapshotConfig,
-    term: Term,
-) -> Result<Option<AutomaticSnapshotRecord>, Error> {
-    let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
-    let before = records::automatic_snapshot(&shared.replica.local_state()).unwrap_or_default();
-    let attempted = AutomaticSnapshotRecord { tried: shared.unix_now(), ..before };
-    if !records::record_automatic_snapshot(&shared.replica, term, &attempted, shared.now()).await.map_err(to_error)? {
-        return Ok(None);
-    }
-    let expected_bytes = shared.replica.local_state().bytes();
-    config.target.check_free_space(expected_bytes, shared.config.store_limits.disk_reserve).await?;
-    let source = capture(shared).await.map_err(to_error)?;
-    let (name, created) = (name(&shared.config.cluster_id, source.header.created), source.header.created);
-    config.target.put(&name, source).await?;
-    let (destination, master) = (config.target.to_string(), shared.config.name.clone());
-    let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
-    // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
-    records::record_automatic_snapshot(&shared.replica, term, &saved, shared.now()).await.map_err(to_error)?;
-    Ok(Some(saved))
 }
 
 fn prefix(cluster_id: &str) -> String {

@@ -1,46 +1,64 @@
 //! Captures everything that a snapshot file holds from a running master.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use replica::ReplicatedStoreHandle;
+use rpc::pki::unix_now;
 use tonic::Status;
 
 use super::source::{SNAPSHOT_SEMAPHORE, SnapshotFileInputs};
 use super::{SnapshotManifest, content};
-use crate::context::MasterContext;
+use crate::config::Config;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::trust::MasterCertificateManager;
 use crate::storage::records;
 
 /// Maximum wait for the snapshot that is being saved, which may be an automatic one that the caller knows nothing of.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Captures the state with a linearizable read, together with the CAs and encryption keys.
-///
-/// # Errors
-/// Fails without a leader or a recovery key, and if another snapshot keeps this master busy.
-pub async fn capture(shared: &MasterContext) -> Result<SnapshotFileInputs, Status> {
-    let busy = || Status::unavailable("this master is saving a snapshot already; try again when it is done");
-    let permit = tokio::time::timeout(BUSY_TIMEOUT, SNAPSHOT_SEMAPHORE.acquire()).await;
-    let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
-    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let keys = records::snapshot_keys(&state).ok_or_else(|| {
-        Status::failed_precondition(
-            "this cluster has no recovery key to encrypt a snapshot to; make one with `hactl cluster recovery-key rotate`",
-        )
-    })?;
-    let config = &shared.config;
-    let header = content::header(&state, &config.cluster_id, config.epoch, shared.unix_now(), &keys.recipient);
-    let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let bundles = shared.trust.signing_cas().bundles();
-    // A backup without authentication is better than none. The status and `snapshot save` report it.
-    let header_hmac = keys.authentication_key.map_or_else(Vec::new, |key| key.sign(&header.digest()));
-    let manifest = SnapshotManifest {
-        peer_issuer_pem: bundles.peer,
-        node_issuer_pem: bundles.node,
-        client_issuer_pem: bundles.client,
-        master_secrets: serde_json::to_vec(&shared.trust.signing_cas().keys_pem()).map_err(|error| internal(&error))?,
-        data_keys: shared.keys.to_json().map_err(|error| internal(&error))?,
-        settings: crate::config::network_settings(&config.settings).collect(),
-        header_hmac,
-        ..SnapshotManifest::default()
-    };
-    Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })
+/// Collects the contents of snapshot files.
+#[derive(Clone)]
+pub struct Capturer {
+    pub config: Arc<Config>,
+    pub replica: ReplicatedStoreHandle,
+    pub trust: Arc<MasterCertificateManager>,
+    pub keys: Arc<EncryptionKeyring>,
+}
+
+impl Capturer {
+    /// Captures the state with a linearizable read, together with the CAs and encryption keys.
+    ///
+    /// # Errors
+    /// Fails without a leader or a recovery key, and if another snapshot keeps this master busy.
+    pub async fn capture(&self) -> Result<SnapshotFileInputs, Status> {
+        let busy = || Status::unavailable("this master is saving a snapshot already; try again when it is done");
+        let permit = tokio::time::timeout(BUSY_TIMEOUT, SNAPSHOT_SEMAPHORE.acquire()).await;
+        let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let keys = records::snapshot_keys(&state).ok_or_else(|| {
+            Status::failed_precondition(
+                "this cluster has no recovery key to encrypt a snapshot to; make one with `hactl cluster recovery-key \
+                 rotate`",
+            )
+        })?;
+        let config = &self.config;
+        let header = content::header(&state, &config.cluster_id, config.epoch, unix_now(), &keys.recipient);
+        let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
+        let bundles = self.trust.signing_cas().bundles();
+        // A backup without authentication is better than none. The status and `snapshot save` report it.
+        let header_hmac = keys.authentication_key.map_or_else(Vec::new, |key| key.sign(&header.digest()));
+        let manifest = SnapshotManifest {
+            peer_issuer_pem: bundles.peer,
+            node_issuer_pem: bundles.node,
+            client_issuer_pem: bundles.client,
+            master_secrets: serde_json::to_vec(&self.trust.signing_cas().keys_pem())
+                .map_err(|error| internal(&error))?,
+            data_keys: self.keys.to_json().map_err(|error| internal(&error))?,
+            settings: crate::config::network_settings(&config.settings).collect(),
+            header_hmac,
+            ..SnapshotManifest::default()
+        };
+        Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })
+    }
 }

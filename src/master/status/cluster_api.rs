@@ -15,10 +15,13 @@ use std::time::Duration;
 use apiserver::{ClusterApiBackend, ClusterDocumentStream, ResourceUsageQuery, ResourceUsageSource, WhatIfError};
 use base::task;
 use bytes::Bytes;
+use consensus::RaftMemberHandle;
+use control::ControllerAndAdmissionConfig;
 use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
 use futures::StreamExt;
-use replica::RaftLeaderAndTerm;
+use jiff::Timestamp;
+use replica::{RaftLeaderAndTerm, ReplicatedStoreHandle};
 use rpc::pb;
 use serde_json::{Value, json};
 use state::Key;
@@ -26,8 +29,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::history::{self, ClusterHistory};
-use super::{ISOLATED_LEADER_ROLE, cluster_status, describe_no_leader, has_reachable_quorum, node_summary};
-use crate::context::MasterContext;
+use super::{ISOLATED_LEADER_ROLE, Reporter, describe_no_leader, has_reachable_quorum, node_summary};
+use crate::config::Config;
+use crate::membership::members::Members;
 
 /// Minimum pause between two collections of the status.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
@@ -101,13 +105,6 @@ struct CurrentLeader {
 }
 
 impl CurrentLeader {
-    fn of(shared: &MasterContext) -> Self {
-        let leadership = shared.replica.leadership().borrow().clone();
-        let silence = shared.consensus.timing().election_timeout.max(MIN_LEADER_SILENCE);
-        let has_contact = shared.consensus.since_leader_contact().is_some_and(|age| age < silence);
-        Self::new(shared.config.member_id, &leadership, has_contact)
-    }
-
     /// Raft names a dead or partitioned leader until another is elected, which never happens without a quorum.
     fn new(own_id: u64, leadership: &RaftLeaderAndTerm, has_contact: bool) -> Self {
         let is_alive = |id: &u64| if *id == own_id { leadership.leading.is_some() } else { has_contact };
@@ -141,7 +138,9 @@ impl CurrentLeader {
 
 /// Makes the documents of the cluster API. It works only while [`Self::run`] does.
 pub struct MasterClusterApi {
-    shared: Arc<MasterContext>,
+    local: LocalView,
+    reporter: Arc<Reporter>,
+    settings: Arc<ControllerAndAdmissionConfig>,
     usages: Arc<dyn ResourceUsageSource>,
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
@@ -151,9 +150,16 @@ pub struct MasterClusterApi {
 
 impl MasterClusterApi {
     /// Creates the cluster API of a running master.
-    pub fn new(shared: Arc<MasterContext>, usages: Arc<dyn ResourceUsageSource>) -> Arc<Self> {
+    pub fn new(
+        local: LocalView,
+        reporter: Arc<Reporter>,
+        settings: Arc<ControllerAndAdmissionConfig>,
+        usages: Arc<dyn ResourceUsageSource>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            shared,
+            local,
+            reporter,
+            settings,
             usages,
             status: SharedCollection::new(),
             nodes: SharedCollection::new(),
@@ -164,15 +170,17 @@ impl MasterClusterApi {
 
     /// Records the history, and collects the status and the nodes while they have viewers. Runs until it is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.collect_status(), self.collect_nodes(), history::record(&self.history, &self.shared));
+        let LocalView { config, consensus, replica, members } = self.local.clone();
+        let recorder = history::Recorder { config, consensus, replica, members };
+        tokio::join!(self.collect_status(), self.collect_nodes(), recorder.record(&self.history));
     }
 
     async fn collect_status(&self) {
-        let mut leadership = self.shared.replica.leadership();
+        let mut leadership = self.local.replica.leadership();
         loop {
             self.status.wait_for_viewer().await;
             leadership.mark_unchanged();
-            let collected = CollectedStatus::new(cluster_status(&self.shared).await);
+            let collected = CollectedStatus::new(self.reporter.cluster_status().await);
             let pause = pause_for(collected.nodes);
             self.status.latest.send_replace(Some(Arc::new(collected)));
             sleep(pause).await;
@@ -188,8 +196,8 @@ impl MasterClusterApi {
         loop {
             self.nodes.wait_for_viewer().await;
             let usages = self.usages.usages(&ResourceUsageQuery::default()).await;
-            let masters = BTreeSet::from_iter(self.shared.members().into_iter().map(|member| member.name));
-            let state = self.shared.replica.local_state();
+            let masters = BTreeSet::from_iter(self.local.members.current().into_iter().map(|member| member.name));
+            let state = self.local.replica.local_state();
             let summarize = move || node_summary::document(&state, &masters, &usages);
             let mut pause = NODES_PAUSE;
             match task::catch_panic("status", "node summary", task::blocking(summarize)).await {
@@ -216,12 +224,12 @@ impl MasterClusterApi {
 impl ClusterApiBackend for MasterClusterApi {
     async fn status(&self) -> Bytes {
         let collected = self.collected_status().await;
-        status_document(&self.shared, Some(&collected), CurrentLeader::of(&self.shared))
+        self.local.status_document(Some(&collected), self.local.leader())
     }
 
     fn watch_status(&self) -> ClusterDocumentStream {
-        let (collections, leadership) = (self.status.subscribe(), self.shared.replica.leadership());
-        let viewer = StatusViewer { shared: self.shared.clone(), collections, leadership, sent: None };
+        let (collections, leadership) = (self.status.subscribe(), self.local.replica.leadership());
+        let viewer = StatusViewer { local: self.local.clone(), collections, leadership, sent: None };
         futures::stream::unfold(viewer, |mut viewer| async move { Some((viewer.next().await, viewer)) }).boxed()
     }
 
@@ -245,12 +253,13 @@ impl ClusterApiBackend for MasterClusterApi {
         let Ok(Ok(permit)) = timeout(SIMULATION_QUEUE_TIMEOUT, self.simulations.clone().acquire_owned()).await else {
             return Err(WhatIfError::Busy);
         };
-        CurrentLeader::of(&self.shared).apply_to(&mut status);
-        let shared = self.shared.clone();
+        self.local.leader().apply_to(&mut status);
+        let replica = self.local.replica.clone();
+        let settings = self.settings.clone();
         let simulate = move || {
             // The simulation continues if its client leaves, so it holds the permit itself.
             let _permit = permit;
-            let state = shared.replica.local_state();
+            let state = replica.local_state();
             let place = |member: &pb::MemberStatus| {
                 let info = member.member.as_ref()?;
                 Some(MasterPlacement {
@@ -263,7 +272,7 @@ impl ClusterApiBackend for MasterClusterApi {
                 })
             };
             let masters = Vec::from_iter(status.members.iter().filter_map(place));
-            let report = what_if::simulate(&state, &target, &masters, &shared.settings)
+            let report = what_if::simulate(&state, &target, &masters, &settings)
                 .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))?;
             serde_json::to_string(&report).map(line).map_err(|error| WhatIfError::Internal(error.to_string()))
         };
@@ -275,7 +284,7 @@ impl ClusterApiBackend for MasterClusterApi {
 
 /// The state of one status stream.
 struct StatusViewer {
-    shared: Arc<MasterContext>,
+    local: LocalView,
     collections: watch::Receiver<Option<Arc<CollectedStatus>>>,
     leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// The leader in the previous document, and the time of that document.
@@ -288,7 +297,7 @@ impl StatusViewer {
             // After the timeout, the first document is incomplete.
             None => drop(timeout(FIRST_STATUS_TIMEOUT, self.collections.wait_for(Option::is_some)).await),
             Some((leader, at)) => {
-                while CurrentLeader::of(&self.shared) == leader && at.elapsed() < STATUS_REPEAT_INTERVAL {
+                while self.local.leader() == leader && at.elapsed() < STATUS_REPEAT_INTERVAL {
                     tokio::select! {
                         Ok(()) = self.collections.changed() => break,
                         Ok(()) = self.leadership.changed() => {}
@@ -298,40 +307,59 @@ impl StatusViewer {
             }
         }
         let collected = self.collections.borrow_and_update().clone();
-        let leader = CurrentLeader::of(&self.shared);
+        let leader = self.local.leader();
         self.sent = Some((leader, Instant::now()));
-        status_document(&self.shared, collected.as_deref(), leader)
+        self.local.status_document(collected.as_deref(), leader)
     }
 }
 
-/// Returns the status document. Without a collection, it has only what this master knows by itself.
-fn status_document(shared: &MasterContext, collected: Option<&CollectedStatus>, leader: CurrentLeader) -> Bytes {
-    let mut status = collected.map(|collected| collected.status.clone()).unwrap_or_default();
-    (status.cluster_id, status.epoch) = (shared.config.cluster_id.clone(), shared.config.epoch);
-    // The leader may have joined after the collection began.
-    let is_listed = |id| status.members.iter().any(|member| member.member.as_ref().is_some_and(|info| info.id == id));
-    let collected = collected.filter(|_| leader.id.is_none_or(is_listed));
-    if collected.is_none() {
-        let known = shared.consensus.members();
-        let unqueried = |info: pb::MemberInfo| pb::MemberStatus {
-            voter: known.iter().any(|known| known.member.id == info.id && known.voter),
-            member: Some(info),
-            ..Default::default()
-        };
-        status.members = shared.members().into_iter().map(unqueried).collect();
+/// What this master knows of the cluster without asking another.
+#[derive(Clone)]
+pub struct LocalView {
+    pub config: Arc<Config>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+}
+
+impl LocalView {
+    fn leader(&self) -> CurrentLeader {
+        let leadership = self.replica.leadership().borrow().clone();
+        let silence = self.consensus.timing().election_timeout.max(MIN_LEADER_SILENCE);
+        let has_contact = self.consensus.since_leader_contact().is_some_and(|age| age < silence);
+        CurrentLeader::new(self.members.own_id(), &leadership, has_contact)
     }
-    leader.apply_to(&mut status);
-    let mut document = super::json::to_json(&status);
-    objects::meta::remove(&mut document, &["nodes"]);
-    document["servedBy"] = shared.config.name.as_str().into();
-    document["time"] = shared.now().as_millisecond().into();
-    document["term"] = leader.term.into();
-    document["complete"] = collected.is_some().into();
-    document["nodeCounts"] = collected.map(|all| json!({"total": all.nodes, "ready": all.ready_nodes})).into();
-    if collected.is_none() {
-        document["quorum"] = Value::Null;
+
+    /// Returns the status document. Without a collection, it has only what this master knows by itself.
+    fn status_document(&self, collected: Option<&CollectedStatus>, leader: CurrentLeader) -> Bytes {
+        let mut status = collected.map(|collected| collected.status.clone()).unwrap_or_default();
+        (status.cluster_id, status.epoch) = (self.config.cluster_id.clone(), self.config.epoch);
+        // The leader may have joined after the collection began.
+        let is_listed =
+            |id| status.members.iter().any(|member| member.member.as_ref().is_some_and(|info| info.id == id));
+        let collected = collected.filter(|_| leader.id.is_none_or(is_listed));
+        if collected.is_none() {
+            let known = self.consensus.members();
+            let unqueried = |info: pb::MemberInfo| pb::MemberStatus {
+                voter: known.iter().any(|known| known.member.id == info.id && known.voter),
+                member: Some(info),
+                ..Default::default()
+            };
+            status.members = self.members.current().into_iter().map(unqueried).collect();
+        }
+        leader.apply_to(&mut status);
+        let mut document = super::json::to_json(&status);
+        objects::meta::remove(&mut document, &["nodes"]);
+        document["servedBy"] = self.config.name.as_str().into();
+        document["time"] = Timestamp::now().as_millisecond().into();
+        document["term"] = leader.term.into();
+        document["complete"] = collected.is_some().into();
+        document["nodeCounts"] = collected.map(|all| json!({"total": all.nodes, "ready": all.ready_nodes})).into();
+        if collected.is_none() {
+            document["quorum"] = Value::Null;
+        }
+        line(document.to_string())
     }
-    line(document.to_string())
 }
 
 /// Returns the least pause after a collection in a cluster with this many nodes.

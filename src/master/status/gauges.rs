@@ -7,31 +7,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::task;
-use consensus::RaftMemberReplicationProgress;
+use consensus::{RaftMemberHandle, RaftMemberReplicationProgress};
 use control::object::header::NodeHeader;
 use objects::meta;
+use replica::ReplicatedStoreHandle;
 use rpc::node_problems::NodeProblemType;
 use serde_json::Value;
 use state::State;
-
-use crate::context::MasterContext;
 
 /// Interval at which the gauges are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(15);
 /// A member counts as reachable if it has responded to the leader within this time.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps the gauges up to date. Runs until the future is dropped.
-pub async fn run(shared: Arc<MasterContext>) {
-    loop {
-        let is_leader = shared.replica.leadership().borrow().leading.is_some();
-        export_members(&shared.consensus.members(), is_leader.then_some(shared.config.member_id));
-        let state = is_leader.then(|| shared.replica.local_state());
-        let export = task::blocking(move || export_nodes(state.as_deref()));
-        if let Err(error) = task::catch_panic("status", "node gauges", export).await {
-            tracing::warn!(%error, "failed to update the metrics of nodes");
+/// Exports the gauges of the members and the nodes.
+#[derive(Clone)]
+pub struct Exporter {
+    pub member_id: u64,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+}
+
+impl Exporter {
+    /// Keeps the gauges up to date. Runs until the future is dropped.
+    pub async fn run(self) {
+        loop {
+            let is_leader = self.replica.leadership().borrow().leading.is_some();
+            export_members(&self.consensus.members(), is_leader.then_some(self.member_id));
+            let state = is_leader.then(|| self.replica.local_state());
+            let export = task::blocking(move || export_nodes(state.as_deref()));
+            if let Err(error) = task::catch_panic("status", "node gauges", export).await {
+                tracing::warn!(%error, "failed to update the metrics of nodes");
+            }
+            tokio::time::sleep(UPDATE_INTERVAL).await;
         }
-        tokio::time::sleep(UPDATE_INTERVAL).await;
     }
 }
 

@@ -6,17 +6,22 @@
 //! **Invariant:** the history has a fixed maximum size, and the work for one change of a Node is constant.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::task;
+use consensus::RaftMemberHandle;
 use control::object::header::{NodeHeader, NodeReadiness};
+use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
+use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
 use serde_json::{Value, json};
 use state::Record;
 use tokio::time::Instant;
 
-use crate::context::MasterContext;
+use crate::config::Config;
+use crate::membership::members::Members;
 use crate::upgrade::record::{self as upgrade_record, UpgradePhase, UpgradeRecord};
 use crate::upgrade::report;
 
@@ -137,94 +142,100 @@ fn push<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
     queue.push_back(item);
 }
 
-/// Keeps the history up to date. Runs until the future is dropped.
-pub async fn record(history: &ClusterHistory, shared: &MasterContext) {
-    let timeline = async {
-        // Until then, the master applies old changes, which did not happen now.
-        if shared.replica.leadership().wait_for(|leadership| leadership.serving).await.is_err() {
-            return;
-        }
-        tokio::join!(
-            record_elections(history, shared),
-            record_nodes(history, shared),
-            record_upgrades(history, shared)
-        );
-    };
-    tokio::join!(record_samples(history, shared), timeline);
+/// Observes the cluster for a [`ClusterHistory`].
+pub struct Recorder {
+    pub config: Arc<Config>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
 }
 
-async fn record_samples(history: &ClusterHistory, shared: &MasterContext) {
-    loop {
-        let was_serving = shared.replica.leadership().borrow().serving;
-        let (revision, start) = (shared.replica.local_state().revision(), Instant::now());
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let writes = shared.replica.local_state().revision().saturating_sub(revision);
-        let latencies = shared.consensus.take_commit_latencies();
-        // Catching up would look like a burst of writes.
-        if was_serving || writes == 0 {
-            let rate = writes as f64 / start.elapsed().as_secs_f64();
-            history.add_sample(shared.now().as_millisecond(), rate, latencies);
-        }
-    }
-}
-
-async fn record_elections(history: &ClusterHistory, shared: &MasterContext) {
-    let mut leadership = shared.replica.leadership();
-    let mut recorded_term = None;
-    loop {
-        let current = leadership.borrow_and_update().clone();
-        if let Some(id) = current.leader.filter(|_| recorded_term != Some(current.term)) {
-            let leader = shared.members().into_iter().find(|member| member.id == id);
-            let name = leader.map_or_else(|| format!("member {id}"), |member| member.name);
-            let message = match recorded_term.replace(current.term) {
-                Some(_) => format!("{name} was elected leader for term {}", current.term),
-                None => format!("{name} was the leader of term {} when {} started", current.term, shared.config.name),
-            };
-            history.add_entry(shared.now().as_millisecond(), "Election", name, message);
-        }
-        if leadership.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn record_nodes(history: &ClusterHistory, shared: &MasterContext) {
-    let readiness = |node: Option<&Record>| node.map(|node| NodeHeader::new(node).readiness());
-    loop {
-        let revision = shared.replica.local_state().revision();
-        let mut changes = shared.replica.watch(WatchFilter::resource("", "nodes"), revision);
-        while let Ok(batch) = changes.next().await {
-            let now_ms = shared.now().as_millisecond();
-            for event in &batch.events {
-                let (old, new) = (readiness(event.old.as_deref()), readiness(event.new.as_deref()));
-                history.add_node_change(now_ms, &event.key.name, old, new);
+impl Recorder {
+    /// Keeps the history up to date. Runs until the future is dropped.
+    pub async fn record(&self, history: &ClusterHistory) {
+        let timeline = async {
+            // Until then, the master applies old changes, which did not happen now.
+            if self.replica.leadership().wait_for(|leadership| leadership.serving).await.is_err() {
+                return;
             }
-            // The watch returns at once for as long as it has a backlog.
-            tokio::task::yield_now().await;
-        }
-        tracing::debug!("the timeline misses changes of nodes: its watch fell behind");
+            tokio::join!(self.record_elections(history), self.record_nodes(history), self.record_upgrades(history));
+        };
+        tokio::join!(self.record_samples(history), timeline);
     }
-}
 
-async fn record_upgrades(history: &ClusterHistory, shared: &MasterContext) {
-    let mut recorded: Option<(String, UpgradePhase)> = None;
-    loop {
-        let state = shared.replica.local_state();
-        let revision = state.revision();
-        let current = upgrade_record::header(&state).map(|header| (header.id, header.phase));
-        // The whole record has an entry for each machine, so it is read only once in each phase.
-        let changed = (current != recorded).then_some(state);
-        if let Some(state) = changed {
-            let is_new = recorded.as_ref().map(|(id, _)| id) != current.as_ref().map(|(id, _)| id);
-            let load = task::blocking(move || UpgradeRecord::load(&state));
-            match task::catch_panic("status", "upgrade record", load).await {
-                Ok(Some(upgrade)) => history.add_upgrade_phase(shared.now().as_millisecond(), &upgrade, is_new),
-                Ok(None) => {}
-                Err(error) => tracing::error!(%error, "failed to read the upgrade record"),
+    async fn record_samples(&self, history: &ClusterHistory) {
+        loop {
+            let was_serving = self.replica.leadership().borrow().serving;
+            let (revision, start) = (self.replica.local_state().revision(), Instant::now());
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            let writes = self.replica.local_state().revision().saturating_sub(revision);
+            let latencies = self.consensus.take_commit_latencies();
+            // Catching up would look like a burst of writes.
+            if was_serving || writes == 0 {
+                let rate = writes as f64 / start.elapsed().as_secs_f64();
+                history.add_sample(Timestamp::now().as_millisecond(), rate, latencies);
             }
-            recorded = current;
         }
-        upgrade_record::changed(&shared.replica, revision).await;
+    }
+
+    async fn record_elections(&self, history: &ClusterHistory) {
+        let mut leadership = self.replica.leadership();
+        let mut recorded_term = None;
+        loop {
+            let current = leadership.borrow_and_update().clone();
+            if let Some(id) = current.leader.filter(|_| recorded_term != Some(current.term)) {
+                let leader = self.members.current().into_iter().find(|member| member.id == id);
+                let name = leader.map_or_else(|| format!("member {id}"), |member| member.name);
+                let message = match recorded_term.replace(current.term) {
+                    Some(_) => format!("{name} was elected leader for term {}", current.term),
+                    None => format!("{name} was the leader of term {} when {} started", current.term, self.config.name),
+                };
+                history.add_entry(Timestamp::now().as_millisecond(), "Election", name, message);
+            }
+            if leadership.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn record_nodes(&self, history: &ClusterHistory) {
+        let readiness = |node: Option<&Record>| node.map(|node| NodeHeader::new(node).readiness());
+        loop {
+            let revision = self.replica.local_state().revision();
+            let mut changes = self.replica.watch(WatchFilter::resource("", "nodes"), revision);
+            while let Ok(batch) = changes.next().await {
+                let now_ms = Timestamp::now().as_millisecond();
+                for event in &batch.events {
+                    let (old, new) = (readiness(event.old.as_deref()), readiness(event.new.as_deref()));
+                    history.add_node_change(now_ms, &event.key.name, old, new);
+                }
+                // The watch returns at once for as long as it has a backlog.
+                tokio::task::yield_now().await;
+            }
+            tracing::debug!("the timeline misses changes of nodes: its watch fell behind");
+        }
+    }
+
+    async fn record_upgrades(&self, history: &ClusterHistory) {
+        let mut recorded: Option<(String, UpgradePhase)> = None;
+        loop {
+            let state = self.replica.local_state();
+            let revision = state.revision();
+            let current = upgrade_record::header(&state).map(|header| (header.id, header.phase));
+            // The whole record has an entry for each machine, so it is read only once in each phase.
+            let changed = (current != recorded).then_some(state);
+            if let Some(state) = changed {
+                let is_new = recorded.as_ref().map(|(id, _)| id) != current.as_ref().map(|(id, _)| id);
+                let load = task::blocking(move || UpgradeRecord::load(&state));
+                match task::catch_panic("status", "upgrade record", load).await {
+                    Ok(Some(upgrade)) => history.add_upgrade_phase(Timestamp::now().as_millisecond(), &upgrade, is_new),
+                    Ok(None) => {}
+                    Err(error) => tracing::error!(%error, "failed to read the upgrade record"),
+                }
+                recorded = current;
+            }
+            upgrade_record::changed(&self.replica, revision).await;
+        }
     }
 }
 

@@ -8,33 +8,36 @@ pub mod json;
 mod node_problems;
 mod node_summary;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use base::health::Registry;
 use base::task;
+use consensus::RaftMemberHandle;
 use control::object::header::NodeHeader;
+use jiff::Timestamp;
+use replica::ReplicatedStoreHandle;
 use rpc::clock::{self, ClockOffset};
 use rpc::pb;
-use rpc::peer::RaftPeerTrafficClass;
+use rpc::pki::unix_now;
 use state::State;
-use tonic::Request;
 
 use self::node_problems::{NodeProblemSummary, truncated};
-use crate::context::MasterContext;
+use crate::config::Config;
+use crate::membership::members::{Members, STATUS_TIMEOUT};
 use crate::membership::port_probe;
-use crate::sessions;
+use crate::oidc::MasterOidcAuthenticator;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::trust::MasterCertificateManager;
+use crate::problem::Problem;
+use crate::server::webhook_monitor::AdmissionWebhookTracker;
+use crate::sessions::{self, NodeSessionManager};
 
-/// Timeout for a member's status response, in addition to the round trips of a new connection. After it the member is
-/// shown as unreachable.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
 /// its term.
 const ISOLATED_LEADER_ROLE: &str = "leader, cut off";
 /// Free disk space below which a problem is reported, in bytes.
 const LOW_DISK_BYTES: u64 = 1 << 30;
-
-fn status_timeout(shared: &MasterContext) -> Duration {
-    STATUS_TIMEOUT + 3 * shared.consensus.round_trip()
-}
 
 fn timing(timing: consensus::MeasuredRaftTiming) -> pb::TimingStatus {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -46,93 +49,240 @@ fn timing(timing: consensus::MeasuredRaftTiming) -> pb::TimingStatus {
     }
 }
 
-/// Returns the status of this member.
-pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
-    let now = shared.unix_now();
-    // Read the certificates on a blocking thread, because this may run on the Raft thread.
-    let trust = shared.trust.clone();
-    let own = task::blocking(move || (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now)));
-    let ((certificate_expires, missed), certificates, issuers_age) =
-        task::catch_panic("status", "certificates", own).await.unwrap_or_default();
-    let issuers = shared.trust.signing_cas();
-    let mut problems = Vec::new();
-    if !shared.replica.leadership().borrow().serving {
-        problems.push("does not serve: it has no confirmed leader, or is still catching up".to_owned());
-    }
-    if let Some(key) = shared.keys.active().filter(|key| !shared.keys.ids().contains(key)) {
-        problems.push(format!(
-            "lacks the encryption key {key} for Secrets, and cannot serve them until the leader has sent it"
-        ));
-    }
-    if missed {
-        problems.push("has a certificate that was not renewed in time: see its log".to_owned());
-    }
-    problems.extend(issuers_age.map(str::to_owned));
-    problems.extend(shared.config.address.borrow().problem.clone());
-    problems.extend(shared.sessions.duplicate_problems());
-    problems.extend(shared.webhooks.problems(&shared.replica.local_state()));
-    let data_dir = shared.config.data_dir.clone();
-    let measure = task::blocking(move || free_disk_bytes(&data_dir));
-    let disk_free_bytes = task::catch_panic("status", "free space", measure).await.ok().flatten();
-    let warn = LOW_DISK_BYTES.max(shared.config.store_limits.disk_reserve * 2);
-    if let Some(free) = disk_free_bytes.filter(|free| *free < warn && !shared.consensus.is_disk_full()) {
-        problems.push(format!(
-            "has only {} MiB of disk free; below {} it rejects writes (setting disk-reserve)",
-            free >> 20,
-            shared.config.store_limits.disk_reserve >> 20
-        ));
-    }
-    let (nodes, node_round_trips_us) = shared.sessions.round_trips_us().into_iter().unzip();
-    let mut response = pb::MemberStatusResponse {
-        id: shared.config.member_id,
-        name: shared.config.name.clone(),
-        role: "stopped".to_owned(),
-        disk_free_bytes: disk_free_bytes.unwrap_or_default(),
-        version: shared.config.version.clone(),
-        certificate_expires,
-        nodes,
-        node_round_trips_us,
-        timing: Some(timing(shared.consensus.timing())),
-        incarnation: shared.incarnation,
-        time_ms: shared.now().as_millisecond(),
-        state_version: shared.replica.local_state().version(),
-        supported_version: state::VERSION,
-        wire_version: rpc::version::WIRE,
-        data_keys: shared.keys.ids(),
-        sealing_key: shared.keys.active().unwrap_or_default(),
-        trust: issuers.bundles().pin().unwrap_or_default(),
-        signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
-        certificates,
-        task_problems: (shared.snapshot_failure.get().into_iter())
-            .chain(shared.manifest_problems.get())
-            .chain(shared.oidc.iter().flat_map(|oidc| oidc.problems()))
-            .collect(),
-        ..Default::default()
-    };
-    match shared.consensus.status().await {
-        Ok(status) => {
-            response.role = status.role.to_string();
-            // openraft keeps the leader role even when the leader is partitioned.
-            if status.role == consensus::RaftRole::Leader && shared.replica.leadership().borrow().leading.is_none() {
-                response.role = ISOLATED_LEADER_ROLE.to_owned();
-            }
-            response.term = status.term;
-            response.applied_index = status.applied_index;
-            response.revision = status.revision;
-            response.last_log_index = status.last_log_index;
-            problems.extend(shared.hash_mismatch.get());
-            problems.extend(status.disk_full.clone());
-            problems.extend(slow_disk_problem(&status, shared.config.store_limits.disk_slow));
-            let disk = disk_status(&status, &shared.replica.local_state());
-            response.disk_bytes = disk.log_bytes + disk.state_bytes + disk.snapshot_bytes;
-            response.disk = Some(disk);
-            response.state_hash = status.state_hash.to_string();
-            problems.extend(status.problem);
+/// Collects the status of this member and of the cluster.
+pub struct Reporter {
+    pub config: Arc<Config>,
+    /// The random ID of this process.
+    pub incarnation: u64,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub sessions: NodeSessionManager,
+    pub trust: Arc<MasterCertificateManager>,
+    pub keys: Arc<EncryptionKeyring>,
+    pub webhooks: Arc<AdmissionWebhookTracker>,
+    pub oidc: Option<Arc<MasterOidcAuthenticator>>,
+    pub health: Registry<Problem>,
+}
+
+impl Reporter {
+    /// Returns the status of this member.
+    pub async fn local_status(&self) -> pb::MemberStatusResponse {
+        let now = unix_now();
+        // Read the certificates on a blocking thread, because this may run on the Raft thread.
+        let trust = self.trust.clone();
+        let own =
+            task::blocking(move || (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now)));
+        let ((certificate_expires, missed), certificates, issuers_age) =
+            task::catch_panic("status", "certificates", own).await.unwrap_or_default();
+        let issuers = self.trust.signing_cas();
+        let mut problems = Vec::new();
+        if !self.replica.leadership().borrow().serving {
+            problems.push("does not serve: it has no confirmed leader, or is still catching up".to_owned());
         }
-        Err(error) => problems.push(error.to_string()),
+        if let Some(key) = self.keys.active().filter(|key| !self.keys.ids().contains(key)) {
+            problems.push(format!(
+                "lacks the encryption key {key} for Secrets, and cannot serve them until the leader has sent it"
+            ));
+        }
+        if missed {
+            problems.push("has a certificate that was not renewed in time: see its log".to_owned());
+        }
+        problems.extend(issuers_age.map(str::to_owned));
+        problems.extend(self.config.address.borrow().problem.clone());
+        problems.extend(self.sessions.duplicate_problems());
+        problems.extend(self.webhooks.problems(&self.replica.local_state()));
+        let data_dir = self.config.data_dir.clone();
+        let measure = task::blocking(move || free_disk_bytes(&data_dir));
+        let disk_free_bytes = task::catch_panic("status", "free space", measure).await.ok().flatten();
+        let warn = LOW_DISK_BYTES.max(self.config.store_limits.disk_reserve * 2);
+        if let Some(free) = disk_free_bytes.filter(|free| *free < warn && !self.consensus.is_disk_full()) {
+            problems.push(format!(
+                "has only {} MiB of disk free; below {} it rejects writes (setting disk-reserve)",
+                free >> 20,
+                self.config.store_limits.disk_reserve >> 20
+            ));
+        }
+        let (nodes, node_round_trips_us) = self.sessions.round_trips_us().into_iter().unzip();
+        let mut response = pb::MemberStatusResponse {
+            id: self.members.own_id(),
+            name: self.config.name.clone(),
+            role: "stopped".to_owned(),
+            disk_free_bytes: disk_free_bytes.unwrap_or_default(),
+            version: self.config.version.clone(),
+            certificate_expires,
+            nodes,
+            node_round_trips_us,
+            timing: Some(timing(self.consensus.timing())),
+            incarnation: self.incarnation,
+            time_ms: Timestamp::now().as_millisecond(),
+            state_version: self.replica.local_state().version(),
+            supported_version: state::VERSION,
+            wire_version: rpc::version::WIRE,
+            data_keys: self.keys.ids(),
+            sealing_key: self.keys.active().unwrap_or_default(),
+            trust: issuers.bundles().pin().unwrap_or_default(),
+            signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
+            certificates,
+            task_problems: self.task_problems(),
+            ..Default::default()
+        };
+        match self.consensus.status().await {
+            Ok(status) => {
+                response.role = status.role.to_string();
+                // openraft keeps the leader role even when the leader is partitioned.
+                if status.role == consensus::RaftRole::Leader && self.replica.leadership().borrow().leading.is_none() {
+                    response.role = ISOLATED_LEADER_ROLE.to_owned();
+                }
+                response.term = status.term;
+                response.applied_index = status.applied_index;
+                response.revision = status.revision;
+                response.last_log_index = status.last_log_index;
+                if let Some(mismatch) = self.health.current().get(Problem::StateHash) {
+                    problems.push(mismatch.message);
+                }
+                problems.extend(status.disk_full.clone());
+                problems.extend(slow_disk_problem(&status, self.config.store_limits.disk_slow));
+                let disk = disk_status(&status, &self.replica.local_state());
+                response.disk_bytes = disk.log_bytes + disk.state_bytes + disk.snapshot_bytes;
+                response.disk = Some(disk);
+                response.state_hash = status.state_hash.to_string();
+                problems.extend(status.problem);
+            }
+            Err(error) => problems.push(error.to_string()),
+        }
+        response.problems = problems;
+        response
     }
-    response.problems = problems;
-    response
+
+    /// Describes the failures of background work, which do not make this member unhealthy.
+    fn task_problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (kind, condition) in self.health.current().iter() {
+            match kind {
+                Problem::StateHash => {}
+                Problem::Task => problems.push(format!("reports that {}", condition.message)),
+                Problem::Snapshots | Problem::Manifests | Problem::AuthenticationConfig => {
+                    problems.push(condition.message.clone())
+                }
+            }
+        }
+        if let Some(oidc) = &self.oidc {
+            problems.extend(oidc.problems());
+        }
+        problems
+    }
+
+    /// Returns the status of the cluster, querying all members concurrently.
+    pub async fn cluster_status(&self) -> pb::ClusterStatusResponse {
+        let known = self.consensus.members();
+        let sent_ms = Timestamp::now().as_millisecond();
+        let queries = self.members.current().into_iter().map(|member| async {
+            let status = match member.id == self.members.own_id() {
+                true => Ok(self.local_status().await),
+                false => self.members.try_status(&member, 0).await,
+            };
+            let voter = known.iter().any(|known| known.member.id == member.id && known.voter);
+            let (status, rejections) = match status {
+                Ok(status) => (Some(status), None),
+                Err(rejections) => {
+                    (None, rejections.map(|reason| format!("master {} rejects this master: {reason}", member.name)))
+                }
+            };
+            (pb::MemberStatus { voter, reachable: status.is_some(), status, member: Some(member), lag: 0 }, rejections)
+        });
+        let (mut members, rejections): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
+            futures::future::join_all(queries).await.into_iter().unzip();
+        let mut rejections: Vec<String> = rejections.into_iter().flatten().collect();
+        let clocks = skewed_clocks(&self.config.name, &members, sent_ms, Timestamp::now().as_millisecond());
+        if !has_reachable_quorum(&members) {
+            // A leader that was just partitioned still believes that it leads until its lease expires.
+            tokio::time::sleep(self.consensus.timing().election_timeout.min(2 * STATUS_TIMEOUT) / 2).await;
+            let me = self.members.own_id();
+            if let Some(status) =
+                members.iter_mut().filter_map(|member| member.status.as_mut()).find(|own| own.id == me)
+            {
+                *status = self.local_status().await;
+            }
+        }
+        let newest =
+            members.iter().filter_map(|m| m.status.as_ref()).map(|s| s.last_log_index).max().unwrap_or_default();
+        for member in &mut members {
+            member.lag = member.status.as_ref().map_or(0, |status| newest.saturating_sub(status.applied_index));
+        }
+        // The last known leader may have died since, so rely on each member's own report.
+        let leads = |member: &&pb::MemberStatus| member.status.as_ref().is_some_and(|status| status.role == "leader");
+        let leader = members.iter().find(leads).and_then(|member| member.member.as_ref()).map(|info| info.id);
+        if leader.is_none() && rejections.is_empty() {
+            rejections = self.closed_ports(&members).await;
+        }
+        let address_problems = self.address_problems(members.len()).await;
+        let state = self.replica.local_state();
+        let summarized = state.clone();
+        let summarize = task::blocking(move || (node_summaries(&summarized), node_problems(&summarized)));
+        let (nodes, outages) = task::catch_panic("status", "nodes", summarize)
+            .await
+            .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
+        let mut problems = describe_problems(&members, &nodes, leader, &rejections, unix_now());
+        problems.extend(clocks);
+        problems.extend(crate::quarantine::problems(&state));
+        problems.extend(control::aggregation::availability::problems(&state));
+        problems.extend(outages);
+        problems.extend(address_problems);
+        let mut response = pb::ClusterStatusResponse {
+            cluster_id: self.config.cluster_id.clone(),
+            epoch: self.config.epoch,
+            leader: leader.unwrap_or_default(),
+            members,
+            nodes,
+            problems,
+            automatic_snapshots: Some(crate::snapshot::auto::status(&self.config, &self.replica.local_state())),
+            ..Default::default()
+        };
+        if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
+            response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
+        }
+        crate::upgrade::report::add_to_cluster_status(&mut response, &self.replica.local_state());
+        response
+    }
+
+    /// Returns the problems with node addresses in a cluster with the given number of masters.
+    async fn address_problems(&self, masters: usize) -> Vec<String> {
+        let (state, api_address) = (self.replica.local_state(), self.config.member().api_address);
+        let changed_at = self.config.address.borrow().changed_at.filter(|_| masters == 1);
+        let check = move || address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at)));
+        let checked = task::blocking(check);
+        let checked = task::catch_panic("status", "addresses", checked).await;
+        checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
+    }
+
+    /// Describes closed peer ports that hide a quorum which may be healthy. If there are any, disaster recovery is not
+    /// recommended.
+    async fn closed_ports(&self, members: &[pb::MemberStatus]) -> Vec<String> {
+        let voters = || members.iter().filter(|member| member.voter);
+        if voters().count() == 0 {
+            return vec![format!(
+                "master {} has not been admitted yet: if this lasts, open TCP port {} between it and the other \
+                 masters, in both directions",
+                self.config.name,
+                port_probe::port(&self.config.advertise_peer)
+            )];
+        }
+        if has_reachable_quorum(members) {
+            return Vec::new();
+        }
+        let issuer = &self.trust.bundles().client;
+        let unresponsive = || voters().filter(|member| !member.reachable).filter_map(|member| member.member.as_ref());
+        let probes = unresponsive().map(|info| async move {
+            let runs =
+                tokio::time::timeout(self.members.status_timeout(), port_probe::serves_api(issuer, &info.api_address));
+            let runs = runs.await.is_ok_and(|runs| runs);
+            runs.then(|| format!("master {} runs: {}", info.name, port_probe::peer_port_closed(&info.peer_address)))
+        });
+        let closed: Vec<String> = futures::future::join_all(probes).await.into_iter().flatten().collect();
+        let running = voters().count() - unresponsive().count() + closed.len();
+        if running > voters().count() / 2 { closed } else { Vec::new() }
+    }
 }
 
 fn disk_status(status: &consensus::LocalRaftMemberStatus, state: &State) -> pb::DiskStatus {
@@ -165,76 +315,6 @@ fn slow_disk_problem(status: &consensus::LocalRaftMemberStatus, limit: Duration)
     ))
 }
 
-/// Returns the status of the cluster, querying all members concurrently.
-pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse {
-    let known = shared.consensus.members();
-    let sent_ms = shared.now().as_millisecond();
-    let queries = shared.members().into_iter().map(|member| async {
-        let status = match member.id == shared.config.member_id {
-            true => Ok(local_status(shared).await),
-            false => try_fetch_member_status(shared, &member, 0).await,
-        };
-        let voter = known.iter().any(|known| known.member.id == member.id && known.voter);
-        let (status, rejections) = match status {
-            Ok(status) => (Some(status), None),
-            Err(rejections) => {
-                (None, rejections.map(|reason| format!("master {} rejects this master: {reason}", member.name)))
-            }
-        };
-        (pb::MemberStatus { voter, reachable: status.is_some(), status, member: Some(member), lag: 0 }, rejections)
-    });
-    let (mut members, rejections): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
-        futures::future::join_all(queries).await.into_iter().unzip();
-    let mut rejections: Vec<String> = rejections.into_iter().flatten().collect();
-    let clocks = skewed_clocks(&shared.config.name, &members, sent_ms, shared.now().as_millisecond());
-    if !has_reachable_quorum(&members) {
-        // A leader that was just partitioned still believes that it leads until its lease expires.
-        tokio::time::sleep(shared.consensus.timing().election_timeout.min(2 * STATUS_TIMEOUT) / 2).await;
-        let me = shared.config.member_id;
-        if let Some(status) = members.iter_mut().filter_map(|member| member.status.as_mut()).find(|own| own.id == me) {
-            *status = local_status(shared).await;
-        }
-    }
-    let newest = members.iter().filter_map(|m| m.status.as_ref()).map(|s| s.last_log_index).max().unwrap_or_default();
-    for member in &mut members {
-        member.lag = member.status.as_ref().map_or(0, |status| newest.saturating_sub(status.applied_index));
-    }
-    // The last known leader may have died since, so rely on each member's own report.
-    let leads = |member: &&pb::MemberStatus| member.status.as_ref().is_some_and(|status| status.role == "leader");
-    let leader = members.iter().find(leads).and_then(|member| member.member.as_ref()).map(|info| info.id);
-    if leader.is_none() && rejections.is_empty() {
-        rejections = closed_ports(shared, &members).await;
-    }
-    let address_problems = address_problems(shared, members.len()).await;
-    let state = shared.replica.local_state();
-    let summarized = state.clone();
-    let summarize = task::blocking(move || (node_summaries(&summarized), node_problems(&summarized)));
-    let (nodes, outages) = task::catch_panic("status", "nodes", summarize)
-        .await
-        .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
-    let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
-    problems.extend(clocks);
-    problems.extend(crate::quarantine::problems(&state));
-    problems.extend(control::aggregation::availability::problems(&state));
-    problems.extend(outages);
-    problems.extend(address_problems);
-    let mut response = pb::ClusterStatusResponse {
-        cluster_id: shared.config.cluster_id.clone(),
-        epoch: shared.config.epoch,
-        leader: leader.unwrap_or_default(),
-        members,
-        nodes,
-        problems,
-        automatic_snapshots: Some(crate::snapshot::auto::status(shared)),
-        ..Default::default()
-    };
-    if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
-        response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
-    }
-    crate::upgrade::report::add_to_cluster_status(&mut response, &shared.replica.local_state());
-    response
-}
-
 /// Describes the masters whose clocks differ from this master's. They were queried between `sent_ms` and `received_ms`.
 fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, received_ms: i64) -> Vec<String> {
     let statuses = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.time_ms != 0);
@@ -260,84 +340,9 @@ fn node_problems(state: &State) -> Vec<String> {
     lines.iter().map(|line| truncated(line)).collect()
 }
 
-/// Returns the problems with node addresses in a cluster with the given number of masters.
-async fn address_problems(shared: &MasterContext, masters: usize) -> Vec<String> {
-    let (state, api_address) = (shared.replica.local_state(), shared.config.member().api_address);
-    let changed_at = shared.config.address.borrow().changed_at.filter(|_| masters == 1);
-    let check = move || address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at)));
-    let checked = task::blocking(check);
-    let checked = task::catch_panic("status", "addresses", checked).await;
-    checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
-}
-
-/// Describes closed peer ports that hide a quorum which may be healthy. If there are any, disaster recovery is not
-/// recommended.
-async fn closed_ports(shared: &MasterContext, members: &[pb::MemberStatus]) -> Vec<String> {
-    let voters = || members.iter().filter(|member| member.voter);
-    if voters().count() == 0 {
-        return vec![format!(
-            "master {} has not been admitted yet: if this lasts, open TCP port {} between it and the other masters, in both \
-             directions",
-            shared.config.name,
-            port_probe::port(&shared.config.advertise_peer)
-        )];
-    }
-    if has_reachable_quorum(members) {
-        return Vec::new();
-    }
-    let issuer = &shared.trust.bundles().client;
-    let unresponsive = || voters().filter(|member| !member.reachable).filter_map(|member| member.member.as_ref());
-    let probes = unresponsive().map(|info| async move {
-        let runs = tokio::time::timeout(status_timeout(shared), port_probe::serves_api(issuer, &info.api_address));
-        let runs = runs.await.is_ok_and(|runs| runs);
-        runs.then(|| format!("master {} runs: {}", info.name, port_probe::peer_port_closed(&info.peer_address)))
-    });
-    let closed: Vec<String> = futures::future::join_all(probes).await.into_iter().flatten().collect();
-    let running = voters().count() - unresponsive().count() + closed.len();
-    if running > voters().count() / 2 { closed } else { Vec::new() }
-}
-
 fn has_reachable_quorum(members: &[pb::MemberStatus]) -> bool {
     let voters = members.iter().filter(|member| member.voter).count();
     members.iter().filter(|member| member.voter && member.reachable).count() > voters / 2
-}
-
-/// Requests a member's status. Returns `None` if it does not respond or rejects the request.
-pub async fn fetch_member_status(shared: &MasterContext, member: &pb::MemberInfo) -> Option<pb::MemberStatusResponse> {
-    fetch_member_status_at(shared, member, 0).await
-}
-
-/// Requests a member's status together with its state hash at the given revision.
-pub async fn fetch_member_status_at(
-    shared: &MasterContext,
-    member: &pb::MemberInfo,
-    hash_at_revision: u64,
-) -> Option<pb::MemberStatusResponse> {
-    try_fetch_member_status(shared, member, hash_at_revision).await.ok()
-}
-
-/// Requests a member's status. The error holds the reason if the member rejects this master, and is `None` if it does
-/// not respond.
-async fn try_fetch_member_status(
-    shared: &MasterContext,
-    member: &pb::MemberInfo,
-    hash_at_revision: u64,
-) -> Result<pb::MemberStatusResponse, Option<String>> {
-    let crash_log = crate::quarantine::crash_log_for_peer(&shared.config.data_dir).await;
-    let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log });
-    let limit = status_timeout(shared);
-    request.set_timeout(limit);
-    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
-    let response = tokio::time::timeout(limit, client.member_status(request)).await;
-    match response {
-        Ok(Ok(response)) => {
-            let mut response = response.into_inner();
-            objects::quarantine::load(&std::mem::take(&mut response.crash_log));
-            Ok(response)
-        }
-        Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => Err(Some(status.message().to_owned())),
-        Ok(Err(_)) | Err(_) => Err(None),
-    }
 }
 
 /// Summarizes all Nodes as they last reported.

@@ -9,7 +9,8 @@ use rpc::tls;
 use rpc::transport::{ByteStreamTransport, TcpTransport, connect_tls};
 use tokio_util::sync::CancellationToken;
 
-use crate::run::{ListenAddresses, run_with};
+use crate::run::run_with;
+use crate::startup::listeners::ListenAddresses;
 use crate::{ClusterJoinOptions, Config, CreateClusterOptions, MasterJoinOptions, create, join};
 
 mod anonymous;

@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensus::RaftMemberHandle;
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
+use replica::ReplicatedStoreHandle;
 use rpc::machine::{MachineAgent, MachineError, MachineErrorKind};
 use rpc::pb;
 use state::{Key, State};
 
 use super::record::{self, MachineUpgradeState, UpgradeRecord};
-use crate::context::MasterContext;
+use crate::config::Config;
 use crate::machines::Machines;
-use crate::status;
+use crate::membership::members::Members;
+use crate::status::Reporter;
 
 /// The label of the simulated nodes of `hactl-bench nodes`, which are not machines.
 const HOLLOW_LABEL: &str = "hactl.io/hollow";
@@ -129,23 +132,30 @@ pub trait UpgradeTarget: Send + Sync {
 
 /// The real cluster of a running master.
 pub struct LiveCluster {
-    shared: Arc<MasterContext>,
-    machines: Machines,
+    pub config: Arc<Config>,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
+    pub members: Members,
+    pub reporter: Arc<Reporter>,
+    pub machines: Machines,
 }
 
 impl LiveCluster {
-    /// Creates the cluster as the given master reaches it.
-    pub fn new(shared: Arc<MasterContext>) -> Self {
-        Self { machines: Machines::new(shared.clone()), shared }
+    /// Asks the machines that the last upgrade skipped for the newest state version that they support. `None` stands
+    /// for a machine that does not say. The state version must not pass them, because nodes are upgraded before it is
+    /// raised.
+    pub async fn query_skipped_machines(&self) -> Vec<Option<u32>> {
+        let Some(upgrade) = UpgradeRecord::load(&self.replica.local_state()) else { return Vec::new() };
+        let present: BTreeSet<String> = self.machines.list().into_iter().map(|machine| machine.name).collect();
+        skipped_state_versions(self, &upgrade, &present).await
     }
 
     /// Returns the status of every master that responds, by member ID.
     async fn member_statuses(&self) -> BTreeMap<u64, pb::MemberStatusResponse> {
-        let shared = &*self.shared;
-        let queries = shared.members().into_iter().map(|member| async move {
-            let status = match member.id == shared.config.member_id {
-                true => status::local_status(shared).await,
-                false => status::fetch_member_status(shared, &member).await?,
+        let queries = self.members.current().into_iter().map(|member| async move {
+            let status = match member.id == self.members.own_id() {
+                true => self.reporter.local_status().await,
+                false => self.members.status(&member).await?,
             };
             Some((member.id, status))
         });
@@ -156,17 +166,17 @@ impl LiveCluster {
 #[async_trait::async_trait]
 impl UpgradeTarget for LiveCluster {
     async fn survey(&self) -> ClusterView {
-        let before = self.shared.replica.local_state();
+        let before = self.replica.local_state();
         // An idle cluster has few revisions, so a master must also have applied the upgrade's last write.
         let caught_up = before.revision().saturating_sub(MAX_LAG_REVISIONS).max(record::revision(&before));
         let statuses = self.member_statuses().await;
         let sessions: BTreeSet<&str> = statuses.values().flat_map(|status| &status.nodes).map(String::as_str).collect();
-        let (state, members) = (self.shared.replica.local_state(), self.shared.consensus.members());
-        let leadership = self.shared.replica.leadership().borrow().clone();
+        let (state, members) = (self.replica.local_state(), self.consensus.members());
+        let leadership = self.replica.leadership().borrow().clone();
         let mut view = ClusterView {
-            epoch: self.shared.config.epoch,
+            epoch: self.config.epoch,
             state_version: state.version(),
-            is_cloud: self.shared.config.settings.cloud.is_some(),
+            is_cloud: self.config.settings.cloud.is_some(),
             ..ClusterView::default()
         };
         for machine in self.machines.list() {
@@ -198,7 +208,7 @@ impl UpgradeTarget for LiveCluster {
     }
 
     async fn transfer_leadership(&self, to: u64) -> Result<(), MachineError> {
-        self.shared.consensus.transfer_leader(to).await.map_err(|error| MachineError::unavailable(error.to_string()))
+        self.consensus.transfer_leader(to).await.map_err(|error| MachineError::unavailable(error.to_string()))
     }
 }
 
@@ -225,15 +235,6 @@ fn node_problem(state: &State, name: &str, sessions: &BTreeSet<&str>) -> Option<
     } else {
         None
     }
-}
-
-/// Asks the machines that the last upgrade skipped for the newest state version that they support. `None` stands for a
-/// machine that does not say. The state version must not pass them, because nodes are upgraded before it is raised.
-pub async fn query_skipped_machines(shared: Arc<MasterContext>) -> Vec<Option<u32>> {
-    let Some(upgrade) = UpgradeRecord::load(&shared.replica.local_state()) else { return Vec::new() };
-    let cluster = LiveCluster::new(shared);
-    let present: BTreeSet<String> = cluster.machines.list().into_iter().map(|machine| machine.name).collect();
-    skipped_state_versions(&cluster, &upgrade, &present).await
 }
 
 /// Returns the state versions of the skipped machines that are among `present`.

@@ -17,13 +17,12 @@ use serde_json::json;
 use state::State;
 use tokio::time::Instant;
 
-use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
+use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, UpgradeTarget};
 use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
 use super::record::{
     self, MachineUpgradeRecord, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord,
 };
 use super::report;
-use crate::context::MasterContext;
 use crate::leader::LeaderContext;
 
 /// The source of the upgrade's Events.
@@ -37,11 +36,6 @@ const CONDITION_INTERVAL: Duration = Duration::from_secs(2);
 const RESUME_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a description or a cleanup. A machine that restarts may leave a call unanswered.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Runs the upgrades of a cluster. A leader task.
-pub async fn run(shared: Arc<MasterContext>, leader: LeaderContext, term: Term) {
-    Box::pin(UpgradeDriver::new(Arc::new(LiveCluster::new(shared)), leader, term).run()).await;
-}
 
 /// The state of the leader's task in one term.
 pub struct UpgradeDriver {

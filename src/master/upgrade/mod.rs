@@ -20,6 +20,6 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use cluster::query_skipped_machines;
-pub use driver::run;
+pub use cluster::LiveCluster;
+pub use driver::UpgradeDriver;
 pub use service::ClusterUpgradeGrpcService;

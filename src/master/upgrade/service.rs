@@ -15,7 +15,6 @@ use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
 use super::plan::{self, UpgradePlan, label};
 use super::record::{self, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord};
 use super::report;
-use crate::context::MasterContext;
 use crate::grpc::audit_layer::add_audit_details;
 use crate::grpc::{caller, require_admin};
 use crate::machines::Machines;
@@ -204,10 +203,12 @@ pub struct ClusterUpgradeGrpcService {
 
 impl ClusterUpgradeGrpcService {
     /// Creates the service of a running master.
-    pub fn new(shared: &Arc<MasterContext>) -> Self {
-        let (replica, now) = (shared.replica.clone(), shared.now.clone());
-        let operations = UpgradeOperations { cluster: Arc::new(LiveCluster::new(shared.clone())), replica, now };
-        Self { operations, machines: Machines::new(shared.clone()), name: shared.config.name.clone() }
+    pub fn new(cluster: Arc<LiveCluster>) -> Self {
+        let machines = cluster.machines.clone();
+        let name = cluster.config.name.clone();
+        let operations =
+            UpgradeOperations { replica: cluster.replica.clone(), cluster, now: Arc::new(jiff::Timestamp::now) };
+        Self { operations, machines, name }
     }
 }
 

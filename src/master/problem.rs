@@ -1,0 +1,20 @@
+//! The kinds of condition in a master's health registry, which `hactl cluster status` shows.
+
+/// What a background task has found to be wrong. Except for a task's, a message follows the master's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Problem {
+    /// A task has failed.
+    Task,
+    /// The state hash differs from another master's, and no majority decides. Only a restart clears it.
+    StateHash,
+    /// The leader cannot save or prune automatic snapshots.
+    Snapshots,
+    /// A file of the manifests folder cannot be applied.
+    Manifests,
+    /// The file `authentication-config` on disk is not the one in use.
+    AuthenticationConfig,
+}
+
+impl base::health::Kind for Problem {
+    const TASK: Self = Self::Task;
+}

@@ -1,0 +1,138 @@
+//! Builds the components that observe and administer the cluster: status, upgrades, rotations and snapshots.
+
+use std::sync::Arc;
+
+use base::health::Registry;
+use tokio::runtime::Handle;
+
+use super::identity::Identity;
+use super::services::{Extensions, Services};
+use super::store::Store;
+use crate::config::Config;
+use crate::machines::Machines;
+use crate::pki::ca_rotation::Authorities;
+use crate::pki::encryption_keys::EncryptionKeys;
+use crate::pki::rotation::Rotations;
+use crate::pki::rotation_state::KeyRotationLock;
+use crate::pki::token_signing::SigningKeys;
+use crate::problem::Problem;
+use crate::server::health::MasterLivezReadyzChecks;
+use crate::sessions::NodeSessionManager;
+use crate::snapshot::capture::Capturer;
+use crate::status::Reporter;
+use crate::status::cluster_api::{LocalView, MasterClusterApi};
+use crate::upgrade::LiveCluster;
+
+/// The components that both a request handler and a background task use.
+pub struct Operations {
+    pub reporter: Arc<Reporter>,
+    pub checks: MasterLivezReadyzChecks,
+    pub cluster_api: Arc<MasterClusterApi>,
+    pub machines: Machines,
+    pub upgrade_target: Arc<LiveCluster>,
+    pub rotations: Rotations,
+    pub capturer: Capturer,
+}
+
+impl Operations {
+    /// Builds the components. It starts no task.
+    pub fn new(
+        config: &Arc<Config>,
+        identity: &Identity,
+        store: &Store,
+        services: &Services,
+        extensions: &Extensions,
+        health: &Registry<Problem>,
+    ) -> Self {
+        let Identity { trust, keys, .. } = identity;
+        let Store { consensus, replica, members, .. } = store;
+
+        let reporter = Arc::new(Reporter {
+            config: config.clone(),
+            incarnation: identity.incarnation,
+            consensus: consensus.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+            sessions: services.sessions.clone(),
+            trust: trust.clone(),
+            keys: keys.clone(),
+            webhooks: services.webhooks.clone(),
+            oidc: extensions.oidc.clone(),
+            health: health.clone(),
+        });
+        let checks = MasterLivezReadyzChecks {
+            config: config.clone(),
+            consensus: consensus.clone(),
+            replica: replica.clone(),
+            peers: store.peers.clone(),
+        };
+        let local = LocalView {
+            config: config.clone(),
+            consensus: consensus.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+        };
+        let cluster_api =
+            MasterClusterApi::new(local, reporter.clone(), services.settings.clone(), services.usages.clone());
+
+        let machines = Machines {
+            config: config.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+            sessions: services.sessions.clone(),
+            runtime: Handle::current(),
+        };
+        let upgrade_target = Arc::new(LiveCluster {
+            config: config.clone(),
+            consensus: consensus.clone(),
+            replica: replica.clone(),
+            members: members.clone(),
+            reporter: reporter.clone(),
+            machines: machines.clone(),
+        });
+
+        let rotations = rotations(config, identity, store, &services.sessions, &reporter);
+        let capturer =
+            Capturer { config: config.clone(), replica: replica.clone(), trust: trust.clone(), keys: keys.clone() };
+        Self { reporter, checks, cluster_api, machines, upgrade_target, rotations, capturer }
+    }
+}
+
+fn rotations(
+    config: &Arc<Config>,
+    identity: &Identity,
+    store: &Store,
+    sessions: &NodeSessionManager,
+    reporter: &Arc<Reporter>,
+) -> Rotations {
+    let rotation_lock = KeyRotationLock::default();
+    let authorities = Authorities {
+        config: config.clone(),
+        replica: store.replica.clone(),
+        members: store.members.clone(),
+        reporter: reporter.clone(),
+        sessions: sessions.clone(),
+        trust: identity.trust.clone(),
+        rotation_lock: rotation_lock.clone(),
+    };
+
+    let signing_keys = SigningKeys { replica: store.replica.clone(), keys: identity.keys.clone() };
+    let encryption_keys = EncryptionKeys {
+        config: config.clone(),
+        replica: store.replica.clone(),
+        members: store.members.clone(),
+        keys: identity.keys.clone(),
+        signing_keys: signing_keys.clone(),
+        rotation_lock: rotation_lock.clone(),
+    };
+
+    Rotations {
+        replica: store.replica.clone(),
+        members: store.members.clone(),
+        rotation_lock,
+        authorities,
+        encryption_keys,
+        signing_keys,
+        runtime: Handle::current(),
+    }
+}

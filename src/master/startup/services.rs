@@ -1,0 +1,139 @@
+//! Builds what the API server and the controllers call: admission, node sessions, and the routes to pods.
+
+use std::sync::Arc;
+
+use base::health::Registry;
+use control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
+use jiff::Timestamp;
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use super::identity::Identity;
+use super::store::Store;
+use crate::Error;
+use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
+use crate::config::Config;
+use crate::grpc::stream_relay::GrpcCrossMasterStreamRelay;
+use crate::grpc::usage::ClusterResourceUsageCollector;
+use crate::leader::NodeHeartbeats;
+use crate::membership::epoch_proof::RecoveryEpochProofSigner;
+use crate::membership::maintenance;
+use crate::oidc::MasterOidcAuthenticator;
+use crate::pki::token_signing::MasterServiceAccountSigner;
+use crate::problem::Problem;
+use crate::server::audit::FileAuditLog;
+use crate::server::metrics;
+use crate::server::webhook_monitor::AdmissionWebhookTracker;
+use crate::sessions::{LocalOrRelayedStreamDialer, NodeSessionDependencies, NodeSessionManager, OtherMasterClients};
+
+/// The optional parts of the API server. They need no store, so a wrong setting fails before Raft starts.
+pub struct Extensions {
+    pub audit: Option<Arc<FileAuditLog>>,
+    pub oidc: Option<Arc<MasterOidcAuthenticator>>,
+    pub prometheus: Option<PrometheusHandle>,
+}
+
+impl Extensions {
+    /// Opens the audit log, reads the OIDC configuration and installs the metrics recorder.
+    ///
+    /// # Errors
+    /// Fails if a configured file cannot be used.
+    pub fn load(config: &Config, health: &Registry<Problem>) -> Result<Self, Error> {
+        let audit = config.audit.clone().map(FileAuditLog::start).transpose()?;
+        let oidc = match config.oidc.clone() {
+            Some(oidc) => Some(Arc::new(MasterOidcAuthenticator::load(oidc, health.clone())?)),
+            None => None,
+        };
+        Ok(Self { audit, oidc, prometheus: metrics::install() })
+    }
+}
+
+/// The components that the API server and the leader share.
+pub struct Services {
+    pub settings: Arc<ControllerAndAdmissionConfig>,
+    pub webhooks: Arc<AdmissionWebhookTracker>,
+    pub seeds: Arc<ReconcileRandomSeedGenerator>,
+    pub heartbeats: NodeHeartbeats,
+    pub sessions: NodeSessionManager,
+    pub usages: Arc<ClusterResourceUsageCollector>,
+    pub relay: Arc<GrpcCrossMasterStreamRelay>,
+    pub streams: Arc<LocalOrRelayedStreamDialer>,
+    pub backends: Arc<BackendHttpsClient>,
+    pub signer: Arc<MasterServiceAccountSigner>,
+}
+
+impl Services {
+    /// Builds the services. Node sessions end at `stop`.
+    pub async fn new(config: &Config, identity: &Identity, store: &Store, stop: CancellationToken) -> Self {
+        let Identity { trust, keys, .. } = identity;
+        let Store { replica, peers, addresses, .. } = store;
+        let member_id = config.member_id;
+
+        let masters = maintenance::resolve(&addresses.api()).await;
+        let webhooks = Arc::new(AdmissionWebhookTracker::default());
+        let webhook_client = Arc::new(MasterWebhookClient::new(Handle::current()));
+        let settings = Arc::new(ControllerAndAdmissionConfig {
+            settings: control::Settings {
+                masters,
+                root_ca_pem: trust.bundles().client,
+                mount_tokens: true,
+                ..config.settings.clone()
+            },
+            encryptor: Some(keys.clone()),
+            certificate_signer: Some(trust.clone()),
+            dynamic_admission: Arc::default(),
+            webhook_monitor: Some(webhooks.clone()),
+            webhook_client: Some(webhook_client.clone()),
+            kind_registry: store.kinds.clone(),
+        });
+
+        let heartbeats = NodeHeartbeats::default();
+        let seeds = Arc::new(ReconcileRandomSeedGenerator::new(rand::random()));
+        let sessions = NodeSessionManager::new(NodeSessionDependencies {
+            replica: replica.clone(),
+            heartbeats: heartbeats.clone(),
+            cluster_id: config.cluster_id.clone(),
+            epoch: config.epoch,
+            masters: addresses.watch_api(),
+            trust: trust.watch_node_trust(),
+            now: Arc::new(Timestamp::now),
+            seeds: seeds.clone(),
+            settings: settings.clone(),
+            encryptor: keys.clone(),
+            epochs: Some(RecoveryEpochProofSigner {
+                trust: trust.clone(),
+                cluster_id: config.cluster_id.clone(),
+                peers: peers.clone(),
+            }),
+            other_masters: Some(OtherMasterClients {
+                own_id: member_id,
+                clients: peers.clone(),
+                addresses: addresses.clone(),
+            }),
+            shutdown: stop,
+        });
+        let usages = Arc::new(ClusterResourceUsageCollector {
+            member_id,
+            sessions: sessions.clone(),
+            peers: peers.clone(),
+            addresses: addresses.clone(),
+            now: Arc::new(Timestamp::now),
+        });
+
+        // Webhooks are reached through node sessions, whose writes call webhooks. This closes the circle.
+        let relay =
+            Arc::new(GrpcCrossMasterStreamRelay { member_id, peers: peers.clone(), addresses: addresses.clone() });
+        let streams = Arc::new(LocalOrRelayedStreamDialer { sessions: sessions.clone(), relay: relay.clone() });
+        let backends = Arc::new(BackendHttpsClient::new(replica.clone(), streams.clone(), keys.clone()));
+        webhook_client.attach(&backends);
+
+        let signer = Arc::new(MasterServiceAccountSigner {
+            replica: replica.clone(),
+            keys: keys.clone(),
+            now: Arc::new(Timestamp::now),
+            verified: Default::default(),
+        });
+        Self { settings, webhooks, seeds, heartbeats, sessions, usages, relay, streams, backends, signer }
+    }
+}
