@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, MutexGuard};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use objects::typed::JsonConvertibleApiType as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::network::PodIpAllocator;
@@ -77,7 +77,7 @@ impl KubeletStateStore {
     }
 
     fn state(&self) -> MutexGuard<'_, KubeletState> {
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns a complete copy of the checkpoint, including the assigned objects, for writing to disk.

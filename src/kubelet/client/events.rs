@@ -5,11 +5,12 @@
 //! `REFILL_SECONDS`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::client::outbox::KubeletStatusUpdateQueue;
@@ -83,7 +84,7 @@ impl KubeletEventRecorder {
         // Pods of two namespaces may have the same name.
         let budget_key = format!("{namespace}/{name}");
         let key = format!("{object}\0{kind}\0{reason}\0{message}");
-        let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut state = self.state.lock();
         let (left, since) = state.budgets.get(&budget_key).copied().unwrap_or((BURST, now));
         let refill = u32::try_from(now.duration_since(since).as_secs() / REFILL_SECONDS).unwrap_or(0);
         let left = left.saturating_add(refill).min(BURST);

@@ -5,9 +5,9 @@
 //! responds, except the oldest Events beyond `MAX_QUEUED_EVENTS`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rpc::pb;
 use tokio::sync::Notify;
 
@@ -65,7 +65,7 @@ pub type OutboxEntry = (StatusUpdateDedupKey, pb::write::Write);
 
 impl KubeletStatusUpdateQueue {
     fn with<T>(&self, change: impl FnOnce(&mut PendingKubeletStatusUpdates) -> T) -> T {
-        change(&mut self.queues.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
+        change(&mut self.queues.lock())
     }
 
     /// Queues the Node object, replacing a queued one.

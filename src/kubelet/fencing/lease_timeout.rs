@@ -3,8 +3,9 @@
 //! The wait must be short, because the leases run meanwhile. It must also cover the link and the masters' read index,
 //! or a distant node would never renew. It therefore follows the time that renewals take.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 const MIN_TIMEOUT: Duration = Duration::from_millis(1500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +25,7 @@ struct FencingRenewalTimeoutState {
 
 impl FencingLeaseRenewalTimeout {
     fn state(&self) -> MutexGuard<'_, FencingRenewalTimeoutState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the current timeout for a lease renewal.

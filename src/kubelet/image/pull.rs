@@ -4,10 +4,11 @@
 //! Other modules select the registry credentials and record which credentials were used for each image.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +103,7 @@ impl InflightAuthenticatedImagePulls {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<AuthenticatedPull>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

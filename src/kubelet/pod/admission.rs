@@ -8,11 +8,11 @@
 //! waits for them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{amounts, pod_amounts};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -71,7 +71,7 @@ pub fn admit(
     };
 
     // The lock makes the check and the allocation one step, so that only one of two conflicting pods is admitted.
-    let _one_at_a_time = lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one_at_a_time = lock.lock();
     // Most pods need neither check, which saves parsing the other pods.
     let needs_check = !requested.is_empty() || !ports.is_empty();
     let fits = !needs_check || conflict(&admitted_pods(store, uid)).is_none();

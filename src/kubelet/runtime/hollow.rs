@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
 use super::{
@@ -232,8 +232,8 @@ impl HollowRuntime {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HollowRuntimeState> {
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HollowRuntimeState> {
+        self.state.lock()
     }
 }
 

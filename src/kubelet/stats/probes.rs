@@ -3,10 +3,11 @@
 //! **Invariant:** a pod's series end when the pod is released.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
 
 use super::exposition::{COUNTER, PrometheusTextBuilder, labels};
 use crate::pod::probe::ProbeKind;
@@ -14,10 +15,6 @@ use crate::spec::podspec;
 
 /// The upper bounds of the duration histogram, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[derive(Clone, Copy, Default)]
 struct ProbeCounts {
@@ -37,7 +34,7 @@ impl ProbeResultRecorder {
     /// Counts a probe that succeeded, failed or, with `None`, had no result. As in Kubernetes, a failed probe is not
     /// timed.
     pub fn record(&self, result: Option<bool>, elapsed: Duration) {
-        let mut counts = lock(&self.0);
+        let mut counts = self.0.lock();
         match result {
             Some(true) => counts.successful += 1,
             Some(false) => return counts.failed += 1,
@@ -85,17 +82,17 @@ impl ProbeMetricsRegistry {
             container: container.to_owned(),
             kind,
         };
-        lock(&self.0).entry(key).or_default().clone()
+        self.0.lock().entry(key).or_default().clone()
     }
 
     /// Removes the series of a pod.
     pub fn forget(&self, pod_uid: &str) {
-        lock(&self.0).retain(|key, _| key.pod_uid != pod_uid);
+        self.0.lock().retain(|key, _| key.pod_uid != pod_uid);
     }
 
     /// Renders the response for `/metrics/probes`.
     pub fn render(&self) -> String {
-        let all = Vec::from_iter(lock(&self.0).iter().map(|(key, recorder)| (key.clone(), *lock(&recorder.0))));
+        let all = Vec::from_iter(self.0.lock().iter().map(|(key, recorder)| (key.clone(), *recorder.0.lock())));
         let (mut totals, mut durations) = (Vec::new(), Vec::new());
         for (key, counts) in &all {
             let results = [("successful", counts.successful), ("failed", counts.failed), ("unknown", counts.unknown)];

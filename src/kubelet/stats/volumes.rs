@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -165,7 +166,7 @@ impl ClaimUsageMeter {
     async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
         let (pending, (sender, receiver)) = (self.0.clone(), tokio::sync::oneshot::channel());
         {
-            let mut paths = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut paths = self.0.lock();
             if paths.len() >= MAX_PENDING_MEASUREMENTS || paths.contains(&path) {
                 return None;
             }
@@ -173,7 +174,7 @@ impl ClaimUsageMeter {
             // Not a thread of Tokio's pool, for which the process would wait when it exits.
             let started = std::thread::Builder::new().name("volume-stats".into()).spawn(move || {
                 let usage = FileSystemUsage::measure(&directory);
-                pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&directory);
+                pending.lock().remove(&directory);
                 // The scrape may have stopped waiting.
                 let _ = sender.send(usage);
             });
@@ -218,7 +219,7 @@ mod tests {
     async fn a_file_system_that_has_not_responded_is_not_asked_again() {
         let (dir, meter) = (tempfile::tempdir().expect("a directory"), ClaimUsageMeter::default());
         assert!(FileSystemUsage::measure(dir.path()).is_some_and(|usage| usage.capacity_bytes >= usage.used_bytes));
-        meter.0.lock().expect("a lock").insert(dir.path().to_owned());
+        meter.0.lock().insert(dir.path().to_owned());
         assert_eq!(meter.measure_one(dir.path().to_owned()).await, None);
     }
 

@@ -5,7 +5,8 @@
 //! cut those servers off.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of log, exec, attach and port-forward streams that are open on this node, and separately of
 /// the connections to webhooks and aggregated API servers.
@@ -70,7 +71,7 @@ impl PerUserKubeletStreamLimiter {
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

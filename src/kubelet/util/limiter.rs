@@ -1,8 +1,9 @@
 //! Limits concurrent work on the node so that one namespace cannot take every slot.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// Maximum number of concurrent container runtime operations for one namespace. The runtime gets no faster with more.
@@ -41,7 +42,7 @@ impl PerNamespaceSemaphore {
     }
 
     fn semaphore_of(&self, namespace: &str) -> Arc<Semaphore> {
-        let mut namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut namespaces = self.namespaces.lock();
         namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
             namespaces.retain(|_, semaphore| semaphore.strong_count() > 0);
             let semaphore = Arc::new(Semaphore::new(self.per_namespace));

@@ -1,7 +1,7 @@
 //! The pod worker's admission steps: rejecting or evicting the pod, allocating its resources, resizing it and tracking
 //! its fencing lease.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -66,8 +66,7 @@ impl PodWorker {
         }
         if let Some(failure) = &rejection {
             let now = tokio::time::Instant::now();
-            let delay =
-                self.context.admissions.lock().unwrap_or_else(PoisonError::into_inner).delay(pod, self.created, now);
+            let delay = self.context.admissions.lock().delay(pod, self.created, now);
             if let Some(delay) = delay {
                 self.report_wait(
                     pod,

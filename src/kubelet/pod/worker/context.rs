@@ -1,8 +1,9 @@
 //! The handles that a pod worker needs. Only the workers and the pod manager, which starts them, use this type.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::client::events::KubeletEventRecorder;

@@ -5,8 +5,10 @@
 //! same state, and never if an event for that container arrived after the inspection began.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::runtime::RuntimeContainer;
 
@@ -37,7 +39,7 @@ impl Drop for DockerEventSubscriptionGuard {
 
 impl ContainerInspectCache {
     fn lock(&self) -> MutexGuard<'_, ContainerInspectCacheState> {
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Enables the cache for the duration of an event subscription. Earlier entries may be stale and are cleared.

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptions;
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::DockerRuntime;
@@ -47,7 +47,7 @@ struct ImageDownloadHandle<'a> {
 
 impl ImageDownloadTracker {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.last_progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_progress.lock()
     }
 
     fn begin(&self) -> ImageDownloadHandle<'_> {

@@ -5,11 +5,11 @@
 //! tokens never displace valid ones from the cache, and cause a limited number of requests to the masters.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{HeaderMap, Method, StatusCode, header};
+use parking_lot::Mutex;
 use rpc::client::{HttpPostError, MasterFailoverClient, MastersUnreachable};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -147,13 +147,13 @@ struct ReviewResultCache(Mutex<BTreeMap<Vec<u8>, (Instant, Value)>>);
 
 impl ReviewResultCache {
     fn get(&self, digest: &[u8]) -> Option<Value> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         entries.get(digest).filter(|(expiry, _)| Instant::now() < *expiry).map(|(_, status)| status.clone())
     }
 
     /// Stores a result. A full cache drops the entry that expires first.
     fn insert(&self, digest: &[u8], status: Value, ttl: Duration) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.insert(digest.to_vec(), (Instant::now() + ttl, status));
         if entries.len() > MAX_CACHE_ENTRIES
             && let Some(oldest) = entries.iter().min_by_key(|(_, (expiry, _))| *expiry).map(|(key, _)| key.clone())
@@ -401,7 +401,7 @@ pub(super) mod tests {
             assert!(check(&authorizer, "GET /metrics", &format!("Bearer {number}")).await.is_err());
         }
         assert!(started.elapsed() > REJECTION_DELAY * 1000);
-        assert_eq!(authorizer.tokens.negative.0.lock().expect("a lock").len(), MAX_CACHE_ENTRIES);
+        assert_eq!(authorizer.tokens.negative.0.lock().len(), MAX_CACHE_ENTRIES);
         masters.is_down.store(true, Ordering::Relaxed);
         assert_eq!(check(&authorizer, "GET /metrics", "Bearer valid-metrics").await, Ok(()));
     }

@@ -2,7 +2,7 @@
 //! it. **Invariant:** a failure here is reported and retried, and never affects the running pod.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -86,10 +86,7 @@ impl CsiPlugin {
                 Vec::new()
             });
             let names: BTreeSet<String> = records.iter().map(CsiVolumeRecord::unique_volume_name).collect();
-            self.volumes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .retain(|name, lock| names.contains(name) || Arc::strong_count(lock) > 1);
+            self.volumes.lock().retain(|name, lock| names.contains(name) || Arc::strong_count(lock) > 1);
             for record in records.into_iter().filter(|record| running.insert(record.key())) {
                 checks.push(async move {
                     if let Err(error) = self.check(&record).await {

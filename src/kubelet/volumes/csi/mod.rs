@@ -20,13 +20,14 @@ pub(super) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::{CLOUD_DRIVER, LOCAL_DRIVER};
+use parking_lot::Mutex;
 use rpc::csi::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -152,7 +153,7 @@ impl CsiPlugin {
 
     async fn lock(&self, record: &CsiVolumeRecord) -> OwnedMutexGuard<CsiVolumeSchedule> {
         let lock = {
-            let mut volumes = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut volumes = self.volumes.lock();
             volumes.entry(record.unique_volume_name()).or_default().clone()
         };
         lock.lock_owned().await

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 
@@ -159,7 +160,7 @@ impl CsiVolumeRecordStore {
 
     async fn with<T>(&self, access: impl FnOnce(&mut RecordsByKey) -> T) -> Result<T, VolumeError> {
         let records = self.records.get_or_try_init(|| self.load()).await?;
-        Ok(access(&mut records.lock().unwrap_or_else(PoisonError::into_inner)))
+        Ok(access(&mut records.lock()))
     }
 
     /// Returns the record with this key.

@@ -11,7 +11,8 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::records::{self, CsiVolumeRecord};
 use super::sha256;
@@ -53,7 +54,7 @@ fn create(path: &Path) -> Result<(), VolumeError> {
 /// # Errors
 /// Fails if a directory cannot be created or mounted.
 pub fn prepare(root: &Path) -> Result<(), VolumeError> {
-    let _one = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one = PREPARING.lock();
     [PLUGINS_REGISTRY, "plugins", "pods"].iter().try_for_each(|name| create(&root.join(name)))?;
     subpath::ensure_shared(root)
 }

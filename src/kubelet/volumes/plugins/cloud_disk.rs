@@ -10,13 +10,14 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::CLOUD_DRIVER;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver};
@@ -100,7 +101,9 @@ impl CloudDiskBlockDevice {
     /// # Errors
     /// Fails if the device cannot be read or formatted, or contains other data.
     fn prepare(&self) -> Result<(), VolumeError> {
-        let (Self { uid, device }, _one) = (self, FORMATTING.lock().unwrap_or_else(PoisonError::into_inner));
+        let _formatting = FORMATTING.lock();
+        let Self { uid, device } = self;
+
         // Read the device first, because blkid also finds nothing on an unreadable one.
         File::open(device)
             .and_then(|mut file| file.read_exact(&mut [0; 4096]))

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::cri_file::{self, CriLogPaths};
@@ -39,10 +40,6 @@ struct ExportedContainerLog {
 }
 
 /// Locks a mutex. A panic leaves nothing half done here, because the progress of a copy is on disk.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl CriLogExporter {
     /// Creates an exporter for the Docker Engine whose files are in `data_root`.
     ///
@@ -67,21 +64,21 @@ impl CriLogExporter {
     pub fn add<'a>(&self, id: &str, label: impl Fn(&str) -> Option<&'a String>) {
         if let Some(paths) = CriLogPaths::new(&self.directories, id, label) {
             let log = || Arc::new(Mutex::new(ExportedContainerLog { paths, copied: None, is_failing: false }));
-            lock(&self.containers).entry(id.to_owned()).or_insert_with(log);
+            self.containers.lock().entry(id.to_owned()).or_insert_with(log);
         }
     }
 
     /// Copies one batch of each log that has grown. Returns whether any log may have more.
     pub fn copy_all(&self) -> bool {
-        let containers = lock(&self.containers).clone();
-        containers.iter().filter(|(id, log)| self.copy(id, &mut lock(log))).count() > 0
+        let containers = self.containers.lock().clone();
+        containers.iter().filter(|(id, log)| self.copy(id, &mut log.lock())).count() > 0
     }
 
     /// Copies the rest of the log of a container that is about to be removed.
     pub fn finish(&self, id: &str) {
-        let Some(log) = lock(&self.containers).get(id).cloned() else { return };
+        let Some(log) = self.containers.lock().get(id).cloned() else { return };
         for _ in 0..MAX_FINAL_BATCHES {
-            if !self.copy(id, &mut lock(&log)) {
+            if !self.copy(id, &mut log.lock()) {
                 break;
             }
         }
@@ -115,19 +112,19 @@ impl CriLogExporter {
     /// Fails if a file cannot be removed. The others are removed all the same.
     pub fn reconcile(&self, listed: &[RuntimeContainer], now: Instant) -> io::Result<()> {
         listed.iter().for_each(|container| self.add(&container.id, |name| container.labels.get(name)));
-        let mut missing: BTreeSet<String> = lock(&self.containers).keys().cloned().collect();
+        let mut missing: BTreeSet<String> = self.containers.lock().keys().cloned().collect();
         missing.extend(checkpointed_ids(&self.directories.checkpoints)?);
         for container in listed {
             missing.remove(&container.id);
         }
-        let mut missing_since = lock(&self.missing_since);
+        let mut missing_since = self.missing_since.lock();
         missing_since.retain(|id, _| missing.contains(id));
         let mut result = Ok(());
         for id in missing {
             if now.duration_since(*missing_since.entry(id.clone()).or_insert(now)) >= RETENTION {
-                lock(&self.containers).remove(&id);
-                let others = lock(&self.containers).clone();
-                let is_shared = |file: &Path| others.values().any(|log| lock(log).paths.file == file);
+                self.containers.lock().remove(&id);
+                let others = self.containers.lock().clone();
+                let is_shared = |file: &Path| others.values().any(|log| log.lock().paths.file == file);
                 result = result.and(cri_file::remove(&self.directories.checkpoints.join(id), is_shared));
             }
         }

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use nix::mount::{MsFlags, mount, umount};
+use parking_lot::{Mutex, MutexGuard};
 use rpc::csi::node_server::{Node, NodeServer};
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
 use rpc::csi::{self, node_service_capability};
@@ -64,7 +65,7 @@ impl StrictCsiDriver {
     }
 
     pub fn state(&self) -> MutexGuard<'_, StrictDriverState> {
-        self.state.lock().expect("no call has panicked")
+        self.state.lock()
     }
 
     /// Serves both services on a new socket in the registry of a root directory, until the handle is dropped.
@@ -86,7 +87,7 @@ impl StrictCsiDriver {
         name: &'static str,
         effect: impl FnOnce(&mut StrictDriverState) -> Result<(), &'static str>,
     ) -> CallResult<T> {
-        let mut intercept = self.interceptor.lock().expect("no call has panicked");
+        let mut intercept = self.interceptor.lock();
         intercept(name, false)?;
         let mut state = self.state();
         if let Err(rule) = effect(&mut state) {
