@@ -3,13 +3,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::error::BoxError;
 use nix::errno::Errno;
 
 use crate::runtime;
 use crate::spec::env::ContainerEnvError;
 use crate::util::tree::DirWalkError;
-use crate::volumes::csi::CsiError;
-use crate::volumes::plugins::nfs::NfsError;
 
 /// The reason why a volume cannot be set up, mounted or removed.
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +43,9 @@ pub enum VolumeError {
     /// The claim of a generic ephemeral volume belongs to something else. Both names include their namespace.
     #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
     NotOwner { claim: String, pod: String },
-    /// A CSI volume cannot be mounted or unmounted.
+    /// A plugin, such as CSI or NFS, failed with an error of its own.
     #[error(transparent)]
-    Csi(#[from] CsiError),
-    /// An NFS volume cannot be mounted or does not respond.
-    #[error(transparent)]
-    Nfs(#[from] NfsError),
+    Plugin(BoxError),
     /// The PersistentVolume of a claim cannot be used on this node.
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
     Unusable { claim: String, reason: VolumeUnmountableReason },

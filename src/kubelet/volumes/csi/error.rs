@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use tonic::Code;
 
+use crate::volumes::error::VolumeError;
 use crate::volumes::tokens::TokenFetchError;
 
 /// The reason why a CSI driver cannot be registered, or one of its volumes cannot be mounted or unmounted.
@@ -39,6 +40,12 @@ pub enum CsiError {
     /// The driver has reported a success without unmounting the volume.
     #[error("the driver has left {0} mounted")]
     LeftMounted(PathBuf),
+}
+
+impl From<CsiError> for VolumeError {
+    fn from(error: CsiError) -> Self {
+        Self::Plugin(Box::new(error))
+    }
 }
 
 impl CsiError {

@@ -8,21 +8,19 @@ pub(crate) mod nfs;
 mod runtime_volume;
 
 use std::path::Path;
-use std::sync::Arc;
 
 use cloud_disk::{CloudDiskPlugin, MountedCloudDisks};
 pub use interface::{BoundVolume, VolumePlugin, VolumePublishTarget, apply_fs_group};
 pub use local::provisioned;
 
 use crate::runtime::ContainerRuntimeServices;
-use crate::volumes::csi::CsiPlugin;
 
 /// Returns the volume plugins of a node. The first one that supports a PersistentVolume handles it.
 pub fn all(
     data_dir: &Path,
     services: &ContainerRuntimeServices,
     disks: MountedCloudDisks,
-    csi: Arc<CsiPlugin>,
+    csi: impl VolumePlugin + 'static,
 ) -> Vec<Box<dyn VolumePlugin>> {
     let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
     vec![

@@ -46,6 +46,12 @@ pub enum NfsError {
     Timeout { action: &'static str, seconds: u64 },
 }
 
+impl From<NfsError> for VolumeError {
+    fn from(error: NfsError) -> Self {
+        Self::Plugin(Box::new(error))
+    }
+}
+
 /// Mounts NFS exports for pods. The upstream counterpart is `pkg/volume/nfs`.
 pub struct NfsPlugin {
     /// The directory that holds a mount point `<pod UID>/<volume name>` for each volume.
