@@ -241,7 +241,7 @@ impl HollowNodeFencingWatchdog {
     /// Spawns the task that kills containers of the hollow runtime when their leases expire.
     pub fn start(runtime: Arc<HollowRuntime>) -> Self {
         let (begun, (deadlines, mut reported)) = (Instant::now(), watch::channel(LeaseDeadlines::new()));
-        tokio::spawn(async move {
+        base::task::spawn("hollow-guard", async move {
             loop {
                 let now = begun.elapsed();
                 let (past, ahead): (Vec<_>, Vec<_>) =

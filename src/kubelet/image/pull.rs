@@ -71,7 +71,7 @@ enum ImagePullError {
     Removed,
     /// The search for credentials panicked.
     #[error(transparent)]
-    Panicked(#[from] tokio::task::JoinError),
+    Panicked(#[from] base::task::Panic),
 }
 
 /// Tracks in-flight image pulls that use credentials. Their images appear in the container runtime shortly before

@@ -273,7 +273,7 @@ impl EvictionManager {
                 _ => {
                     if !pressure.is_empty() && disk_relief.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
                         let relief = self.clone().relieve_disk(disks.clone(), thresholds);
-                        disk_relief = Some(AbortOnDropHandle::new(tokio::spawn(relief)));
+                        disk_relief = Some(AbortOnDropHandle::new(base::task::spawn("disk-relief", relief)));
                     }
                     continue;
                 }
@@ -420,7 +420,7 @@ fn scarce_disk_resource(stats: &[HostStats], thresholds: EvictionThresholds) -> 
 
 /// Starts a removal and waits a limited time for it. Neither its failure nor its duration may prevent an eviction.
 async fn wait_for_removal(removal: impl Future<Output = Result<()>> + Send + 'static) {
-    let task = tokio::spawn(async move {
+    let task = base::task::spawn("disk-removal", async move {
         if let Err(error) = removal.await {
             tracing::warn!(%error, "failed to free disk space");
         }

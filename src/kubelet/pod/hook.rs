@@ -11,7 +11,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::pod::probe::http_get::{self, HttpProbeRequest};
 use crate::pod::probe::{ProbeError, resolve_port};
 use crate::runtime::{RuntimeContainer, RuntimeService, label};
-use crate::util::containment::CaughtPanic;
 
 /// The type of a container lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +48,7 @@ pub enum LifecycleHookError {
     TcpSocket,
     /// The kubelet panicked while it ran the hook.
     #[error(transparent)]
-    Panicked(#[from] CaughtPanic),
+    Panicked(#[from] base::task::Panic),
 }
 
 /// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.

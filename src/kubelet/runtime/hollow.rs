@@ -456,7 +456,7 @@ impl RuntimeService for HollowRuntime {
         }
         let (near, far) = tokio::io::duplex(ECHO_BUFFER_BYTES);
         let (mut from, mut to) = tokio::io::split(far);
-        tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
+        base::task::spawn("hollow-echo", async move { tokio::io::copy(&mut from, &mut to).await });
         Ok(Box::new(near))
     }
 

@@ -55,7 +55,7 @@ pub enum EphemeralStorageError {
     InvalidPod(serde_json::Error),
     /// The blocking work panicked.
     #[error(transparent)]
-    Panicked(#[from] tokio::task::JoinError),
+    Panicked(#[from] base::task::Panic),
 }
 
 /// The result of measuring or freeing a pod's local storage.

@@ -3,38 +3,14 @@
 //! Unwinding is safe here because every shared lock of this crate ignores poisoning, and a pod's own state is rebuilt
 //! from its record and its containers.
 
-use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures::FutureExt;
+use base::task::catch_panic;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum length of a message in a status or an Event, in bytes. Messages quote text from pods, images and registries.
 const MAX_MESSAGE_BYTES: usize = 12 << 10;
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-
-/// A panic that was contained. The panic's own text may hold secrets, so only the panic hook prints it.
-#[derive(Debug, thiserror::Error)]
-#[error("internal error in the node's {}; see the node's log", .component.replace('_', " "))]
-pub struct CaughtPanic {
-    component: &'static str,
-}
-
-/// Runs `work`. A panic is logged with `key` and counted in `hactl_panics_total{component}`.
-///
-/// # Errors
-/// Fails if `work` panicked.
-pub async fn catch_panic<T>(
-    component: &'static str,
-    key: &str,
-    work: impl Future<Output = T>,
-) -> Result<T, CaughtPanic> {
-    AssertUnwindSafe(work).catch_unwind().await.map_err(|_| {
-        tracing::error!(component, key, "contained a panic");
-        metrics::counter!("hactl_panics_total", "component" => component).increment(1);
-        CaughtPanic { component }
-    })
-}
 
 /// Runs a periodic task that reads what pods supply, and starts it again after a panic instead of ending the node's
 /// process.

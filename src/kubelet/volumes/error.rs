@@ -129,7 +129,7 @@ pub enum VolumeError {
     Runtime(#[from] runtime::Error),
     /// The blocking work panicked.
     #[error(transparent)]
-    Panicked(#[from] tokio::task::JoinError),
+    Panicked(#[from] base::task::Panic),
 }
 
 /// The reason why a bound PersistentVolume cannot be mounted.

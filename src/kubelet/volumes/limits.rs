@@ -85,7 +85,7 @@ impl EphemeralStorageLimitEnforcer {
                     let suspect = object.suspect();
                     let (pod, receiver) = watch::channel(object.json);
                     let monitor = self.clone().monitor(object.uid.clone(), receiver);
-                    let task = AbortOnDropHandle::new(tokio::spawn(suspect.attach(monitor)));
+                    let task = AbortOnDropHandle::new(base::task::spawn("storage-monitor", suspect.attach(monitor)));
                     monitors.insert(object.uid, EphemeralStorageMonitorHandle { pod, task });
                 }
             }

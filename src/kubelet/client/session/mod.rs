@@ -549,13 +549,13 @@ impl KubeletSession {
                 let Some(masters) = self.uplink.client() else { return };
                 let (address, streams) = (address.to_owned(), streams.clone());
                 let server = self.stream_server.clone();
-                tokio::spawn(async move {
+                base::task::spawn("stream", async move {
                     // Use a separate connection, so that bulk data never delays a heartbeat.
                     match streams.get_or_try_init(|| masters.connect_to(&address)).await {
                         Ok(channel) => {
                             // After a panic, which is logged, the client sees its stream end.
                             let serve = streams::serve(server, channel.clone(), request);
-                            drop(crate::util::containment::catch_panic("stream", &address, serve).await);
+                            drop(base::task::catch_panic("stream", &address, serve).await);
                         }
                         Err(error) => tracing::warn!(%error, "failed to open the streaming connection to the master"),
                     }

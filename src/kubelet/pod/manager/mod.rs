@@ -461,7 +461,7 @@ impl PodManager {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
         let worker = supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone());
-        let task = tokio::spawn(Suspect::current().attach(worker));
+        let task = base::task::spawn("pod-worker", Suspect::current().attach(worker));
         let handle = PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), stopping };
         self.workers.insert(uid.to_owned(), handle);
     }

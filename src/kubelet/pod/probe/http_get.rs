@@ -161,7 +161,7 @@ where
 {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // A connection error is also reported through the request.
-    let _driver = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
+    let _driver = AbortOnDropHandle::new(base::task::spawn("probe-connection", async move { drop(connection.await) }));
     let mut request = hyper::Request::get(&url.path);
     let is_specified = |name: &str| headers.iter().any(|(is_specified, _)| is_specified.eq_ignore_ascii_case(name));
     let host = format!("{}:{}", url.host, url.port);

@@ -10,6 +10,7 @@ pub mod http_get;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task::catch_panic;
 use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1 as core;
 use objects::quarantine::Suspect;
@@ -22,7 +23,6 @@ pub use error::ProbeError;
 
 use crate::runtime::RuntimeService;
 use crate::stats::probes::ProbeResultRecorder;
-use crate::util::containment::catch_panic;
 
 /// Maximum number of attempts for a probe that returns an error instead of a result.
 const MAX_PROBE_ATTEMPTS: usize = 3;
@@ -164,48 +164,51 @@ pub fn start(
     let (container, container_id) = (target.spec.name.clone(), target.id.to_owned());
     let execs = matches!(check, ProbeAction::Exec(_)).then(|| target.execs.clone());
     let results = target.results.clone();
-    let task = tokio::spawn(Suspect::current().attach(async move {
-        tokio::time::sleep(delay).await;
-        let mut ticks = tokio::time::interval(period);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let attempts = async {
-                let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
-                let started = tokio::time::Instant::now();
-                let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
-                for _ in 1..MAX_PROBE_ATTEMPTS {
-                    if matches!(outcome, ProbeOutcome::Error(_)) {
-                        outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+    let task = base::task::spawn(
+        "probe",
+        Suspect::current().attach(async move {
+            tokio::time::sleep(delay).await;
+            let mut ticks = tokio::time::interval(period);
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                let attempts = async {
+                    let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
+                    let started = tokio::time::Instant::now();
+                    let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                    for _ in 1..MAX_PROBE_ATTEMPTS {
+                        if matches!(outcome, ProbeOutcome::Error(_)) {
+                            outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                        }
                     }
+                    let (result, event) = classify_outcome(kind, outcome);
+                    results.record(result, started.elapsed());
+                    (result, event)
+                };
+                // A panic is no result, so it neither restarts the container nor changes its readiness.
+                let caught = catch_panic("probe", &container_id, attempts).await;
+                let (result, event) = caught.unwrap_or_else(|panic| (None, Some(("InternalError", panic.to_string()))));
+                if result != Some(true) {
+                    metrics::counter!("hactl_kubelet_probe_failures_total", "kind" => kind.name()).increment(1);
                 }
-                let (result, event) = classify_outcome(kind, outcome);
-                results.record(result, started.elapsed());
-                (result, event)
-            };
-            // A panic is no result, so it neither restarts the container nor changes its readiness.
-            let caught = catch_panic("probe", &container_id, attempts).await;
-            let (result, event) = caught.unwrap_or_else(|panic| (None, Some(("InternalError", panic.to_string()))));
-            if result != Some(true) {
-                metrics::counter!("hactl_kubelet_probe_failures_total", "kind" => kind.name()).increment(1);
+                let verdict = result.and_then(|result| tracker.observe(result));
+                if verdict.is_none() && event.is_none() {
+                    continue;
+                }
+                let (container, container_id) = (container.clone(), container_id.clone());
+                let report = ProbeUpdate { container_id, container, kind, new_state: verdict, event };
+                // A startup probe stops after its first decision, a liveness probe after it has failed.
+                let last = match kind {
+                    ProbeKind::Startup => verdict.is_some(),
+                    ProbeKind::Liveness => verdict == Some(false),
+                    ProbeKind::Readiness => false,
+                };
+                if reports.send(report).await.is_err() || last {
+                    return;
+                }
             }
-            let verdict = result.and_then(|result| tracker.observe(result));
-            if verdict.is_none() && event.is_none() {
-                continue;
-            }
-            let (container, container_id) = (container.clone(), container_id.clone());
-            let report = ProbeUpdate { container_id, container, kind, new_state: verdict, event };
-            // A startup probe stops after its first decision, a liveness probe after it has failed.
-            let last = match kind {
-                ProbeKind::Startup => verdict.is_some(),
-                ProbeKind::Liveness => verdict == Some(false),
-                ProbeKind::Readiness => false,
-            };
-            if reports.send(report).await.is_err() || last {
-                return;
-            }
-        }
-    }));
+        }),
+    );
     ProbeHandle(task.abort_handle())
 }
 

@@ -1,5 +1,6 @@
 //! Runs the lifecycle hooks of a pod's containers in the background and records their results.
 
+use base::task::catch_panic;
 use objects::quarantine::Suspect;
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use crate::pod::hook::{self, LifecycleHookError, LifecycleHookKind};
 use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
-use crate::util::containment::catch_panic;
 
 /// Timeout for a postStart hook, which may run as long as its container.
 pub const POST_START_TIMEOUT: Duration = Duration::MAX;

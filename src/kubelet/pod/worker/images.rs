@@ -1,5 +1,6 @@
 //! Starts and cancels the image pulls of a pod, and remembers which image each container may use.
 
+use base::task::catch_panic;
 use jiff::Timestamp;
 use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -7,7 +8,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{PodWorker, PodWorkerDesiredState};
 use crate::pod::plan::{ImagePullState, PodRunOrTerminateGoal};
 use crate::spec::{podspec, security};
-use crate::util::containment::catch_panic;
 
 /// The latest request for a container's image.
 pub struct ImagePullRequest {
@@ -51,18 +51,26 @@ impl PodWorker {
         let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
         self.image_requests.insert(container.to_owned(), request);
         let (context, results, container) = (self.context.clone(), self.pull_results.0.clone(), container.to_owned());
-        tokio::spawn(Suspect::current().attach(async move {
-            let ensure = context.image_manager.ensure(&pod, &spec, tries, &cancel);
-            let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|panic| {
-                let message = panic.to_string();
-                context.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);
-                Err(ImagePullState::Failed { reason: "ErrImagePull", message, at: Timestamp::now(), tries: tries + 1 })
-            });
-            if !cancel.is_cancelled() {
-                // If the worker has ended, the result is no longer needed.
-                let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
-            }
-        }));
+        base::task::spawn(
+            "image-pull",
+            Suspect::current().attach(async move {
+                let ensure = context.image_manager.ensure(&pod, &spec, tries, &cancel);
+                let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|panic| {
+                    let message = panic.to_string();
+                    context.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);
+                    Err(ImagePullState::Failed {
+                        reason: "ErrImagePull",
+                        message,
+                        at: Timestamp::now(),
+                        tries: tries + 1,
+                    })
+                });
+                if !cancel.is_cancelled() {
+                    // If the worker has ended, the result is no longer needed.
+                    let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
+                }
+            }),
+        );
     }
 
     pub(super) fn handle_pull_result(&mut self, ImagePullResult { container, reference, id }: ImagePullResult) {

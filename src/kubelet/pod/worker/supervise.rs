@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task::catch_panic;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::{PodWorker, PodWorkerContext, PodWorkerDesiredState};
-use crate::util::containment::catch_panic;
 
 /// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
 /// maximum.

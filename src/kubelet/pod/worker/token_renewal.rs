@@ -81,7 +81,7 @@ impl PodWorker {
             return Some(until(retry_at, now));
         }
         let (context, pod) = (self.context.clone(), pod.clone());
-        self.renewal.request = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        self.renewal.request = Some(AbortOnDropHandle::new(base::task::spawn("token-renewal", async move {
             Ok(context.tokens.fetch(&pod, &due, Duration::ZERO).await?)
         })));
         None

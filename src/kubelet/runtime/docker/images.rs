@@ -177,7 +177,7 @@ async fn get(socket: &str, path: String) -> std::result::Result<(http::StatusCod
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     // An error of the connection also fails the request.
-    let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _driver = AbortOnDropHandle::new(base::task::spawn("docker-connection", connection));
     let request = http::Request::get(path).header("Host", "docker").body(Empty::<Bytes>::new())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     Ok((head.status, Limited::new(body, MAX_CONFIG_BYTES).collect().await?.to_bytes()))

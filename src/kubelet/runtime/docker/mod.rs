@@ -601,7 +601,7 @@ impl RuntimeService for DockerRuntime {
         };
         if let Some(pid) = pid {
             let container = id.to_owned();
-            let killed = tokio::task::spawn_blocking(move || kill_tree(pid, &container)).await;
+            let killed = blocking::call(move || kill_tree(pid, &container)).await;
             tracing::debug!(id, ?killed, "killed an exec command");
         }
         Ok(())

@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 
 use super::{DockerRuntime, engine};
 use crate::runtime::Result;
+use crate::util::blocking;
 
 /// The result of checking whether a Docker Engine can run pods. Each message gives the cause and the fix.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,7 +36,7 @@ impl DockerRuntime {
     pub fn preflight(&self) -> BoxFuture<'_, Result<DockerPreflightReport>> {
         Box::pin(async {
             let info = self.client().await?.info().await.map_err(|error| self.error(error))?;
-            let described = tokio::task::spawn_blocking(move || report(&info)).await;
+            let described = blocking::call(move || report(&info)).await;
             described.map_err(|error| self.unavailable(&error))
         })
     }

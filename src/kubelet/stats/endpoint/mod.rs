@@ -79,7 +79,7 @@ enum KubeletApiError {
     Runtime(#[from] crate::runtime::Error),
     /// The blocking work panicked.
     #[error(transparent)]
-    Panicked(#[from] tokio::task::JoinError),
+    Panicked(#[from] base::task::Panic),
 }
 
 /// Serves HTTP requests on one connection from a master until it closes.

@@ -118,7 +118,7 @@ impl KubeletApiListener {
                     let is_authorized = Arc::<AtomicBool>::default();
                     let (authorizer, sources) = (self.authorizer.clone(), sources.clone());
                     let served = serve_connection(stream, self.tls.clone(), authorizer, sources, is_authorized.clone());
-                    let task = AbortOnDropHandle::new(tokio::spawn(served));
+                    let task = AbortOnDropHandle::new(base::task::spawn("kubelet-connection", served));
                     connections.0.push(OpenConnection { from: from.ip(), is_authorized, task });
                 }
                 Ok((_, from)) => tracing::debug!(%from, "rejecting a connection to the kubelet's port: limit reached"),

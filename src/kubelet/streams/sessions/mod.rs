@@ -118,7 +118,7 @@ pub async fn exec(
     // This future may be dropped at any time, so a separate task ensures that the command is killed.
     let gone = CancellationToken::new();
     let _guard = gone.clone().drop_guard();
-    let run = tokio::spawn(async move {
+    let run = base::task::spawn("exec", async move {
         let attached = runtime.start_exec(&exec, stdio).await.map_err(|error| internal_error(&error))?;
         let program = async {
             relay_streams(&*runtime, TerminalResizeTarget::Exec(&exec), attached, frames).await?;
@@ -265,7 +265,8 @@ pub async fn serve_kubelet_api(
     frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let (near, far) = tokio::io::duplex(MAX_FRAME_BYTES);
-    let _serving = AbortOnDropHandle::new(tokio::spawn(endpoint::serve(server.stats.clone(), far)));
+    let _serving =
+        AbortOnDropHandle::new(base::task::spawn("stats-stream", endpoint::serve(server.stats.clone(), far)));
     relay_connection(near, frames).await
 }
 

@@ -39,7 +39,7 @@ pub fn read(
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(connection).await.map_err(io::Error::other)?;
         // The connection ends with the response's body, which also reports its errors.
-        tokio::spawn(async move { drop(connection.await) });
+        base::task::spawn("docker-connection", async move { drop(connection.await) });
         let request = hyper::Request::get(uri).header("Host", "docker").body(Empty::<Bytes>::new());
         let response = sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
         let (status, body) = (response.status(), response.into_body());
