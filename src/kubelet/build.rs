@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+#[expect(clippy::disallowed_methods, reason = "a build script needs no timeout")]
 fn main() {
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let rustc = std::env::var_os("RUSTC").expect("cargo sets RUSTC");

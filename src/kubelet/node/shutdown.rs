@@ -11,9 +11,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::command::Command;
 use k8s_openapi::api::core::v1 as core;
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -28,6 +29,8 @@ use crate::store::KubeletStateStore;
 const LOGIND: [&str; 3] = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
 /// Delay before trying to connect to systemd-logind again.
 const LOGIND_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Longer than the 25 seconds after which `busctl` reports a timeout itself.
+const BUSCTL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time reserved for the pods' final statuses to reach the masters.
 const STATUS_FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// If the machine still runs after this time, the shutdown counts as cancelled and the node accepts pods again.
@@ -102,7 +105,8 @@ async fn wait_for_logind_shutdown() -> (Child, Duration) {
 
 async fn inhibit() -> io::Result<(Child, Duration)> {
     property("PreparingForShutdown").await?;
-    let mut command = Command::new("systemd-inhibit");
+    #[expect(clippy::disallowed_methods, reason = "the child holds the inhibitor lock until the machine shuts down")]
+    let mut command = tokio::process::Command::new("systemd-inhibit");
     command.args(["--what=shutdown", "--mode=delay", "--who=hactl", "--why=Pods are ended first", "sh", "-c"]);
     // The child exits when its stdin closes, so it never outlives this process.
     command
@@ -123,7 +127,8 @@ async fn inhibit() -> io::Result<(Child, Duration)> {
 
 /// Reads a property of systemd-logind. `busctl` prints the value after its type.
 async fn property(name: &str) -> io::Result<String> {
-    let output = Command::new("busctl").arg("get-property").args(LOGIND).arg(name).output().await?;
-    let value = String::from_utf8_lossy(&output.stdout).split_whitespace().nth(1).map(str::to_owned);
-    value.ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()))
+    let command = Command::new("busctl", BUSCTL_TIMEOUT).arg("get-property").args(LOGIND).arg(name);
+    let output = command.run().await.map_err(io::Error::other)?;
+    let value = output.split_whitespace().nth(1).map(str::to_owned);
+    value.ok_or_else(|| io::Error::other(format!("busctl printed no value for {name}")))
 }

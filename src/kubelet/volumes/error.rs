@@ -112,12 +112,12 @@ pub enum VolumeError {
     /// A mount remains, so the files below it must not be removed.
     #[error("{0} is still mounted: `umount` it by hand")]
     StillMounted(PathBuf),
-    /// A file system tool cannot be run.
-    #[error("cannot run {program}: {cause}; install e2fsprogs")]
-    ToolMissing { program: &'static str, cause: io::Error },
-    /// A file system tool failed.
-    #[error("{program}: {stderr}")]
-    ToolFailed { program: &'static str, stderr: String },
+    /// A file system tool is not installed.
+    #[error("{0}; install e2fsprogs")]
+    ToolMissing(base::command::Error),
+    /// A file system tool failed or timed out.
+    #[error(transparent)]
+    ToolFailed(#[from] base::command::Error),
     /// An IO operation failed; the enclosing error names the path.
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -5,10 +5,14 @@
 //! Docker's error: at any other time Docker might be about to create them itself, and would fail.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use tokio::process::Command;
+use base::command::Command;
 
 use crate::runtime::Error;
+
+/// Includes up to 10 seconds of waiting for the lock of iptables.
+const IPTABLES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the tables and names of the chains in a failed iptables command that Docker reports.
 fn named_chains(message: &str) -> BTreeSet<(&'static str, &str)> {
@@ -27,7 +31,7 @@ fn named_chains(message: &str) -> BTreeSet<(&'static str, &str)> {
 pub async fn restore(error: &Error) {
     let message = error.to_string();
     for (table, chain) in named_chains(&message) {
-        match Command::new("iptables").args(["-w", "10", "-t", table, "-N", chain]).kill_on_drop(true).output().await {
+        match Command::new("iptables", IPTABLES_TIMEOUT).args(["-w", "10", "-t", table, "-N", chain]).output().await {
             Ok(output) if output.status.success() => {
                 tracing::info!(table, chain, "recreated an iptables chain of Docker")
             }

@@ -9,11 +9,11 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::command::Command;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::CLOUD_DRIVER;
@@ -27,6 +27,10 @@ use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
 
 /// Exit code of `blkid` when it recognises nothing on the device.
 const BLKID_NOTHING_FOUND: i32 = 2;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for creating or growing a file system. `mkfs.ext4` writes the superblock last, so a disk whose formatting
+/// was interrupted is still blank.
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Serializes formatting, because two pods on one node may share a new disk.
 static FORMATTING: Mutex<()> = Mutex::new(());
@@ -101,25 +105,18 @@ impl CloudDiskBlockDevice {
     /// # Errors
     /// Fails if the device cannot be read or formatted, or contains other data.
     fn prepare(&self) -> Result<(), VolumeError> {
-        let _formatting = FORMATTING.lock();
         let Self { uid, device } = self;
 
         // Read the device first, because blkid also finds nothing on an unreadable one.
         File::open(device)
             .and_then(|mut file| file.read_exact(&mut [0; 4096]))
             .map_err(io_context("cannot read", Path::new(device)))?;
-        let probed = Command::new("blkid")
-            .args(["-p", "-o", "export", device])
-            .output()
-            .map_err(io_context("cannot run", Path::new("blkid")))?;
+
+        let _formatting = FORMATTING.lock();
+        let probed = Command::new("blkid", PROBE_TIMEOUT).args(["-p", "-o", "export", device]).output_blocking()?;
         match probed.status.code() {
             Some(BLKID_NOTHING_FOUND) => run("mkfs.ext4", &["-q", "-m0", "-U", uid, device]),
-            _ if String::from_utf8_lossy(&probed.stdout)
-                .lines()
-                .any(|line| line.strip_prefix("UUID=") == Some(uid)) =>
-            {
-                Ok(())
-            }
+            _ if probed.stdout.lines().any(|line| line.strip_prefix("UUID=") == Some(uid)) => Ok(()),
             _ => Err(VolumeError::ForeignFileSystem { device: device.clone(), uid: uid.clone() }),
         }
     }
@@ -196,12 +193,10 @@ fn grow((uid, device): (String, String), known: &BTreeMap<String, u64>) -> Optio
 }
 
 fn run(program: &'static str, arguments: &[&str]) -> Result<(), VolumeError> {
-    match Command::new(program).args(arguments).output() {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            Err(VolumeError::ToolFailed { program, stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
-        }
-        Err(cause) => Err(VolumeError::ToolMissing { program, cause }),
+    match Command::new(program, FORMAT_TIMEOUT).args(arguments).run_blocking() {
+        Ok(_) => Ok(()),
+        Err(error) if error.is_not_found() => Err(VolumeError::ToolMissing(error)),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -83,7 +83,7 @@ impl NfsPlugin {
             return Ok(point);
         }
         let (program, leading) = &self.mount_command;
-        let mounted = self.run("mount", Command::new(program).args(leading).args(arguments(volume)).arg(&point)).await;
+        let mounted = self.run("mount", command(program).args(leading).args(arguments(volume)).arg(&point)).await;
         match mounted {
             Err(NfsError::Failed { action, output, .. }) => {
                 Err(NfsError::Failed { action, output, hint: blocking::call(missing_support).await? }.into())
@@ -93,7 +93,6 @@ impl NfsPlugin {
     }
 
     async fn run(&self, action: &'static str, command: &mut Command) -> Result<(), NfsError> {
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
         let child = command.spawn().map_err(|cause| NfsError::Spawn { action, cause })?;
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
         let mut ended = std::pin::pin!(child.wait_with_output());
@@ -111,6 +110,14 @@ impl NfsPlugin {
         let text = String::from_utf8_lossy(&output.stderr);
         Err(NfsError::Failed { action, output: format!("{}: {}", output.status, truncated(text.trim())), hint: "" })
     }
+}
+
+/// Prepares to run `program` in a process group of its own.
+#[expect(clippy::disallowed_methods, reason = "a timeout must kill the whole process group")]
+fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
+    command
 }
 
 /// Returns the arguments of mount(8) that precede the mount point.
@@ -161,7 +168,7 @@ impl VolumePlugin for NfsPlugin {
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let point = self.mount(volume).await?;
         // The kubelet and the container runtime are about to access the mount, and neither can be interrupted.
-        self.run("stat", Command::new("stat").args(["-f", "--"]).arg(&point)).await?;
+        self.run("stat", command("stat").args(["-f", "--"]).arg(&point)).await?;
         // As in Kubernetes, the files of an NFS volume keep their ownership.
         VolumePublishTarget { applies_fs_group: false, ..target }.link(point, |_| Ok(())).await
     }
