@@ -188,6 +188,7 @@ impl PodFencingWatchdog for PodFencingWatchdogProcess {
         self.read().unwrap_or_default()
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the file is valid for one boot, and the guard outlives the kubelet")]
     fn store_deadlines(&self, deadlines: &LeaseDeadlines) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let draft = self.dir.join("draft");
@@ -215,7 +216,7 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
         unsafe { signal(ignored, SigHandler::SigIgn) }?;
     }
     // Best effort: without a higher priority, the lease's safety margin has to cover scheduling delays.
-    let _ = fs::write("/proc/self/oom_score_adj", "-1000");
+    let _ = base::fs::write_kernel("/proc/self/oom_score_adj", "-1000");
     // SAFETY: `nice` takes and returns plain integers.
     unsafe { libc::nice(-20) };
     let (guard, lock) = (PodFencingWatchdogProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus, ResourceRequirements};
 use rpc::pki::PkiError;
 use rpc::pki::encryption::FileEncryptionKey;
-use rpc::pki::files::write_private;
 use serde::{Deserialize, Serialize};
 
 use crate::image::pull_records::ImagePullRecords;
@@ -239,7 +238,7 @@ impl KubeletCheckpointStore {
                 let aside = self.path.with_extension("damaged");
                 tracing::error!(%error, aside = %aside.display(), "failed to read pod checkpoint; moved it aside and waiting for the masters");
                 // Best effort: if the rename fails, the next checkpoint overwrites the file.
-                let _ = std::fs::rename(&self.path, &aside);
+                let _ = base::fs::rename(&self.path, &aside);
                 KubeletCheckpoint::default()
             }
         }
@@ -252,7 +251,8 @@ impl KubeletCheckpointStore {
     pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), KubeletCheckpointError> {
         let plain = json_text::to_vec(checkpoint)?;
         let ciphertext = self.key.encrypt(&plain)?;
-        Ok(write_private(&self.path, &ciphertext)?)
+        let written = base::fs::replace_private(&self.path, ciphertext);
+        Ok(written.map_err(|source| PkiError::File { path: self.path.clone(), source })?)
     }
 }
 

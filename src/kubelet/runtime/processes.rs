@@ -43,7 +43,7 @@ pub fn kill_containers(ids: &[&String]) -> usize {
         count += usize::from(kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok());
         if let Some(group) = own.find_map(|group| group.strip_prefix("0::")) {
             // If the kernel supports `cgroup.kill`, it also catches processes that fork meanwhile.
-            let _ = std::fs::write(format!("/sys/fs/cgroup{group}/cgroup.kill"), "1");
+            let _ = base::fs::write_kernel(format!("/sys/fs/cgroup{group}/cgroup.kill"), "1");
         }
     }
     count

@@ -29,6 +29,7 @@ pub fn set_ownership(path: &Path, mode: u32, at_least: u32, group: Option<u32>) 
 ///
 /// # Errors
 /// Fails if the path is invalid, has the wrong type or cannot be created.
+#[expect(clippy::disallowed_methods, reason = "an empty file has no contents to lose")]
 pub fn prepare_host_path(host: &core::HostPathVolumeSource) -> Result<(), VolumeError> {
     let path = Path::new(&host.path);
     if !path.is_absolute() || path.components().any(|part| part == std::path::Component::ParentDir) {

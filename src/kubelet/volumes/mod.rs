@@ -192,6 +192,7 @@ fn contents(
 
 /// Creates an `emptyDir` and sets its permissions once, so that later changes by the pod are preserved. With
 /// `tmpfs_size`, it is a tmpfs.
+#[expect(clippy::disallowed_methods, reason = "a lost directory is created again")]
 fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<(), VolumeError> {
     if tmpfs_size.is_some() {
         fs::create_dir_all(dir).map_err(io_context("creating", dir))?;
@@ -439,6 +440,7 @@ fn bind(path: &Path, target: &str) -> ContainerMount {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "running containers mount this inode, and every start writes it again")]
 fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), VolumeError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
@@ -473,6 +475,7 @@ pub fn release(pod_dir: &PodDir) -> Result<(), VolumeError> {
 }
 
 /// Frees all that the containers of a finished pod could write, except the ends of their termination logs.
+#[expect(clippy::disallowed_methods, reason = "the message is already in the pod's status")]
 pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.0.join("subpaths"))?;
     remove(&pod_dir.files())?;

@@ -149,6 +149,7 @@ fn has_private_keys(pod: &core::Pod, container: &core::Container, spec: &core::V
 /// Replaces the symlink of a key that `mount` covers with a real mount point. The runtime would follow the link, and
 /// the volume's next update would remove its target together with the mount. The link stays if another mount of the
 /// volume shows that key.
+#[expect(clippy::disallowed_methods, reason = "a mount point has no contents to lose")]
 fn replace_covered_key(mounts: &[PodVolumeMount], mount: &ContainerMount) -> std::io::Result<()> {
     let Some((outer, key)) = enclosing(mounts, &mount.target, str::to_owned) else { return Ok(()) };
     let Some(directory) = outer.own_directory.as_ref().filter(|_| outer.has_private_keys) else { return Ok(()) };

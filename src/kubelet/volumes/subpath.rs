@@ -25,6 +25,7 @@ use crate::volumes::error::{VolumeError, io_context};
 ///
 /// # Errors
 /// When the path leads out of its volume, links included, or cannot be mounted.
+#[expect(clippy::disallowed_methods, reason = "a mount point has no contents to lose")]
 pub fn bind_sub_path(base: &Path, sub: &str, target: &Path, create: bool) -> Result<(), VolumeError> {
     let found = open_beneath(base, sub, create).map_err(|error| match error {
         // `RESOLVE_BENEATH` rejected a symlink or `..` that leaves the volume.

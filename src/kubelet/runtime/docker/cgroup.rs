@@ -47,7 +47,7 @@ fn enable_oom_group_below(root: &Path, id: &str, depth: usize) -> io::Result<()>
     if read(&group, OOM_GROUP).is_none_or(|value| value.trim() == "1") {
         return Ok(());
     }
-    std::fs::write(group.join(OOM_GROUP), "1")
+    base::fs::write_kernel(group.join(OOM_GROUP), "1")
 }
 
 fn search(dir: &Path, id: &str, depth: usize) -> Option<PathBuf> {
@@ -283,7 +283,7 @@ mod tests {
         let groups = ["docker/a", "system.slice/docker-b.scope", "my.slice/my-pods.slice/docker-c.scope", "docker/d"];
         for group in groups.map(|group| dir.path().join(group)) {
             std::fs::create_dir_all(&group).expect("a group");
-            std::fs::write(group.join(OOM_GROUP), "0\n").expect("written");
+            base::fs::write_kernel(group.join(OOM_GROUP), "0\n").expect("written");
         }
         for id in ["a", "b", "c", "ended"] {
             enable_oom_group_below(dir.path(), id, SEARCH_DEPTH).expect("enabled");

@@ -5,8 +5,8 @@
 //! the attachable volumes that have a record.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -193,13 +193,8 @@ impl CsiVolumeRecordStore {
         let failed = io_context("writing", &path);
         let json = serde_json::to_vec(&record).map_err(io::Error::other)?;
         let written = blocking::call(move || {
-            fs::create_dir_all(&directory)?;
-            let new = path.with_extension("new");
-            let mut file = File::create(&new)?;
-            file.write_all(&json)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(&directory)?.sync_all()
+            base::fs::create_dirs(&directory, 0o755)?;
+            base::fs::replace(&path, json, 0o644)
         });
         written.await?.map_err(failed)?;
         self.with(|records| {
@@ -216,7 +211,7 @@ impl CsiVolumeRecordStore {
     pub async fn remove(&self, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
         let (directory, path) = (self.directory.clone(), self.path(record));
         let failed = io_context("removing", &path);
-        let removed = blocking::call(move || crate::util::tree::remove(&path).and(File::open(directory)?.sync_all()));
+        let removed = blocking::call(move || crate::util::tree::remove(&path).and(base::fs::sync(&directory)));
         removed.await?.map_err(failed)?;
         self.with(|records| {
             records.remove(&record.key());

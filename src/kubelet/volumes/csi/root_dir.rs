@@ -64,6 +64,7 @@ pub fn prepare(root: &Path) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// Fails if a directory or the file cannot be written.
+#[expect(clippy::disallowed_methods, reason = "the file is written again when the volume is mounted after a boot")]
 pub fn create_mount_dir(path: &Path, description: &str, creates_path: bool) -> Result<(), VolumeError> {
     path.parent().map_or(Ok(()), create)?;
     let file = path.with_file_name(VOLUME_DATA);

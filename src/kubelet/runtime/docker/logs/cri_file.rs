@@ -147,6 +147,7 @@ pub fn copy_batch(source: &Path, paths: &CriLogPaths, checkpoint_path: &Path, no
         paths.remove_rotated()?;
         let mut rotated = paths.file.clone().into_os_string();
         rotated.push(now.strftime(".%Y%m%d-%H%M%S").to_string());
+        #[expect(clippy::disallowed_methods, reason = "the file is a copy of a log, and is never synced")]
         fs::rename(&paths.file, rotated)?;
         open(paths)?;
     }
