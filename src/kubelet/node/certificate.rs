@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use rpc::client::{MasterFailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
@@ -103,20 +104,19 @@ impl NodeCertificateManager {
 
     /// Renews the certificate when it is due and applies trust updates, until `shutdown`.
     pub async fn run(mut self, shutdown: CancellationToken) {
-        let mut retry = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(2 * MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         let failures = metrics::counter!("kubelet_certificate_manager_client_expiration_renew_errors");
         loop {
             let reported = self.trust_updates.borrow_and_update().clone();
             let pause = match self.reconcile(reported.as_ref()).await {
                 Ok(pause) => {
-                    retry = MIN_RETRY_DELAY;
+                    backoff.reset();
                     pause
                 }
                 Err(error) => {
                     failures.increment(1);
                     tracing::warn!(%error, "failed to renew the node's certificate; retrying");
-                    retry = (retry * 2).min(MAX_RETRY_DELAY);
-                    retry
+                    backoff.next_delay()
                 }
             };
             tokio::select! {

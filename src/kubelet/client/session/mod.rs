@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -48,8 +49,8 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 /// Upper limit of the welcome timeout, which grows after each timeout. Otherwise constant reconnects would keep slow
 /// masters overloaded.
 const MAX_WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(65);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(1300);
 /// The masters must be unreachable for this long before the log suggests that they moved. A restart takes less.
 const ADDRESS_ADVICE_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of remembered addresses at which masters were reached. Addresses of removed masters delay
@@ -165,7 +166,7 @@ pub fn master_addresses(checkpoint: &crate::pod::checkpoint::KubeletCheckpoint, 
 impl KubeletSession {
     /// Keeps a session open until shutdown, reconnecting to the next master with back-off.
     pub async fn run(self, shutdown: CancellationToken) {
-        let mut wait = MIN_RETRY_DELAY;
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY).with_seed(rand::random());
         let mut last_logged = String::new();
         let mut timeout = WELCOME_TIMEOUT;
         let (mut pinned, mut duplicate_since) = (self.pinned_masters.clone(), None);
@@ -210,7 +211,9 @@ impl KubeletSession {
                 }
             };
             if welcomed {
-                (wait, timeout, duplicate_since) = (MIN_RETRY_DELAY, WELCOME_TIMEOUT, None);
+                backoff.reset();
+                timeout = WELCOME_TIMEOUT;
+                duplicate_since = None;
             }
             if welcomed {
                 (unreachable_since, has_advised) = (None, false);
@@ -227,13 +230,10 @@ impl KubeletSession {
                 last_logged = reason;
             }
             self.uplink.switch_master();
-            // Add jitter, so that the nodes of a dead master do not all reach the next one at once.
-            let jitter = Duration::from_millis(rand::random_range(0..=u64::try_from(wait.as_millis()).unwrap_or(1000)));
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(jitter) => {}
+                () = backoff.wait() => {}
             }
-            wait = (wait * 2).min(MAX_RETRY_DELAY);
         }
     }
 

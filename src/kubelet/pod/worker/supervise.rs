@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use base::task::catch_panic;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ pub async fn supervise(
     mut desired: watch::Receiver<PodWorkerDesiredState>,
     wake: Arc<Notify>,
 ) {
-    let mut back_off = MIN_BACK_OFF;
+    let mut backoff = Backoff::new(MIN_BACK_OFF, MAX_BACK_OFF).with_seed(rand::random());
     loop {
         let started = Instant::now();
         let order = desired.borrow().desired_state;
@@ -34,14 +35,14 @@ pub async fn supervise(
             context.recorder.record_pod_event(&pod, None, "Warning", "InternalError", &panic.to_string());
         }
         if started.elapsed() > MAX_BACK_OFF {
-            back_off = MIN_BACK_OFF;
+            backoff.reset();
         }
         // A deletion does not wait for the back-off.
-        let deleted = tokio::time::timeout(back_off, desired.wait_for(|desired| desired.desired_state != order));
+        let deleted =
+            tokio::time::timeout(backoff.next_delay(), desired.wait_for(|desired| desired.desired_state != order));
         let is_shutting_down = matches!(deleted.await, Ok(Err(_)));
         if is_shutting_down {
             return;
         }
-        back_off = (back_off * 2).min(MAX_BACK_OFF);
     }
 }

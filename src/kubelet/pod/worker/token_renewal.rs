@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,9 +20,9 @@ use crate::volumes::tokens::{self, CachedServiceAccountToken};
 /// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
 /// meanwhile.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between two token renewals. It doubles after each failure, up to a factor of 32.
+/// Minimum interval after a successful renewal, and the initial limit of the back-off after a failed one.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_BACK_OFF_DOUBLINGS: u32 = 5;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(320);
 
 type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, PodSyncActionError>;
 
@@ -30,7 +31,8 @@ type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, Po
 pub struct PodTokenRenewalState {
     request: Option<AbortOnDropHandle<TokenRenewalResult>>,
     not_before: Option<Timestamp>,
-    failures: u32,
+    /// Present while renewals fail.
+    backoff: Option<Backoff>,
 }
 
 impl PodTokenRenewalState {
@@ -97,14 +99,20 @@ impl PodWorker {
             }
             Err(reason) => Err(reason),
         };
-        // Also delay after a success, so that a wrong clock cannot cause a busy loop.
-        self.renewal.not_before = Some(
-            Timestamp::now() + MIN_RENEWAL_INTERVAL * 2_u32.pow(self.renewal.failures.min(MAX_BACK_OFF_DOUBLINGS)),
-        );
-        self.renewal.failures = if done.is_ok() { 0 } else { self.renewal.failures + 1 };
-        if let Err(reason) = done {
-            tracing::warn!(pod = podspec::name(&pod), %reason, "failed to renew the pod's ServiceAccount tokens");
-        }
+
+        let delay = match done {
+            // Also delay after a success, so that a wrong clock cannot cause a busy loop.
+            Ok(()) => {
+                self.renewal.backoff = None;
+                MIN_RENEWAL_INTERVAL
+            }
+            Err(reason) => {
+                tracing::warn!(pod = podspec::name(&pod), %reason, "failed to renew the pod's ServiceAccount tokens");
+                let initial = || Backoff::new(MIN_RENEWAL_INTERVAL, MAX_RETRY_DELAY).with_seed(rand::random());
+                self.renewal.backoff.get_or_insert_with(initial).next_delay()
+            }
+        };
+        self.renewal.not_before = Some(Timestamp::now() + delay);
     }
 
     fn epoch(&self) -> u64 {

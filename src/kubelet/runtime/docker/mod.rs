@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::backoff::Backoff;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
@@ -562,7 +563,7 @@ impl RuntimeService for DockerRuntime {
 
     async fn wait_exec(&self, exec: &str) -> Result<i32> {
         let client = self.client_for(exec).await?;
-        let mut pause = MIN_EXEC_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_EXEC_POLL_INTERVAL, MAX_EXEC_POLL_INTERVAL);
         // Poll, because Docker does not notify of the exit, and a process may close its streams long before it exits.
         loop {
             let inspected = client.inspect_exec(exec).await.map_err(|e| self.error(e))?;
@@ -571,14 +572,13 @@ impl RuntimeService for DockerRuntime {
             {
                 return Ok(i32::try_from(code).unwrap_or(255));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_EXEC_POLL_INTERVAL);
+            backoff.wait().await;
         }
     }
 
     async fn kill_exec(&self, id: &str, exec: &str) -> Result<()> {
         let client = self.client_for(id).await?;
-        let mut pause = MIN_EXEC_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_EXEC_POLL_INTERVAL, MAX_EXEC_POLL_INTERVAL);
         let looking = async {
             loop {
                 let inspected = client.inspect_exec(exec).await.map_err(|e| self.error(e))?;
@@ -588,8 +588,7 @@ impl RuntimeService for DockerRuntime {
                     return Ok::<_, Error>(pid);
                 }
                 // Docker returns the streams before the process is running.
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(MAX_EXEC_POLL_INTERVAL);
+                backoff.wait().await;
             }
         };
         let pid = match tokio::time::timeout(EXEC_START_TIMEOUT, looking).await {

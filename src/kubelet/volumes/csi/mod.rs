@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base::backoff::Backoff;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::{CLOUD_DRIVER, LOCAL_DRIVER};
@@ -60,8 +61,7 @@ const MAX_RECORDS: usize = 1024;
 /// The share of [`MAX_RECORDS`] that the pods of one namespace may take.
 const MAX_NAMESPACE_RECORDS: usize = MAX_RECORDS / 2;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The number of times that the delay after a failure doubles, up to 32 seconds.
-const MAX_BACK_OFF_DOUBLINGS: u32 = 6;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(32);
 
 /// The settings of a node's CSI plugin, and the parts of the kubelet that it calls.
 pub struct CsiPluginConfig {
@@ -90,17 +90,24 @@ pub struct CsiPlugin {
     volumes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CsiVolumeSchedule>>>>,
 }
 
-/// The exponential back-off of an operation that has failed.
-#[derive(Clone, Copy, Default)]
+/// How often an operation has failed, and when it may be tried again.
 struct RetryBackOff {
     failures: u32,
     retry_at: Option<Instant>,
+    delays: Backoff,
+}
+
+impl Default for RetryBackOff {
+    fn default() -> Self {
+        let delays = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY).with_seed(rand::random());
+        Self { failures: 0, retry_at: None, delays }
+    }
 }
 
 impl RetryBackOff {
     fn record_failure(&mut self) {
-        let delay = INITIAL_RETRY_DELAY * 2_u32.pow(self.failures.min(MAX_BACK_OFF_DOUBLINGS));
-        *self = Self { failures: self.failures.saturating_add(1), retry_at: Some(Instant::now() + delay) };
+        self.failures = self.failures.saturating_add(1);
+        self.retry_at = Some(Instant::now() + self.delays.next_delay());
     }
 }
 

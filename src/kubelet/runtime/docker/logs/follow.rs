@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
 use futures::future::BoxFuture;
@@ -53,7 +54,7 @@ struct LogFollower {
 impl LogFollower {
     /// Waits for the next records. Returns `None` at the end of the log of a container that has exited.
     async fn next(mut self) -> io::Result<Option<(Vec<LogEntry>, Self)>> {
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             let (directory, position) = (self.directory.clone(), self.position);
             let read = blocking::call(move || local_driver::read(&directory, position, BATCH_BYTES));
@@ -63,10 +64,9 @@ impl LogFollower {
                 return Ok(Some((batch.entries, self)));
             }
             let Some(exited) = &mut self.exited else { return Ok(None) };
-            if tokio::time::timeout(interval, exited).await.is_ok() {
+            if tokio::time::timeout(backoff.next_delay(), exited).await.is_ok() {
                 self.exited = None;
             }
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 }
