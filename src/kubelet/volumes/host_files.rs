@@ -1,6 +1,8 @@
-//! Checks host paths and sets the ownership of files, for both pod volumes and claims. All functions block.
+//! Checks host paths, lists directories and sets the ownership of files. All functions block.
 
+use std::ffi::OsString;
 use std::fs;
+use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
@@ -49,4 +51,11 @@ pub fn prepare_host_path(host: &core::HostPathVolumeSource) -> Result<(), Volume
         ("BlockDevice", _) if !is(FileTypeExt::is_block_device) => wrong("a block device"),
         _ => Ok(()),
     }
+}
+
+/// Returns the names of a directory's entries, sorted because the file system's order is arbitrary.
+pub fn names(dir: &Path) -> io::Result<Vec<OsString>> {
+    let mut names: Vec<OsString> = fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()).collect();
+    names.sort_unstable();
+    Ok(names)
 }

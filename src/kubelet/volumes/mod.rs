@@ -10,13 +10,12 @@
 //!                               subpaths/<container>/<attempt>_<n>   the bind mount of a subPath
 //! ```
 //! The functions in this file block and must be called off the async threads. **Invariant:** repeating an operation
-//! changes nothing unless the volume's contents have changed.
+//! changes nothing unless the volume's contents have changed or are damaged.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
@@ -30,6 +29,7 @@ use crate::util::tree;
 use crate::volumes::nested_mounts::normalize;
 use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
 
+mod atomic_writer;
 mod budget;
 pub(crate) mod csi;
 mod error;
@@ -47,7 +47,7 @@ pub(crate) mod tokens;
 use budget::ProjectedVolumeSizeBudget;
 pub use error::VolumeError;
 use error::io_context;
-use host_files::{READ_WRITE_MASK, prepare_host_path, set_ownership};
+use host_files::{READ_WRITE_MASK, names, prepare_host_path, set_ownership};
 pub use pod_dir::{PodDir, dir_for_pod, images_dir, pods_dir};
 use sources::{has_sub_path, is_kubelet_managed, is_linked, propagation};
 pub use sources::{is_memory_backed, is_on_disk};
@@ -116,7 +116,7 @@ fn set_up_volume(
             if !is_on_disk(volume) {
                 tmpfs(&dir, None)?;
             }
-            write_atomically(&dir, &files, group)?;
+            atomic_writer::write(&dir, &files, group)?;
         }
         // A volume without a source is an emptyDir.
         None => empty_dir(&dir, is_memory_backed(volume).then(|| tmpfs_size(pod, volume, source)), group)?,
@@ -212,8 +212,6 @@ fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<
     fs::rename(&new, dir).map_err(io_context("creating", dir))
 }
 
-const READ_ONLY_MASK: u32 = 0o440;
-
 fn is_mount_point(dir: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev()).ok();
     dir.parent().is_some_and(|parent| device(dir) != device(parent))
@@ -229,74 +227,6 @@ fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), VolumeError> {
     };
     mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
         .map_err(|cause| VolumeError::Mount { action: "mounting a tmpfs on", path: dir.to_owned(), cause })
-}
-
-/// Writes the files into a new directory and points `..data` at it with one rename; readers see all of the old or all
-/// of the new.
-fn write_atomically(dir: &Path, files: &ProjectedFiles, group: Option<u32>) -> Result<(), VolumeError> {
-    let data = dir.join("..data");
-    let old = fs::read_link(&data).ok();
-    let digest = digest(files);
-    let fresh = format!("..{digest}");
-    if old.as_deref() == Some(Path::new(&fresh)) {
-        return Ok(());
-    }
-    let target = dir.join(&fresh);
-    // Remove any leftovers of a crash.
-    tree::remove(&target).map_err(io_context("removing", &target))?;
-    fs::create_dir(&target).map_err(io_context("creating", &target))?;
-    for (name, file) in files {
-        let path = target.join(name);
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
-        }
-        fs::write(&path, &file.bytes).map_err(io_context("writing", &path))?;
-        std::os::unix::fs::lchown(&path, file.owner, None).map_err(io_context("changing the owner of", &path))?;
-        set_ownership(&path, file.mode, READ_ONLY_MASK, group)?;
-        for parent in path.ancestors().skip(1).take_while(|parent| *parent != target) {
-            set_ownership(parent, 0o755, READ_ONLY_MASK, group)?;
-        }
-    }
-    set_ownership(&target, 0o755, READ_ONLY_MASK, group)?;
-    set_ownership(dir, 0o755, READ_ONLY_MASK, group)?;
-    let swap = dir.join("..data_tmp");
-    let _ = fs::remove_file(&swap);
-    symlink(&fresh, &swap).map_err(io_context("linking", &swap))?;
-    fs::rename(&swap, &data).map_err(io_context("swapping", &data))?;
-    // Visible names are links through ..data, by first path component.
-    let tops: std::collections::BTreeSet<&str> =
-        files.keys().filter_map(|name| name.split('/').find(|p| !p.is_empty() && *p != ".")).collect();
-    for top in &tops {
-        let link = dir.join(top);
-        // The mount point of a nested mount may have this name. Replacing it would detach that mount.
-        if fs::symlink_metadata(&link).is_err() {
-            symlink(Path::new("..data").join(top), &link).map_err(io_context("linking", &link))?;
-        }
-    }
-    for name in names(dir).map_err(io_context("reading", dir))? {
-        let path = dir.join(&name);
-        let name = name.to_string_lossy();
-        if !name.starts_with("..") && !tops.contains(name.as_ref()) && path.is_symlink() {
-            fs::remove_file(&path).map_err(io_context("removing", &path))?;
-        }
-    }
-    if let Some(old) = old {
-        // Still open files keep their contents.
-        tree::remove(&dir.join(old)).map_err(io_context("removing the old contents of", dir))?;
-    }
-    Ok(())
-}
-
-fn digest(files: &ProjectedFiles) -> String {
-    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-    for (name, file) in files {
-        let owner = file.owner.unwrap_or(0).to_be_bytes();
-        for part in [name.as_bytes(), &file.mode.to_be_bytes(), &owner, &file.bytes] {
-            context.update(&(part.len() as u64).to_be_bytes());
-            context.update(part);
-        }
-    }
-    hex::encode(&context.finish().as_ref()[..12])
 }
 
 /// Prepares and returns the mounts of one container: its volumes, the kubelet's files in `/etc` (`etc_files`: name and
@@ -510,40 +440,13 @@ pub fn pod_uids_on_disk(data_dir: &Path) -> Vec<String> {
     names.into_iter().filter_map(|name| name.into_string().ok()).collect()
 }
 
-/// Returns the names of a directory's entries, sorted because the file system's order is arbitrary.
-fn names(dir: &Path) -> io::Result<Vec<OsString>> {
-    let mut names: Vec<OsString> = fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()).collect();
-    names.sort_unstable();
-    Ok(names)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::volumes::projected::ProjectedFile;
-
-    fn files(entries: &[(&str, &str)]) -> ProjectedFiles {
-        entries
-            .iter()
-            .map(|(name, text)| ((*name).to_owned(), ProjectedFile::new(text.as_bytes().to_vec(), 0o644)))
-            .collect()
-    }
-
-    #[test]
-    fn contents_are_swapped_whole() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let at = |name: &str| fs::read_to_string(dir.path().join(name)).ok();
-        write_atomically(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).expect("first");
-        assert_eq!((at("a"), at("sub/b")), (Some("1".to_owned()), Some("2".to_owned())));
-        let before = fs::read_link(dir.path().join("..data")).expect("a link");
-        write_atomically(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).expect("again");
-        assert_eq!(fs::read_link(dir.path().join("..data")).expect("a link"), before);
-        write_atomically(dir.path(), &files(&[("a", "3"), ("c", "4")]), None).expect("changed");
-        assert_eq!((at("a"), at("sub/b"), at("c")), (Some("3".to_owned()), None, Some("4".to_owned())));
-        assert!(!dir.path().join(before).exists());
-    }
 
     struct FixedConfigMapSource;
 

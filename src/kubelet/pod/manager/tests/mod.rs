@@ -21,6 +21,7 @@ mod admission;
 mod containment;
 mod history;
 mod lifecycle;
+mod power_cut;
 mod secrets;
 mod storage;
 
