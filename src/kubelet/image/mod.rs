@@ -7,3 +7,4 @@ pub(crate) mod pull_records;
 pub(crate) mod reference;
 pub(crate) mod registry;
 pub(crate) mod unpack;
+mod volume_dir;

@@ -44,6 +44,8 @@ pub const MAX_PARALLEL_PULLS: usize = 16;
 const MAX_NAMESPACE_PULLS: usize = 2;
 /// Minimum interval between the starts of two image pulls: five per second, like the kubelet's `registryPullQPS`.
 const PULL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+/// Maximum time for which a container waits for a pull that only serves to verify an unpacked image volume.
+const REPAIR_PULL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The reason why an image was not pulled.
 #[derive(Debug, thiserror::Error)]
@@ -178,17 +180,11 @@ impl ImageManager {
         let mounted = BTreeSet::from_iter(container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str()));
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         for (name, source) in volumes.filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?))) {
-            if !mounted.contains(name) || self.unpacker.is_unpacked(pod, name) {
+            if !mounted.contains(name) {
                 continue;
             }
             let image = source.reference.as_deref().unwrap_or_default();
-            let puller = puller(image);
-            let id = puller.ensure_image(builtin::policy(source.pull_policy.as_deref(), image)).await?;
-            if let Err(error) = self.unpacker.prepare_image_volume(pod, name, &id).await {
-                let text = format!("Failed to unpack image \"{image}\" for volume \"{name}\": {error}");
-                puller.event("Warning", "Failed", &text);
-                return Err(puller.failed("ErrImagePull", &text));
-            }
+            puller(image).ensure_volume(name, builtin::policy(source.pull_policy.as_deref(), image)).await?;
         }
         Ok(own)
     }
@@ -253,6 +249,57 @@ impl ImagePuller<'_> {
             let is_recorded = checkpoint.images.0.contains_key(&found.id);
             (is_recorded || !is_arriving) && checkpoint.images.may_use(found, &repository, credentials)
         })
+    }
+
+    /// Provides the image's files as the pod's volume `name`. Existing files that cannot be verified are used anyway.
+    async fn ensure_volume(&self, name: &str, policy: ImagePullPolicy) -> Result<(), ImagePullState> {
+        let unpacker = &self.manager.unpacker;
+        let image = self.image;
+        if !unpacker.is_unpacked(self.pod, name) {
+            let id = self.ensure_image(policy).await?;
+            if let Err(error) = unpacker.prepare_image_volume(self.pod, name, &id).await {
+                let text = format!("Failed to unpack image \"{image}\" for volume \"{name}\": {error}");
+                self.event("Warning", "Failed", &text);
+                return Err(self.failed("ErrImagePull", &text));
+            }
+        }
+
+        if let Err(error) = self.verify_volume(name, policy).await {
+            let text = format!("Volume \"{name}\" may be incomplete; cannot compare it with \"{image}\": {error}");
+            self.event("Warning", "ImageVolumeUnverified", &text);
+        }
+        Ok(())
+    }
+
+    /// Repairs the volume if it may be damaged. It keeps the files of its original image, even if the tag has moved.
+    async fn verify_volume(&self, name: &str, policy: ImagePullPolicy) -> runtime::Result<()> {
+        let unpacker = &self.manager.unpacker;
+        let Some(dir) = unpacker.find_unverified(self.pod, name).await? else { return Ok(()) };
+
+        let mut repaired = unpacker.repair(self.pod, &dir).await;
+        if matches!(repaired, Err(runtime::Error::NotFound(_))) && self.pull_for_repair(policy).await {
+            repaired = unpacker.repair(self.pod, &dir).await;
+        }
+
+        let is_interrupted = self.cancel.is_cancelled() || matches!(repaired, Err(runtime::Error::Unavailable(_)));
+        if repaired.is_err() && !is_interrupted {
+            unpacker.abandon_repair(dir);
+        }
+        repaired
+    }
+
+    /// Tries for a limited time to get the image. Returns whether it is present; a failure is recorded as an Event.
+    async fn pull_for_repair(&self, policy: ImagePullPolicy) -> bool {
+        let cancel = self.cancel.child_token();
+        let puller = ImagePuller { cancel: &cancel, ..*self };
+        let mut pull = Box::pin(puller.ensure_image(policy));
+        if let Ok(result) = tokio::time::timeout(REPAIR_PULL_TIMEOUT, &mut pull).await {
+            return result.is_ok();
+        }
+
+        // The pull is not dropped, because one that has just succeeded must still record who may use the image.
+        cancel.cancel();
+        pull.await.is_ok()
     }
 
     /// Loads the image and returns its ID if it is built into hactl.

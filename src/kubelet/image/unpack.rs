@@ -6,11 +6,13 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
 
+use crate::image::volume_dir;
 use crate::node::host::KubeletHostInterface;
 use crate::runtime::{ContainerRuntimeServices, Error, ImageService, Result};
 use crate::spec::container;
@@ -34,6 +36,8 @@ pub struct ImageUnpacker {
     added_paths: &'static [&'static str],
     /// Held while the files of an image are unpacked.
     unpacking: tokio::sync::Mutex<()>,
+    /// The directories that are used as they are, so that a failing repair does not delay every container start.
+    unrepairable: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl ImageUnpacker {
@@ -45,7 +49,15 @@ impl ImageUnpacker {
         name_prefix: String,
     ) -> Self {
         let (images, added_paths) = (services.images.clone(), services.runtime.profile().added_paths);
-        Self { images, host, data_dir, name_prefix, added_paths, unpacking: tokio::sync::Mutex::default() }
+        Self {
+            images,
+            host,
+            data_dir,
+            name_prefix,
+            added_paths,
+            unpacking: tokio::sync::Mutex::default(),
+            unrepairable: Mutex::default(),
+        }
     }
 
     /// Returns whether the pod's image volume has been unpacked and linked.
@@ -113,15 +125,63 @@ impl ImageUnpacker {
         }
         let dir = volumes::images_dir(&self.data_dir).join(id.trim_start_matches("sha256:"));
         if !dir.exists() {
-            let (new, place) = (dir.with_extension("new"), dir.clone());
-            let bytes_max = self.host.stats(&self.data_dir).disk_free_bytes / 100 * MAX_FREE_SPACE_PERCENT;
+            let dir = dir.clone();
             let added_paths = self.added_paths;
-            let install = move |tar| unpack(tar, &new, added_paths).and_then(|()| fs::rename(&new, &place));
-            self.read(pod, id, "/.", bytes_max, install).await?;
+            let install = move |tar| volume_dir::install(tar, &dir, added_paths);
+            self.read(pod, id, "/.", self.max_archive_bytes(), install).await?;
         }
+        // The image is present now, so a repair can succeed.
+        self.unrepairable.lock().remove(&dir);
+
         let link = pod_dir.volume(volume);
         // Do not create the parent directory, so that a pod that was released meanwhile does not get a new one.
         run_blocking(move || std::os::unix::fs::symlink(&dir, &link)).await
+    }
+
+    /// Returns the directory of a linked image volume if it may be damaged, unless its repair was abandoned.
+    ///
+    /// # Errors
+    /// Fails if the link or the files cannot be read.
+    pub async fn find_unverified(&self, pod: &core::Pod, volume: &str) -> Result<Option<PathBuf>> {
+        let link = volumes::dir_for_pod(&self.data_dir, pod).volume(volume);
+        let unrepairable = self.unrepairable.lock().clone();
+        run_blocking(move || {
+            let dir = fs::read_link(link)?;
+            let is_abandoned = unrepairable.contains(&dir) && dir.exists();
+            if is_abandoned || volume_dir::is_complete(&dir)? {
+                return Ok(None);
+            }
+            Ok(Some(dir))
+        })
+        .await
+    }
+
+    /// Compares an unpacked directory with its image, and restores what is damaged. Pods may be using it.
+    ///
+    /// # Errors
+    /// `NotFound` if the runtime no longer has the image. Also fails if it is too large or a file cannot be written.
+    pub async fn repair(&self, pod: &core::Pod, dir: &Path) -> Result<()> {
+        let _turn = self.unpacking.lock().await;
+        // It may have been repaired for another container meanwhile.
+        let checked = dir.to_owned();
+        if run_blocking(move || volume_dir::is_complete(&checked)).await? {
+            return Ok(());
+        }
+
+        let id = format!("sha256:{}", dir.file_name().unwrap_or_default().display());
+        let dir = dir.to_owned();
+        let added_paths = self.added_paths;
+        let repair = move |tar| volume_dir::repair(tar, &dir, added_paths);
+        self.read(pod, &id, "/.", self.max_archive_bytes(), repair).await
+    }
+
+    /// Accepts a directory as it is, until the kubelet restarts or a new pod mounts its image.
+    pub fn abandon_repair(&self, dir: PathBuf) {
+        self.unrepairable.lock().insert(dir);
+    }
+
+    fn max_archive_bytes(&self) -> u64 {
+        self.host.stats(&self.data_dir).disk_free_bytes / 100 * MAX_FREE_SPACE_PERCENT
     }
 }
 
@@ -129,32 +189,13 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
     blocking::call(work).await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(Error::reading_image)
 }
 
-/// Unpacks an archive, without the `added_paths` that are empty.
-fn unpack(tar: impl Read, to: &Path, added_paths: &[&str]) -> io::Result<()> {
-    // Remove any leftovers of a crash.
-    crate::util::tree::remove(to)?;
-    fs::create_dir_all(to)?;
-    let mut archive = tar::Archive::new(tar);
-    archive.set_preserve_permissions(true);
-    archive.set_preserve_ownerships(true);
-    for file in archive.entries()? {
-        let mut file = file?;
-        let path: PathBuf = file.path()?.components().filter(|part| *part != Component::CurDir).collect();
-        let added = added_paths.iter().any(|added| path == Path::new(added)) && file.size() == 0;
-        // The tar crate rejects paths and links that lead outside the directory.
-        if !added && !path.as_os_str().is_empty() {
-            file.unpack_in(to)?;
-        }
-    }
-    Ok(())
-}
-
 /// Removes the unpacked files of image volumes that no pod mounts.
 fn drop_unpacked(data_dir: &Path) -> std::io::Result<()> {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let volumes =
         entries(&volumes::pods_dir(data_dir)).flat_map(|pod| entries(&pod.join("volumes")).collect::<Vec<_>>());
-    let mounted: BTreeSet<_> = volumes.filter_map(|volume| fs::read_link(volume).ok()).collect();
+    let linked = volumes.filter_map(|volume| fs::read_link(volume).ok());
+    let mounted: BTreeSet<_> = linked.flat_map(|dir| [volume_dir::marker(&dir), dir]).collect();
     for dir in entries(&volumes::images_dir(data_dir)).filter(|dir| !mounted.contains(dir)) {
         crate::util::tree::remove(&dir)?;
     }
@@ -166,47 +207,6 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-
-    #[test]
-    fn files_added_by_the_runtime_are_not_unpacked() {
-        let mut tar = tar::Builder::new(Vec::new());
-        let mut add = |name: &str, kind: tar::EntryType, bytes: &[u8]| {
-            let mut header = tar::Header::new_gnu();
-            header.set_entry_type(kind);
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o750);
-            header.set_uid(5);
-            header.set_gid(6);
-            tar.append_data(&mut header, name, bytes).expect("added");
-        };
-        let (file, dir) = (tar::EntryType::Regular, tar::EntryType::Directory);
-        for name in ["./", "./dev/", "./dev/pts/", "./proc/", "./etc/", "./models/"] {
-            add(name, dir, b"");
-        }
-        add("./.dockerenv", file, b"");
-        add("./dev/console", file, b"");
-        add("./etc/hosts", file, b"own");
-        add("./etc/hostname", file, b"");
-        add("./models/small", file, b"model");
-        let dir = tempfile::tempdir().expect("a directory");
-        let to = dir.path().join("image");
-        unpack(tar.into_inner().expect("a tar").as_slice(), &to, crate::runtime::docker::PROFILE.added_paths)
-            .expect("unpacked");
-        let names = |at: &Path| -> Vec<String> {
-            let mut names: Vec<_> = fs::read_dir(at)
-                .expect("there")
-                .flatten()
-                .map(|e| e.file_name().to_string_lossy().into_owned())
-                .collect();
-            names.sort();
-            names
-        };
-        assert_eq!(names(&to), ["etc", "models"]);
-        assert_eq!(names(&to.join("etc")), ["hosts"]);
-        let meta = fs::metadata(to.join("models/small")).expect("there");
-        use std::os::unix::fs::MetadataExt;
-        assert_eq!((meta.mode() & 0o7777, meta.uid(), meta.gid(), meta.len()), (0o750, 5, 6, 5));
-    }
 
     #[test]
     fn files_of_images_stay_while_a_pod_mounts_them() {

@@ -548,17 +548,25 @@ impl ImageService for HollowRuntime {
         Err(Error::Rejected("the archive has no manifest.json".to_owned()))
     }
 
-    /// Writes an archive with an empty file or directory, whatever path is requested.
+    /// Writes an archive with an empty file, whatever path is requested. A directory has the image's ID in a file `id`.
     async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File> {
-        self.lock().require_image(&request.image)?;
+        let id = self.lock().require_image(&request.image)?;
         let name = request.path.rsplit('/').next().unwrap_or_default();
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(if name == "." { tar::EntryType::Directory } else { tar::EntryType::Regular });
         header.set_size(0);
         header.set_mode(0o755);
         let mut tar = tar::Builder::new(spool);
-        let written = tar.append_data(&mut header, name, std::io::empty()).and_then(|()| tar.into_inner());
-        written.map_err(Error::reading_image)
+        tar.append_data(&mut header, name, std::io::empty()).map_err(Error::reading_image)?;
+
+        if name == "." {
+            header.set_entry_type(tar::EntryType::Regular);
+            header.set_size(id.len() as u64);
+            header.set_uid(0);
+            header.set_gid(0);
+            tar.append_data(&mut header, "id", id.as_bytes()).map_err(Error::reading_image)?;
+        }
+        tar.into_inner().map_err(Error::reading_image)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests that a kubelet which starts without a master repairs the volume files that a power cut has damaged.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::*;
 use crate::volumes::{self, PodDir};
@@ -80,4 +80,97 @@ async fn emptied_files_are_repaired_after_a_boot_and_under_running_containers() 
         stop_kubelet(node).await;
         volumes::release(&pod_dir).expect("released");
     }
+}
+
+/// A node whose kubelet has stopped, and whose pod `a` mounts an image volume.
+struct ImageVolumeNode {
+    dir: tempfile::TempDir,
+    runtime: Arc<HollowRuntime>,
+    checkpoint: KubeletCheckpoint,
+    marker: PathBuf,
+    /// The only file of the volume.
+    file: PathBuf,
+    contents: String,
+}
+
+fn image_volume_pod(uid: &str) -> Value {
+    let mut spec = sample();
+    spec["volumes"] = json!([{"name": "data", "image": {"reference": "data:1"}}]);
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    pod(uid, spec)
+}
+
+async fn image_volume_node() -> ImageVolumeNode {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    runtime.publish("data:1");
+    node.assign(true, &[("pods", &image_volume_pod("a"))]).await;
+    node.ready("a").await;
+    node.shared.unpacker.remove_unused().await;
+    let checkpoint = stop_kubelet(node).await;
+
+    let unpacked = fs::read_link(PodDir::new(dir.path(), "a").volume("data")).expect("a link");
+    let marker = unpacked.with_extension("complete");
+    assert!(marker.exists(), "garbage collection keeps the marker");
+    let file = unpacked.join("id");
+    let contents = fs::read_to_string(&file).expect("read");
+    ImageVolumeNode { dir, runtime, checkpoint, marker, file, contents }
+}
+
+#[tokio::test]
+async fn a_truncated_image_volume_is_repaired_after_a_boot() {
+    for is_from_earlier_version in [false, true] {
+        let old = image_volume_node().await;
+        fs::write(&old.file, "").expect("truncated");
+        if is_from_earlier_version {
+            fs::remove_file(&old.marker).expect("removed");
+        }
+
+        let runtime = empty_runtime().await;
+        runtime.publish("data:1");
+        let node = restart(&runtime, old.dir.path(), old.checkpoint).await;
+
+        assert_eq!(fs::read_to_string(&old.file).expect("read"), old.contents);
+        assert!(old.marker.exists());
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn an_image_volume_of_an_earlier_version_is_repaired_under_a_running_pod() {
+    let old = image_volume_node().await;
+    fs::remove_file(&old.marker).expect("removed");
+    fs::write(&old.file, "").expect("truncated");
+    let in_use = fs::File::open(&old.file).expect("opened");
+    let running = old.runtime.all_running();
+
+    let mut node = restart(&old.runtime, old.dir.path(), old.checkpoint).await;
+    node.assign(false, &[("pods", &image_volume_pod("b"))]).await;
+    node.ready("b").await;
+
+    assert_eq!(std::io::read_to_string(in_use).expect("read"), old.contents);
+    assert!(running.iter().all(|container| old.runtime.all_running().contains(container)));
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_pod_starts_although_the_image_of_its_unverified_volume_is_gone() {
+    let old = image_volume_node().await;
+    fs::remove_file(&old.marker).expect("removed");
+
+    let (runtime, node) = hollow_node(&old.dir, old.checkpoint, Duration::ZERO).await;
+    let mut has_warned = false;
+    let mut has_started = false;
+    node.until("a warning and a started container", |write| {
+        let text = format!("{write:?}");
+        has_warned |= text.contains("ImageVolumeUnverified");
+        has_started |= text.contains("Container started");
+        (has_warned && has_started).then_some(())
+    })
+    .await;
+
+    assert_eq!(runtime.image_status("data:1").await, Ok(None));
+    assert_eq!(fs::read_to_string(&old.file).expect("read"), old.contents);
+    assert!(!old.marker.exists());
+    node.stop().await;
 }
