@@ -408,7 +408,7 @@ async fn run_tasks(
     };
 
     let (measured, usage_rx) = watch::channel(None);
-    let (node_changed, mut node_rx) = watch::channel(Bytes::new());
+    let (node_changed, node_rx) = watch::channel(Bytes::new());
     let hollow = config.hollow.clone();
     let (assignments, assigned) =
         mpsc::channel(if hollow.is_some() { MAX_QUEUED_HOLLOW_ASSIGNMENTS } else { MAX_QUEUED_ASSIGNMENTS });
@@ -494,17 +494,7 @@ async fn run_tasks(
     };
     tasks.spawn(until_cancelled(address.run(listeners, config.node_uid.clone()), shutdown.clone()));
     tasks.spawn(static_pods::run(store, outbox.clone(), recorder.clone(), manifests, config, shutdown.clone()));
-    let stop = shutdown.clone();
-    let session = async move {
-        // The first Hello carries the Node object.
-        let has_node = tokio::select! {
-            () = stop.cancelled() => false,
-            ready = node_rx.wait_for(|node| !node.is_empty()) => ready.is_ok(),
-        };
-        if has_node {
-            session.run(stop).await;
-        }
-    };
+    let session = until_cancelled(session.run(), shutdown.clone());
     tasks.spawn_on(session, &hollow.map_or_else(tokio::runtime::Handle::current, |hollow| hollow.session_runtime));
 
     let mut failed = None;

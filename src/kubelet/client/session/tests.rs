@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::KubeletInflightRequests;
+use super::exchange::{KubeletInflightRequests, join_parts};
 use crate::Config;
 use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::runtime::RuntimeService;
@@ -195,10 +195,10 @@ fn assignment(revision: u64) -> pb::Assignment {
 #[test]
 fn the_parts_of_an_assignment_are_applied_together() {
     let mut received = pb::Assignment::default();
-    assert_eq!(super::join_parts(&mut received, pb::Assignment { is_partial: true, ..assignment(1) }), None);
-    let whole = super::join_parts(&mut received, assignment(1)).expect("the last part");
+    assert_eq!(join_parts(&mut received, pb::Assignment { is_partial: true, ..assignment(1) }), None);
+    let whole = join_parts(&mut received, assignment(1)).expect("the last part");
     assert_eq!((whole.full, whole.objects.len()), (true, 2));
-    assert_eq!(super::join_parts(&mut received, assignment(2)), Some(assignment(2)));
+    assert_eq!(join_parts(&mut received, assignment(2)), Some(assignment(2)));
 }
 
 fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) -> Config {
