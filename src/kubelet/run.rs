@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use rpc::pb;
 use rpc::pki::NodeCertificateReport;
@@ -29,7 +28,8 @@ use crate::node::certificate::{NodeCertificateManager, UnreadableNodeCertError};
 use crate::node::host::{KubeletHostInterface, LinuxHost};
 use crate::node::ownership::MachineClaimOnNodeName;
 use crate::node::pressure::EvictionManager;
-use crate::node::{self, MachineInfo, NodeStatusInputs};
+use crate::node::status::{NodeStatusInputs, Reporter};
+use crate::node::{self, MachineInfo};
 use crate::pod::checkpoint::{KubeletCheckpoint, KubeletCheckpointError, KubeletCheckpointStore};
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::static_pods;
@@ -394,7 +394,7 @@ async fn run_tasks(
         let text = format!("Node {} has been rebooted, boot id: {}", config.node_name, machine.identity.boot_id);
         recorder.record_node_event(&config.node_uid, "Warning", "Rebooted", &text);
     }
-    let (runtime_error, runtime_error_rx) = watch::channel(String::new());
+    let (runtime_health, runtime_health_rx) = watch::channel(Ok(()));
     let alive = match runtime.profile().with_timeout(runtime.list_containers(None)).await {
         Ok(containers) => {
             tracing::info!(containers = containers.len(), rebooted, "starting kubelet");
@@ -402,13 +402,26 @@ async fn run_tasks(
         }
         Err(error) => {
             tracing::error!("{error}");
-            runtime_error.send_replace(error.to_string());
+            runtime_health.send_modify(|health| *health = Err(error));
             BTreeSet::new()
         }
     };
 
     let (measured, usage_rx) = watch::channel(None);
-    let (node_changed, node_rx) = watch::channel(Bytes::new());
+    let status = NodeStatusInputs {
+        runtime: runtime.clone(),
+        images: services.images,
+        store: store.clone(),
+        problems: problems.clone(),
+        bridge: bridge.clone(),
+        host_ip: parts.host_ip.subscribe(),
+        pressures: parts.eviction.pressures.subscribe(),
+        shutting_down: parts.shutting_down.subscribe(),
+        disks: parts.disks.subscribe(),
+        runtime_health: runtime_health_rx.clone(),
+        certificate: certificate_report.clone(),
+    };
+    let reporter = Reporter::new(config.clone(), machine, status, outbox.clone(), recorder.clone());
     let hollow = config.hollow.clone();
     let (assignments, assigned) =
         mpsc::channel(if hollow.is_some() { MAX_QUEUED_HOLLOW_ASSIGNMENTS } else { MAX_QUEUED_ASSIGNMENTS });
@@ -423,7 +436,7 @@ async fn run_tasks(
         cluster_id: config.cluster_id.clone(),
         node_name: config.node_name.clone(),
         node_uid: config.node_uid.clone(),
-        node: node_rx.clone(),
+        node: reporter.subscribe(),
         assignments,
         trust: trust_updates,
         usage: usage_rx,
@@ -441,8 +454,8 @@ async fn run_tasks(
         tasks.spawn(until_cancelled(serving, shutdown.clone()));
     }
     let (manifests, manifests_rx) = watch::channel(Vec::new());
-    let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_error);
-    tasks.spawn(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
+    let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_health);
+    tasks.spawn(until_cancelled(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY), shutdown.clone()));
     let report_quarantine = crate::pod::quarantine::report(store.clone(), problems.clone());
     tasks.spawn(until_cancelled(report_quarantine, shutdown.clone()));
     let network = PodBridgeManager {
@@ -452,7 +465,7 @@ async fn run_tasks(
         cluster_id: config.cluster_id.clone(),
         name_prefix: name_prefix.clone(),
     };
-    tasks.spawn(network.run(cidr_rx, runtime_error_rx.clone(), shutdown.clone()));
+    tasks.spawn(network.run(cidr_rx, runtime_health_rx.clone(), shutdown.clone()));
     let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
     if hollow.is_some() {
         tasks.spawn(until_cancelled(usage::report_hollow(store.clone(), measured), shutdown.clone()));
@@ -462,28 +475,7 @@ async fn run_tasks(
         }));
         tasks.spawn(write_checkpoints(store.clone(), file, shutdown.clone()));
     }
-    let status = NodeStatusInputs {
-        runtime: runtime.clone(),
-        images: services.images,
-        store: store.clone(),
-        problems: problems.clone(),
-        bridge: bridge.clone(),
-        host_ip: parts.host_ip.subscribe(),
-        pressures: parts.eviction.pressures.subscribe(),
-        shutting_down: parts.shutting_down.subscribe(),
-        disks: parts.disks.subscribe(),
-        runtime_error: runtime_error_rx,
-        certificate: certificate_report,
-    };
-    tasks.spawn(node::run(
-        config.clone(),
-        machine,
-        status,
-        outbox.clone(),
-        recorder.clone(),
-        node_changed,
-        shutdown.clone(),
-    ));
+    tasks.spawn(until_cancelled(reporter.run(), shutdown.clone()));
     parts.spawn_housekeeping(&config, &mut tasks, &shutdown);
     let listeners = NodeAddressSubscribers {
         host_ip: parts.host_ip.clone(),

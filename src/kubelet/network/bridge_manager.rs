@@ -99,8 +99,7 @@ impl PodBridgeManager {
     pub async fn run(
         self,
         mut cidr: watch::Receiver<String>,
-        mut runtime_error: watch::Receiver<String>,
-
+        mut runtime_health: watch::Receiver<runtime::Health>,
         shutdown: CancellationToken,
     ) {
         let mut offers = self.proxy.watch_network_settings();
@@ -113,7 +112,7 @@ impl PodBridgeManager {
                 Some(Err(error)) => Err(PodBridgeError::Proxy(error.to_string())),
                 None => Err(PodBridgeError::Starting),
             };
-            let up = runtime_error.borrow_and_update().is_empty();
+            let up = runtime_health.borrow_and_update().is_ok();
             let result = if is_cidr_pending {
                 Err(PodBridgeError::CidrPending)
             } else if desired.is_empty() {
@@ -151,7 +150,7 @@ impl PodBridgeManager {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 changed = cidr.changed() => if changed.is_err() { return },
-                changed = runtime_error.changed() => if changed.is_err() { return },
+                changed = runtime_health.changed() => if changed.is_err() { return },
                 Ok(()) = offers.changed() => {}
                 () = self.bridge.missing.notified() => {}
                 () = pause => {}

@@ -53,6 +53,9 @@ pub mod label {
     pub const FILES: &str = "-files-";
 }
 
+/// The result of the last check of the container runtime. An error makes the node NotReady.
+pub type Health = Result<()>;
+
 /// An error from a call to the container runtime.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum Error {

@@ -4,19 +4,18 @@
 //! only because an assignment removed it or a full assignment omits it. Containers of unknown pods are left alone until
 //! a full assignment has arrived.
 
+mod sync_loop;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use objects::quarantine::Suspect;
 use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio_util::sync::CancellationToken;
 
 use crate::node::ownership::MachineClaimOnNodeName;
 use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
@@ -27,14 +26,9 @@ use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::{KubeletStateStore, key};
 use crate::util::json_text::JsonText;
+pub use sync_loop::CHECKPOINT_START_DELAY;
+use sync_loop::SyncLoop;
 
-/// Interval at which all pods are synced even without an event.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Time that a restarted node waits for an assignment before it starts pods from its checkpoint.
-pub const CHECKPOINT_START_DELAY: Duration = Duration::from_secs(10);
-const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between health checks of the container runtime.
-const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
 const ORPHAN_GRACE_SECONDS: i64 = 30;
 
@@ -72,34 +66,10 @@ pub struct PodManager {
     claim: Arc<MachineClaimOnNodeName>,
     workers: BTreeMap<String, PodWorkerHandle>,
     cidr: watch::Sender<String>,
-    /// The container runtime's current error, or empty while it is healthy.
-    runtime_error: watch::Sender<String>,
+    runtime_health: watch::Sender<runtime::Health>,
     generation: u64,
     /// Whether a full assignment has arrived since the last search for orphaned pods.
     needs_orphan_cleanup: bool,
-}
-
-/// The pod manager's in-flight calls to the container runtime. They may hang indefinitely, so they are polled while
-/// assignments continue to be applied.
-#[derive(Default)]
-struct PendingContainerRuntimeCalls {
-    events: Option<BoxFuture<'static, runtime::Result<RuntimeEventStream>>>,
-    containers: Option<BoxFuture<'static, runtime::Result<Vec<RuntimeContainer>>>>,
-    ping: Option<BoxFuture<'static, runtime::Result<()>>>,
-}
-
-type RuntimeEventStream = futures::stream::BoxStream<'static, runtime::ContainerRuntimeEvent>;
-
-/// Waits for the result of a pending call and clears it. Never completes if no call is pending.
-async fn await_pending<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
-    match call {
-        Some(pending) => {
-            let response = pending.await;
-            *call = None;
-            response
-        }
-        None => std::future::pending().await,
-    }
 }
 
 impl PodManager {
@@ -108,172 +78,50 @@ impl PodManager {
         context: Arc<PodWorkerContext>,
         claim: Arc<MachineClaimOnNodeName>,
         cidr: watch::Sender<String>,
-        runtime_error: watch::Sender<String>,
+        runtime_health: watch::Sender<runtime::Health>,
     ) -> PodManager {
         PodManager {
             context,
             claim,
             workers: BTreeMap::new(),
             cidr,
-            runtime_error,
+            runtime_health,
             generation: 0,
             needs_orphan_cleanup: false,
         }
     }
 
-    /// Manages the node's pods until shutdown. Checkpointed pods whose sandbox is running get a worker at once. The
-    /// others wait up to `startup_delay` for an assignment, because they may have been rescheduled while the machine
-    /// was down.
+    /// Manages the node's pods until the future is dropped.
+    ///
+    /// The checkpointed pods in `alive`, whose sandbox is running, get a worker at once. The others wait up to
+    /// `startup_delay` for an assignment, because they may have been rescheduled while the machine was down.
     pub async fn run(
         mut self,
-        mut assignments: mpsc::Receiver<pb::Assignment>,
-        mut static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+        assignments: mpsc::Receiver<pb::Assignment>,
+        static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
         alive: BTreeSet<String>,
         startup_delay: Duration,
-        shutdown: CancellationToken,
     ) {
         self.start_workers(|uid| alive.contains(uid));
         self.set_static_pods(self.context.store.objects_of(STATIC_PODS));
-        static_pods::terminating_uids(&self.context.store)
-            .iter()
-            .for_each(|uid| self.stop_orphan(uid, ORPHAN_GRACE_SECONDS));
-
-        let mut startup_timer = Some(Box::pin(tokio::time::sleep(startup_delay)));
-        let mut events: Option<RuntimeEventStream> = None;
-        let mut pending = PendingContainerRuntimeCalls::default();
-        let mut reconnect = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let every = |period| {
-            let mut ticks = tokio::time::interval(period);
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            ticks
-        };
-        let (mut resync, mut health_check) = (every(RESYNC_INTERVAL), every(RUNTIME_CHECK_INTERVAL));
-        let mut bridge = self.context.bridge.state.subscribe();
-        let mut address = self.context.host_ip.clone();
-        loop {
-            let release = async {
-                match startup_timer.as_mut() {
-                    Some(startup_timer) => startup_timer.await,
-                    None => std::future::pending().await,
-                }
-            };
-            let connected = events.is_some();
-            let next = async {
-                match events.as_mut() {
-                    Some(events) => events.next().await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                Some(assignment) = assignments.recv() => {
-                    // An assignment has confirmed which pods should run, so the checkpointed pods need not wait any
-                    // longer.
-                    if self.apply_assignment(assignment) && startup_timer.take().is_some() {
-                        self.start_workers(|_| true);
-                    }
-                }
-                () = release => {
-                    if self.claim.is_blocked() {
-                        startup_timer = Some(Box::pin(tokio::time::sleep(CHECKPOINT_START_DELAY)));
-                    } else {
-                        startup_timer = None;
-                        self.start_workers(|_| true);
-                    }
-                }
-                Ok(()) = address.changed() => {
-                    self.objects_changed(None);
-                    self.wake_all();
-                }
-                () = &mut reconnect, if !connected && pending.events.is_none() => {
-                    let runtime = self.context.runtime.clone();
-                    let call = runtime.profile().with_timeout(async move { runtime.get_container_events().await });
-                    pending.events = Some(Box::pin(call));
-                }
-                result = await_pending(&mut pending.events) => match result {
-                    Ok(stream) => {
-                        events = Some(stream);
-                        self.set_runtime_error("");
-                        self.wake_all();
-                    }
-                    Err(error) => {
-                        self.set_runtime_error(&error.to_string());
-                        reconnect = Box::pin(tokio::time::sleep(RUNTIME_RETRY_INTERVAL));
-                    }
-                },
-                event = next => match event {
-                    Some(event) => {
-                        if let Some(handle) = self.workers.get(&event.pod_uid) {
-                            handle.wake.notify_one();
-                        }
-                    }
-                    None => {
-                        events = None;
-                        reconnect = Box::pin(tokio::time::sleep(Duration::from_millis(100)));
-                    }
-                },
-                listed = await_pending(&mut pending.containers) => match listed {
-                    Ok(containers) => self.stop_orphans(&containers),
-                    // Retry: a pod that may be running elsewhere by now must not stay.
-                    Err(error) => {
-                        self.needs_orphan_cleanup = true;
-                        tracing::warn!(%error, "failed to list the containers of orphaned pods");
-                    }
-                },
-                _ = health_check.tick(), if connected && pending.ping.is_none() => {
-                    let runtime = self.context.runtime.clone();
-                    let call = runtime.profile().with_timeout(async move { runtime.status().await });
-                    pending.ping = Some(Box::pin(call));
-                }
-                result = await_pending(&mut pending.ping) => {
-                    let error_message = result.err().map(|error| error.to_string()).unwrap_or_default();
-                    if self.set_runtime_error(&error_message) && error_message.is_empty() {
-                        self.wake_all();
-                    }
-                }
-                _ = resync.tick() => {
-                    self.workers.retain(|_, handle| !handle.task.is_finished());
-                    if startup_timer.is_none() {
-                        // Restart workers that have failed.
-                        let known: BTreeSet<String> = self.workers.keys().cloned().collect();
-                        self.start_workers(|uid| !known.contains(uid));
-                    }
-                    metrics::gauge!("hactl_kubelet_pods").set(self.workers.len() as f64);
-                    // The containers of a hollow node never change without an event.
-                    let due = self.workers.values().filter(|handle| !(self.context.is_hollow && handle.is_ready()));
-                    due.for_each(|handle| handle.wake.notify_one());
-                }
-                () = self.context.store.pod_failed.notified() => self.wake_all(),
-                Ok(()) = static_pods.changed() => {
-                    let pods = static_pods.borrow_and_update().clone();
-                    self.set_static_pods(pods);
-                }
-                Ok(()) = bridge.changed() => {
-                    let ready = bridge.borrow_and_update().is_ok();
-                    if ready {
-                        self.objects_changed(None);
-                    }
-                }
-            }
-            // While the container runtime is unavailable, postpone the search for orphaned pods.
-            if self.needs_orphan_cleanup && pending.containers.is_none() && events.is_some() {
-                self.needs_orphan_cleanup = false;
-                let runtime = self.context.runtime.clone();
-                pending.containers = Some(Box::pin(async move { runtime.list_containers(None).await }));
-            }
+        for uid in static_pods::terminating_uids(&self.context.store) {
+            self.stop_orphan(&uid, ORPHAN_GRACE_SECONDS);
         }
+
+        SyncLoop::new(self, assignments, static_pods, startup_delay).run().await;
     }
 
-    /// Publishes the container runtime's error, or an empty string if it is healthy. Returns whether the value has
-    /// changed.
-    fn set_runtime_error(&self, error_message: &str) -> bool {
-        self.runtime_error.send_if_modified(|text| {
-            let changed = *text != error_message;
-            if changed && !error_message.is_empty() {
-                tracing::error!("{error_message}");
+    /// Publishes the result of a check of the container runtime. Returns whether it differs from the last one.
+    fn set_runtime_health(&self, health: runtime::Health) -> bool {
+        self.runtime_health.send_if_modified(|known| {
+            if *known == health {
+                return false;
             }
-            error_message.clone_into(text);
-            changed
+            if let Err(error) = &health {
+                tracing::error!("{error}");
+            }
+            *known = health;
+            true
         })
     }
 

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt;
 use rpc::pb::write::Write as W;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::config::Config;
@@ -31,7 +33,7 @@ struct PodManagerFixture {
     assignments: mpsc::Sender<pb::Assignment>,
     revision: u64,
     stop: CancellationToken,
-    running: tokio::task::JoinHandle<()>,
+    running: tokio::task::JoinHandle<Option<()>>,
 
     _dir: Option<tempfile::TempDir>,
 }
@@ -65,9 +67,10 @@ async fn start(
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);
     let stop = CancellationToken::new();
-    let pods = PodManager::new(shared.clone(), Arc::default(), watch::Sender::default(), watch::Sender::default());
+    let pods = PodManager::new(shared.clone(), Arc::default(), watch::Sender::default(), watch::Sender::new(Ok(())));
     let alive = adopt(&shared.store, &shared.runtime.list_containers(None).await.expect("a list"));
-    let running = tokio::spawn(pods.run(assigned, watch::channel(Vec::new()).1, alive, startup_delay, stop.clone()));
+    let run = pods.run(assigned, watch::channel(Vec::new()).1, alive, startup_delay);
+    let running = tokio::spawn(stop.clone().run_until_cancelled_owned(run));
     PodManagerFixture { shared, parts, assignments, revision: 10, stop, running, _dir: None }
 }
 

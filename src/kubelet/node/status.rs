@@ -1,0 +1,254 @@
+//! Watches the sources of the Node's status, and reports the Node object when it changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::health::Conditions;
+use bytes::Bytes;
+use jiff::Timestamp;
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use rpc::pki::NodeCertificateReport;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::config::Config;
+use crate::network::bridge_manager::{BridgeState, PodBridge};
+use crate::node::pressure::NodePressure;
+use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
+use crate::node::{MachineInfo, NodeHealth, build_node};
+use crate::runtime::{self, ContainerRuntimeInfo, ImageService, RuntimeImage, RuntimeService};
+use crate::store::KubeletStateStore;
+use crate::volumes::plugins::cloud_disk::MountedDisks;
+
+const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+const IMAGE_LIST_INTERVAL: Duration = Duration::from_secs(60);
+/// Timeout for listing images, so that a slow container runtime does not delay the Node's conditions.
+const IMAGE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_REPORTED_IMAGES: usize = 50;
+const MAX_NAMES_PER_IMAGE: usize = 5;
+
+/// The sources of the Node's status. A change on one of the channels triggers an update.
+pub struct NodeStatusInputs {
+    /// Provides the container runtime's version.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Lists the node's images.
+    pub images: Arc<dyn ImageService>,
+    /// Provides the node's pod CIDR.
+    pub store: Arc<KubeletStateStore>,
+    /// The Node's problem conditions, shared with the proxy.
+    pub problems: NodeProblemRegistry,
+    /// The pod bridge.
+    pub bridge: PodBridge,
+    /// The address that the node announces.
+    pub host_ip: watch::Receiver<String>,
+    /// The node's current pressure conditions.
+    pub pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    /// Whether a graceful node shutdown is in progress.
+    pub shutting_down: watch::Receiver<bool>,
+    /// The mounted cloud disks.
+    pub disks: watch::Receiver<MountedDisks>,
+    /// The container runtime's current health.
+    pub runtime_health: watch::Receiver<runtime::Health>,
+    /// Description of the node's current certificate.
+    pub certificate: watch::Receiver<NodeCertificateReport>,
+}
+
+/// The values that are compared to decide whether the Node has changed.
+#[derive(PartialEq)]
+struct Snapshot {
+    health: NodeHealth,
+    runtime: ContainerRuntimeInfo,
+    host_ip: String,
+    certificate: NodeCertificateReport,
+}
+
+/// The task that keeps the Node object up to date.
+pub struct Reporter {
+    config: Config,
+    machine: MachineInfo,
+    inputs: NodeStatusInputs,
+    outbox: Arc<KubeletStatusUpdateQueue>,
+    recorder: Arc<KubeletEventRecorder>,
+    node: watch::Sender<Bytes>,
+    bridge: watch::Receiver<BridgeState>,
+    problems: watch::Receiver<Conditions<NodeProblemType>>,
+    problem_conditions: NodeProblemConditions,
+    /// The status and last transition time of each standard condition.
+    transitions: BTreeMap<String, (String, String)>,
+    runtime_info: ContainerRuntimeInfo,
+    images: Vec<Value>,
+    images_due: Instant,
+    last_report: Option<Snapshot>,
+    /// The time from which a report is sent even if the snapshot is unchanged.
+    report_due: Instant,
+}
+
+impl Reporter {
+    /// Creates a reporter that queues the Node in `outbox`.
+    pub fn new(
+        config: Config,
+        machine: MachineInfo,
+        inputs: NodeStatusInputs,
+        outbox: Arc<KubeletStatusUpdateQueue>,
+        recorder: Arc<KubeletEventRecorder>,
+    ) -> Self {
+        Self {
+            config,
+            machine,
+            outbox,
+            recorder,
+            node: watch::Sender::default(),
+            bridge: inputs.bridge.state.subscribe(),
+            problems: inputs.problems.subscribe(),
+            problem_conditions: NodeProblemConditions::default(),
+            transitions: BTreeMap::new(),
+            runtime_info: ContainerRuntimeInfo { name: inputs.runtime.profile().name, ..Default::default() },
+            images: Vec::new(),
+            images_due: Instant::now(),
+            last_report: None,
+            report_due: Instant::now(),
+            inputs,
+        }
+    }
+
+    /// Subscribes to the Node object as JSON. It is empty until the first report.
+    pub fn subscribe(&self) -> watch::Receiver<Bytes> {
+        self.node.subscribe()
+    }
+
+    /// Reports the Node until the future is dropped.
+    pub async fn run(mut self) {
+        // Wait for the first network check, so that a restarting node is not reported as not ready.
+        let _ = self.inputs.bridge.wait().await;
+
+        let mut ticker = tokio::time::interval(STATUS_UPDATE_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticker.tick() => {}
+                Ok(()) = self.inputs.runtime_health.changed() => {}
+                Ok(()) = self.bridge.changed() => {}
+                Ok(()) = self.inputs.host_ip.changed() => {}
+                Ok(()) = self.inputs.certificate.changed() => {}
+                Ok(()) = self.inputs.pressures.changed() => {}
+                Ok(()) = self.inputs.shutting_down.changed() => {}
+                Ok(()) = self.inputs.disks.changed() => self.report_due = Instant::now(),
+                Ok(()) = self.problems.changed() => {}
+            }
+            self.sync().await;
+        }
+    }
+
+    async fn sync(&mut self) {
+        self.update_problems();
+        let runtime_error = self.inputs.runtime_health.borrow_and_update().clone().err();
+        let network_error = self.bridge.borrow_and_update().clone().err();
+        if runtime_error.is_none() {
+            self.update_runtime_info().await;
+            self.update_images().await;
+        }
+
+        let pressures = self.inputs.pressures.borrow_and_update().clone();
+        let health = NodeHealth {
+            runtime_error,
+            network_error,
+            memory_pressure: pressures.contains(&NodePressure::Memory),
+            disk_pressure: pressures.contains(&NodePressure::Disk),
+            pid_pressure: pressures.contains(&NodePressure::Processes),
+            shutting_down: *self.inputs.shutting_down.borrow_and_update(),
+        };
+        let host_ip = self.inputs.host_ip.borrow().clone();
+        let certificate = self.inputs.certificate.borrow_and_update().clone();
+        let snapshot = Snapshot { health, runtime: self.runtime_info.clone(), host_ip, certificate };
+
+        if self.last_report.as_ref() != Some(&snapshot) || self.report_due <= Instant::now() {
+            self.report(snapshot);
+        }
+    }
+
+    fn update_problems(&mut self) {
+        let events = self.problem_conditions.update(&self.problems.borrow_and_update(), Timestamp::now());
+        for NodeProblemEvent { kind, reason, message } in events {
+            match kind {
+                "Warning" => tracing::warn!(reason, "node problem: {message}"),
+                _ => tracing::info!("{message}"),
+            }
+            self.recorder.record_node_event(&self.config.node_uid, kind, reason, &message);
+            self.report_due = Instant::now();
+        }
+    }
+
+    /// Reads the runtime's version and configuration at the start, and after the runtime was unavailable.
+    async fn update_runtime_info(&mut self) {
+        let was_unavailable = self.last_report.as_ref().is_some_and(|last| last.health.runtime_error.is_some());
+        if !self.runtime_info.version.is_empty() && !was_unavailable {
+            return;
+        }
+
+        // The pod manager reports an unavailable runtime.
+        let Ok(info) = self.inputs.runtime.version().await else { return };
+        if let Some((kind, reason)) = self.inputs.runtime.profile().configuration_problem {
+            match &info.unsupported {
+                Some(message) => self.inputs.problems.raise(kind, reason, message),
+                None => self.inputs.problems.clear(kind),
+            }
+        }
+        self.runtime_info = info;
+    }
+
+    /// Lists the images if that is due. After a failure, the last list stays.
+    async fn update_images(&mut self) {
+        if Instant::now() < self.images_due {
+            return;
+        }
+        self.images_due = Instant::now() + IMAGE_LIST_INTERVAL;
+
+        let listed = tokio::time::timeout(IMAGE_LIST_TIMEOUT, self.inputs.images.list_images()).await;
+        let Ok(Ok(images)) = listed else { return };
+        let images = image_statuses(images);
+        if images != self.images {
+            self.images = images;
+            self.report_due = Instant::now();
+        }
+    }
+
+    fn report(&mut self, snapshot: Snapshot) {
+        let Snapshot { health, runtime, host_ip, certificate } = &snapshot;
+        let pod_cidr = self.inputs.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
+        let machine = self.machine.limited_to(pod_cidr);
+        let mut node = build_node(&self.config, &machine, runtime, host_ip, health, certificate, &mut self.transitions);
+
+        node["status"]["images"] = json!(self.images);
+        if let Some(conditions) = node["status"]["conditions"].as_array_mut() {
+            // Ready stays last, because scripts read `conditions[-1]`.
+            conditions.splice(0..0, self.problem_conditions.to_json(Timestamp::now()));
+        }
+        let in_use =
+            Vec::from_iter(self.inputs.disks.borrow_and_update().keys().map(|uid| objects::kinds::disk_in_use(uid)));
+        if !in_use.is_empty() {
+            node["status"]["volumesInUse"] = json!(in_use);
+        }
+
+        let bytes = Bytes::from(node.to_string());
+        self.node.send_replace(bytes.clone());
+        self.outbox.push_node_status(bytes);
+        self.last_report = Some(snapshot);
+        self.report_due = Instant::now() + STATUS_REPORT_INTERVAL;
+    }
+}
+
+/// Returns the entries for the Node's `status.images`: the largest images that have a tag or digest.
+fn image_statuses(mut images: Vec<RuntimeImage>) -> Vec<Value> {
+    images.retain(|image| image.digest.is_some() || !image.tags.is_empty());
+    images.sort_by(|one, other| (other.size, &one.id).cmp(&(one.size, &other.id)));
+    let entry = |image: &RuntimeImage| {
+        let names = Vec::from_iter(image.digest.iter().chain(&image.tags).take(MAX_NAMES_PER_IMAGE));
+        json!({"names": names, "sizeBytes": image.size})
+    };
+    images.iter().take(MAX_REPORTED_IMAGES).map(entry).collect()
+}

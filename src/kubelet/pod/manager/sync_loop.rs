@@ -1,0 +1,245 @@
+//! Passes assignments, container runtime events and timers to the pod manager, like the kubelet's `syncLoop`.
+//!
+//! **Invariant:** no handler waits. Calls to the container runtime may hang, so they are polled beside the assignments.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rpc::pb;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Interval, MissedTickBehavior, Sleep, sleep};
+
+use super::PodManager;
+use crate::network::bridge_manager::BridgeState;
+use crate::pod::checkpoint::KubeletCachedApiObject;
+use crate::runtime::{self, ContainerRuntimeEvent, RuntimeContainer};
+
+/// Interval at which all pods are synced even without an event.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Time that a restarted node waits for an assignment before it starts pods from its checkpoint.
+pub const CHECKPOINT_START_DELAY: Duration = Duration::from_secs(10);
+const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between health checks of the container runtime.
+const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before subscribing again after the runtime's event stream has ended.
+const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
+
+type EventStream = BoxStream<'static, ContainerRuntimeEvent>;
+/// A call to the container runtime, if one is in flight.
+type Call<T> = Option<BoxFuture<'static, runtime::Result<T>>>;
+/// A timer, if it is set.
+type Timer = Option<Pin<Box<Sleep>>>;
+
+/// The pod manager and the sources of its events.
+pub(super) struct SyncLoop {
+    manager: PodManager,
+    assignments: mpsc::Receiver<pb::Assignment>,
+    static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+    bridge: watch::Receiver<BridgeState>,
+    host_ip: watch::Receiver<String>,
+    /// `None` while the container runtime is not connected.
+    events: Option<EventStream>,
+    /// Set while the checkpointed pods wait for an assignment.
+    startup_timer: Timer,
+    subscribe_timer: Timer,
+    resync_ticker: Interval,
+    health_ticker: Interval,
+    subscription: Call<EventStream>,
+    orphan_search: Call<Vec<RuntimeContainer>>,
+    health_check: Call<()>,
+}
+
+impl SyncLoop {
+    pub(super) fn new(
+        manager: PodManager,
+        assignments: mpsc::Receiver<pb::Assignment>,
+        static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+        startup_delay: Duration,
+    ) -> Self {
+        Self {
+            assignments,
+            static_pods,
+            bridge: manager.context.bridge.state.subscribe(),
+            host_ip: manager.context.host_ip.clone(),
+            events: None,
+            startup_timer: timer(startup_delay),
+            subscribe_timer: timer(Duration::ZERO),
+            resync_ticker: ticker(RESYNC_INTERVAL),
+            health_ticker: ticker(RUNTIME_CHECK_INTERVAL),
+            subscription: None,
+            orphan_search: None,
+            health_check: None,
+            manager,
+        }
+    }
+
+    /// Handles events until the future is dropped.
+    pub(super) async fn run(&mut self) {
+        loop {
+            let may_check_health = self.events.is_some() && self.health_check.is_none();
+            tokio::select! {
+                Some(assignment) = self.assignments.recv() => self.on_assignment(assignment),
+                () = finish(&mut self.startup_timer) => self.on_startup_timeout(),
+                Ok(()) = self.host_ip.changed() => self.on_address_change(),
+                () = finish(&mut self.subscribe_timer) => self.subscribe(),
+                result = finish(&mut self.subscription) => self.on_subscribed(result),
+                event = next_event(&mut self.events) => self.on_runtime_event(event),
+                result = finish(&mut self.orphan_search) => self.on_containers_listed(result),
+                _ = self.health_ticker.tick(), if may_check_health => self.check_health(),
+                health = finish(&mut self.health_check) => self.on_health_checked(health),
+                _ = self.resync_ticker.tick() => self.resync(),
+                () = self.manager.context.store.pod_failed.notified() => self.manager.wake_all(),
+                Ok(()) = self.static_pods.changed() => self.on_static_pods_change(),
+                Ok(()) = self.bridge.changed() => self.on_bridge_change(),
+            }
+
+            // While the container runtime is unavailable, postpone the search for orphaned pods.
+            if self.manager.needs_orphan_cleanup && self.orphan_search.is_none() && self.events.is_some() {
+                self.search_orphans();
+            }
+        }
+    }
+
+    fn on_assignment(&mut self, assignment: pb::Assignment) {
+        let was_applied = self.manager.apply_assignment(assignment);
+        // The assignment has confirmed which pods should run, so the checkpointed pods need not wait any longer.
+        if was_applied && self.startup_timer.is_some() {
+            self.startup_timer = None;
+            self.manager.start_workers(|_| true);
+        }
+    }
+
+    fn on_startup_timeout(&mut self) {
+        if self.manager.claim.is_blocked() {
+            self.startup_timer = timer(CHECKPOINT_START_DELAY);
+        } else {
+            self.manager.start_workers(|_| true);
+        }
+    }
+
+    fn on_address_change(&mut self) {
+        self.manager.objects_changed(None);
+        self.manager.wake_all();
+    }
+
+    fn subscribe(&mut self) {
+        let runtime = self.manager.context.runtime.clone();
+        let call = runtime.profile().with_timeout(async move { runtime.get_container_events().await });
+        self.subscription = Some(Box::pin(call));
+    }
+
+    fn on_subscribed(&mut self, result: runtime::Result<EventStream>) {
+        match result {
+            Ok(events) => {
+                self.events = Some(events);
+                self.manager.set_runtime_health(Ok(()));
+                self.manager.wake_all();
+            }
+            Err(error) => {
+                self.manager.set_runtime_health(Err(error));
+                self.subscribe_timer = timer(RUNTIME_RETRY_INTERVAL);
+            }
+        }
+    }
+
+    fn on_runtime_event(&mut self, event: Option<ContainerRuntimeEvent>) {
+        let Some(event) = event else {
+            self.events = None;
+            self.subscribe_timer = timer(RESUBSCRIBE_DELAY);
+            return;
+        };
+        if let Some(worker) = self.manager.workers.get(&event.pod_uid) {
+            worker.wake.notify_one();
+        }
+    }
+
+    fn search_orphans(&mut self) {
+        self.manager.needs_orphan_cleanup = false;
+        let runtime = self.manager.context.runtime.clone();
+        self.orphan_search = Some(Box::pin(async move { runtime.list_containers(None).await }));
+    }
+
+    fn on_containers_listed(&mut self, result: runtime::Result<Vec<RuntimeContainer>>) {
+        match result {
+            Ok(containers) => self.manager.stop_orphans(&containers),
+            // Retry: a pod that may be running elsewhere by now must not stay.
+            Err(error) => {
+                self.manager.needs_orphan_cleanup = true;
+                tracing::warn!(%error, "failed to list the containers of orphaned pods");
+            }
+        }
+    }
+
+    fn check_health(&mut self) {
+        let runtime = self.manager.context.runtime.clone();
+        let call = runtime.profile().with_timeout(async move { runtime.status().await });
+        self.health_check = Some(Box::pin(call));
+    }
+
+    fn on_health_checked(&self, health: runtime::Health) {
+        let is_healthy = health.is_ok();
+        let has_changed = self.manager.set_runtime_health(health);
+        if has_changed && is_healthy {
+            self.manager.wake_all();
+        }
+    }
+
+    fn resync(&mut self) {
+        let manager = &mut self.manager;
+        manager.workers.retain(|_, worker| !worker.task.is_finished());
+        if self.startup_timer.is_none() {
+            // Restart workers that have failed.
+            let known: BTreeSet<String> = manager.workers.keys().cloned().collect();
+            manager.start_workers(|uid| !known.contains(uid));
+        }
+        metrics::gauge!("hactl_kubelet_pods").set(manager.workers.len() as f64);
+
+        for worker in manager.workers.values() {
+            if !manager.context.is_hollow || !worker.is_ready() {
+                worker.wake.notify_one();
+            }
+        }
+    }
+
+    fn on_static_pods_change(&mut self) {
+        let pods = self.static_pods.borrow_and_update().clone();
+        self.manager.set_static_pods(pods);
+    }
+
+    fn on_bridge_change(&mut self) {
+        let is_ready = self.bridge.borrow_and_update().is_ok();
+        if is_ready {
+            self.manager.objects_changed(None);
+        }
+    }
+}
+
+fn timer(delay: Duration) -> Timer {
+    Some(Box::pin(sleep(delay)))
+}
+
+fn ticker(period: Duration) -> Interval {
+    let mut ticker = tokio::time::interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
+}
+
+/// Waits for a call or timer, and clears it. Never completes if there is none. This function is cancel-safe.
+async fn finish<F: Future + Unpin>(slot: &mut Option<F>) -> F::Output {
+    let Some(future) = slot else { return pending().await };
+    let output = future.await;
+    *slot = None;
+    output
+}
+
+async fn next_event(events: &mut Option<EventStream>) -> Option<ContainerRuntimeEvent> {
+    match events {
+        Some(events) => events.next().await,
+        None => pending().await,
+    }
+}
