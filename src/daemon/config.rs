@@ -259,7 +259,6 @@ pub(crate) fn node_config(
         interrupted: Default::default(),
         restart: Default::default(),
         metrics: Some(master::render_node_metrics),
-        hollow: None,
     }
 }
 

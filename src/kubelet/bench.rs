@@ -21,11 +21,12 @@ use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
-use crate::config::{Config, HollowNodeConfig};
+use crate::config::Config;
+use crate::dependencies::{KubeletDependencies, Options};
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
 use crate::node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
-use crate::run::{Error, KubeletDependencies, run_with_certificates};
+use crate::run::{Error, run_with_certificates};
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 
@@ -34,6 +35,10 @@ use crate::runtime::hollow::HollowRuntime;
 const MAX_HANDSHAKES: usize = 64;
 /// Time that a hollow node waits for its turn to open a session, before it backs off.
 const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A hollow node may have to wait for thousands of others before it applies an assignment.
+const MAX_QUEUED_ASSIGNMENTS: usize = 1024;
+/// The usage that a hollow node reports for each container: a tenth of a core and 1 MiB.
+const CONTAINER_USAGE: pb::Used = pb::Used { cpu_nanos: 100_000_000, memory_bytes: 1 << 20 };
 
 /// The two threads that run the hollow nodes of a process: one for their sessions, and one for all else. They end when
 /// this value is dropped.
@@ -61,8 +66,19 @@ impl HollowNodeThreads {
     }
 
     /// Adds a hollow node to `nodes`. It runs until `shutdown`, or fails like the kubelet's `run`.
-    pub fn spawn(&self, mut config: Config, shutdown: CancellationToken, nodes: &mut JoinSet<Result<(), Error>>) {
-        config.hollow = Some(HollowNodeConfig { session_runtime: self.sessions.clone() });
+    pub fn spawn(&self, config: Config, shutdown: CancellationToken, nodes: &mut JoinSet<Result<(), Error>>) {
+        let options = Options {
+            // Heartbeats must never wait for the pods of other hollow nodes.
+            session_runtime: Some(self.sessions.clone()),
+            max_queued_assignments: MAX_QUEUED_ASSIGNMENTS,
+            adapt_pod: strip_host_access,
+            fixed_usage: Some(CONTAINER_USAGE),
+            resyncs_ready_pods: false,
+            prepares_mounts: false,
+            writes_checkpoint: false,
+            reclaims_resources: false,
+        };
+
         let node = async move {
             let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
             runtime.publish("*");
@@ -72,6 +88,7 @@ impl HollowNodeThreads {
                 uplink: Arc::new(HollowNodeMasterConnector(masters)),
                 host: Arc::new(HollowNodeHost),
                 guard,
+                options,
             };
             run_with_certificates(config, dependencies, shutdown).await
         };
@@ -98,7 +115,7 @@ impl KubeletHostInterface for HollowNodeHost {
 }
 
 /// Removes a pod's volumes, probes and hooks, since they would use this machine or its network.
-pub(crate) fn strip_host_access(pod: &mut core::Pod) {
+fn strip_host_access(pod: &mut core::Pod) {
     let Some(spec) = &mut pod.spec else { return };
     spec.volumes = None;
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {

@@ -59,15 +59,6 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Renders this process's metrics in the Prometheus text format, for the kubelet's `/metrics` endpoint.
     pub metrics: Option<fn() -> String>,
-    /// Set on a hollow node, which skips the work that only a real machine needs; see [`crate::bench`].
-    pub hollow: Option<HollowNodeConfig>,
-}
-
-/// The configuration that only a hollow node has.
-#[derive(Clone, Debug)]
-pub struct HollowNodeConfig {
-    /// Runs the session and its connection, so that heartbeats never wait for the pods of other hollow nodes.
-    pub session_runtime: tokio::runtime::Handle,
 }
 
 /// Overrides for the detected capacity of a node. `hactl local` uses them to divide one machine between its nodes.

@@ -16,6 +16,7 @@
 pub mod bench;
 mod client;
 mod config;
+mod dependencies;
 pub mod fencing;
 mod image;
 mod network;
@@ -32,15 +33,13 @@ mod volumes;
 
 pub use client::restart_announcement::KubeletPlannedRestartNotifier;
 pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
-pub use config::{Config, HollowNodeConfig, NodeCapacityOverrides, ReservedResources};
+pub use config::{Config, NodeCapacityOverrides, ReservedResources};
+pub use dependencies::{KubeletDependencies, Options};
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
 pub use node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
 pub use node::ownership::{is_copy, machine_id};
 pub use node::pressure::EvictionThresholds;
-pub use run::{
-    Error, KubeletDependencies, checkpointed_masters, kill_containers, release_volumes, run, run_with_dependencies,
-    teardown,
-};
+pub use run::{Error, checkpointed_masters, kill_containers, release_volumes, run, run_with_dependencies, teardown};
 pub use volumes::csi::private_root_dir;
 pub use volumes::plugins::provisioned as provisioned_volumes;

@@ -16,7 +16,8 @@ use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::client::session::KubeletSession;
 use crate::client::uplink::MasterConnector;
 use crate::config::Config;
-use crate::fencing::guard::{self, PodFencingWatchdog};
+use crate::dependencies::{KubeletDependencies, Options};
+use crate::fencing::guard;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
@@ -25,7 +26,7 @@ use crate::network::bridge_manager::{PodBridge, PodBridgeError, PodBridgeManager
 use crate::network::proxy::KubeletToKubeProxyClient;
 use crate::node::address::{NodeAddressSubscribers, NodeAddressTracker};
 use crate::node::certificate::{NodeCertificateManager, UnreadableNodeCertError};
-use crate::node::host::{KubeletHostInterface, LinuxHost};
+use crate::node::host::LinuxHost;
 use crate::node::ownership::MachineClaimOnNodeName;
 use crate::node::pressure::EvictionManager;
 use crate::node::status::{NodeStatusInputs, Reporter};
@@ -51,11 +52,6 @@ use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
 use crate::volumes::tokens::ServiceAccountTokenClient;
 use crate::volumes::{self, VolumeError};
-
-/// Maximum number of assignments that are queued while one is being applied.
-const MAX_QUEUED_ASSIGNMENTS: usize = 16;
-/// The same limit for a hollow node, which may have to wait for thousands of others before it applies one.
-const MAX_QUEUED_HOLLOW_ASSIGNMENTS: usize = 1024;
 
 /// The directory of the links to the containers' log files, as in Kubernetes.
 const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
@@ -99,7 +95,13 @@ pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Re
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
     let services = runtime::instrumented::instrument(services);
     let guard = Arc::new(guard::PodFencingWatchdogProcess::for_node(&config.cluster_id, &config.node_uid));
-    let dependencies = move |uplink| KubeletDependencies { services, uplink, host: Arc::new(LinuxHost), guard };
+    let dependencies = move |uplink| KubeletDependencies {
+        services,
+        uplink,
+        host: Arc::new(LinuxHost),
+        guard,
+        options: Options::default(),
+    };
     Box::pin(run_with_certificates(config, dependencies, shutdown))
 }
 
@@ -126,18 +128,6 @@ pub async fn run_with_certificates(
         ran = &mut run => ran,
         () = renewal => run.await,
     }
-}
-
-/// The external systems that a kubelet uses. Tests, simulations and hollow nodes replace them with fakes.
-pub struct KubeletDependencies {
-    /// The container runtime that runs the pods.
-    pub services: ContainerRuntimeServices,
-    /// Opens sessions with the masters.
-    pub uplink: Arc<dyn MasterConnector>,
-    /// Provides statistics and identifiers of the machine.
-    pub host: Arc<dyn KubeletHostInterface>,
-    /// Stops pods whose fencing leases expire.
-    pub guard: Arc<dyn PodFencingWatchdog>,
 }
 
 /// Runs the kubelet on the given dependencies until `shutdown`, without managing certificates.
@@ -185,13 +175,11 @@ impl KubeletSharedComponents {
     /// Creates and connects the parts. It starts no task.
     pub fn new(
         config: &Config,
-        services: &ContainerRuntimeServices,
-        host: Arc<dyn KubeletHostInterface>,
-        guard: Arc<dyn PodFencingWatchdog>,
+        dependencies: &KubeletDependencies,
         store: Arc<KubeletStateStore>,
-        tokens: ServiceAccountTokenClient,
         host_ip: String,
     ) -> Self {
+        let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
         let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
         let (data_dir, name_prefix) = (&config.data_dir, podspec::short_hash(&config.cluster_id, &config.node_uid));
         let (host_ip, shutting_down) = (watch::Sender::new(host_ip), watch::Sender::new(false));
@@ -199,8 +187,8 @@ impl KubeletSharedComponents {
         let outbox = Arc::new(KubeletStatusUpdateQueue::default());
         let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
         let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
-        let unpacker = Arc::new(ImageUnpacker::new(services, host.clone(), data_dir.clone(), name_prefix.clone()));
-        let tokens = Arc::new(tokens);
+        let unpacker = Arc::new(ImageUnpacker::new(&services, host.clone(), data_dir.clone(), name_prefix.clone()));
+        let tokens = Arc::new(ServiceAccountTokenClient::new(uplink.client()));
         let csi = Arc::new(CsiPlugin::new(CsiPluginConfig {
             data_dir: data_dir.clone(),
             root_dir: config.root_dir.clone(),
@@ -213,7 +201,7 @@ impl KubeletSharedComponents {
         let volumes = Arc::new(VolumeManager {
             data_dir: data_dir.clone(),
             store: store.clone(),
-            plugins: plugins::all(data_dir, services, disks.clone(), csi.clone()),
+            plugins: plugins::all(data_dir, &services, disks.clone(), csi.clone()),
             runtime: runtime.profile(),
         });
         let storage = Arc::new(EphemeralStorageLimitEnforcer {
@@ -254,7 +242,7 @@ impl KubeletSharedComponents {
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             admissions: Default::default(),
-            is_hollow: config.hollow.is_some(),
+            options,
             runtime,
             images,
             network,
@@ -312,7 +300,7 @@ impl KubeletSharedComponents {
             until_cancelled(csi.run(), stop)
         }));
         tasks.spawn(volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone(), shutdown.clone()));
-        if config.hollow.is_some() {
+        if !self.workers.options.reclaims_resources {
             return;
         }
         let collect = move |collector: Arc<ImageGarbageCollector>, stop| collector.run(node_uid.clone(), policy, stop);
@@ -353,12 +341,13 @@ async fn until_cancelled(task: impl Future<Output = ()>, shutdown: CancellationT
 
 async fn run_tasks(
     mut config: Config,
-    KubeletDependencies { services, uplink, host, guard }: KubeletDependencies,
+    dependencies: KubeletDependencies,
     trust_updates: watch::Sender<Option<pb::Trust>>,
     certificate_report: watch::Receiver<NodeCertificateReport>,
     api_listener: Option<KubeletApiListener>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
+    let KubeletDependencies { services, uplink, host, options, .. } = dependencies.clone();
     config.api_port = api_listener.as_ref().map_or(0, |listener| listener.port);
     // The container runtime needs absolute paths.
     let absolute = std::fs::create_dir_all(&config.data_dir).and_then(|()| config.data_dir.canonicalize());
@@ -374,16 +363,7 @@ async fn run_tasks(
     let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
     let (cidr, cidr_rx) = watch::channel(checkpoint.pod_cidr.clone());
     let store = Arc::new(KubeletStateStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
-    let tokens = ServiceAccountTokenClient::new(uplink.client());
-    let parts = KubeletSharedComponents::new(
-        &config,
-        &services,
-        host.clone(),
-        guard,
-        store.clone(),
-        tokens,
-        address.announced(),
-    );
+    let parts = KubeletSharedComponents::new(&config, &dependencies, store.clone(), address.announced());
     let PodWorkerContext { runtime, outbox, recorder, proxy, bridge, leases, name_prefix, .. } = &*parts.workers;
     let problems = config.proxy.as_ref().map(|link| link.problems.clone()).unwrap_or_default();
 
@@ -422,9 +402,8 @@ async fn run_tasks(
         certificate: certificate_report.clone(),
     };
     let reporter = Reporter::new(config.clone(), machine, status, outbox.clone(), recorder.clone());
-    let hollow = config.hollow.clone();
-    let (assignments, assigned) =
-        mpsc::channel(if hollow.is_some() { MAX_QUEUED_HOLLOW_ASSIGNMENTS } else { MAX_QUEUED_ASSIGNMENTS });
+
+    let (assignments, assigned) = mpsc::channel(options.max_queued_assignments);
     let session = KubeletSession {
         store: store.clone(),
         outbox: outbox.clone(),
@@ -467,12 +446,14 @@ async fn run_tasks(
     };
     tasks.spawn(network.run(cidr_rx, runtime_health_rx.clone(), shutdown.clone()));
     let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
-    if hollow.is_some() {
-        tasks.spawn(until_cancelled(usage::report_hollow(store.clone(), measured), shutdown.clone()));
+    if let Some(used) = options.fixed_usage {
+        tasks.spawn(until_cancelled(usage::report_fixed(store.clone(), used, measured), shutdown.clone()));
     } else {
         tasks.spawn(restart_on_panic("usage", runtime.clone(), shutdown.clone(), move |runtime, stop| {
             usage::run(runtime, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
         }));
+    }
+    if options.writes_checkpoint {
         tasks.spawn(write_checkpoints(store.clone(), file, shutdown.clone()));
     }
     tasks.spawn(until_cancelled(reporter.run(), shutdown.clone()));
@@ -487,7 +468,7 @@ async fn run_tasks(
     tasks.spawn(until_cancelled(address.run(listeners, config.node_uid.clone()), shutdown.clone()));
     tasks.spawn(static_pods::run(store, outbox.clone(), recorder.clone(), manifests, config, shutdown.clone()));
     let session = until_cancelled(session.run(), shutdown.clone());
-    tasks.spawn_on(session, &hollow.map_or_else(tokio::runtime::Handle::current, |hollow| hollow.session_runtime));
+    tasks.spawn_on(session, &options.session_runtime.unwrap_or_else(tokio::runtime::Handle::current));
 
     let mut failed = None;
     while let Some(ended) = tasks.join_next().await {

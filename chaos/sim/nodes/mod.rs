@@ -282,6 +282,7 @@ impl SimCluster {
             uplink: uplink.clone(),
             host: Arc::new(SimKubeletHostMachine { world: self.clone(), node: id, machine: node.machine.clone() }),
             guard: node.guard.clone(),
+            options: kubelet::Options::default(),
         };
         let (cluster, stop) = (self.clone(), shutdown.clone());
         let task = tokio::spawn(async move {

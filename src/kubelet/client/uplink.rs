@@ -100,3 +100,40 @@ impl MasterConnector for MasterFailoverClient {
         Some(self.clone())
     }
 }
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+
+    /// An uplink that reaches no master.
+    #[derive(Default)]
+    pub struct NoMasters {
+        /// The Hello of the last attempt.
+        pub hello: tokio::sync::watch::Sender<pb::Hello>,
+    }
+
+    #[async_trait]
+    impl MasterConnector for NoMasters {
+        async fn open(
+            &self,
+            mut up: mpsc::Receiver<pb::NodeMessage>,
+        ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
+            if let Some(pb::node_message::Message::Hello(hello)) = up.recv().await.and_then(|first| first.message) {
+                self.hello.send_replace(hello);
+            }
+            Err(rpc::client::MastersUnreachable(Vec::new()).into())
+        }
+
+        fn switch_master(&self) {}
+
+        fn addresses(&self) -> Vec<String> {
+            Vec::new()
+        }
+
+        fn set_addresses(&self, _: Vec<String>) {}
+
+        fn client(&self) -> Option<rpc::client::MasterFailoverClient> {
+            None
+        }
+    }
+}

@@ -28,8 +28,6 @@ const MIN_SURGE_NANOCORES: u64 = 50_000_000;
 const INITIAL_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples that are taken at the shorter initial interval.
 const INITIAL_SAMPLES: u32 = 2;
-/// The usage that a hollow node reports for each container: a tenth of a core and 1 MiB.
-const HOLLOW_CONTAINER_USAGE: pb::Used = pb::Used { cpu_nanos: 100_000_000, memory_bytes: 1 << 20 };
 
 /// The cumulative resource counters of the machine and its running containers at one moment.
 #[derive(Debug, Clone)]
@@ -80,19 +78,23 @@ pub async fn run(
     }
 }
 
-/// Publishes the reports of a hollow node. They are as large and as frequent as those of [`run`], but need no samples.
-pub async fn report_hollow(store: Arc<KubeletStateStore>, reported: watch::Sender<Option<Arc<pb::NodeUsage>>>) {
+/// Reports `used` for every container. The reports are as large and as frequent as those of [`run`].
+pub async fn report_fixed(
+    store: Arc<KubeletStateStore>,
+    used: pb::Used,
+    reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
+) {
     loop {
         let mut node = pb::Used::default();
         let pods = store.objects_of("pods").into_iter().filter_map(|pod| {
             let containers = store.read_checkpoint(|checkpoint| {
                 let record = checkpoint.pods.get(&pod.uid).filter(|record| !record.finished)?;
-                let used = Some(HOLLOW_CONTAINER_USAGE);
+                let used = Some(used);
                 Some(Vec::from_iter(record.attempts.keys().map(|name| pb::ContainerUsage { name: name.clone(), used })))
             });
             let containers = containers.filter(|containers| !containers.is_empty())?;
-            node.cpu_nanos += HOLLOW_CONTAINER_USAGE.cpu_nanos * containers.len() as u64;
-            node.memory_bytes += HOLLOW_CONTAINER_USAGE.memory_bytes * containers.len() as u64;
+            node.cpu_nanos += used.cpu_nanos * containers.len() as u64;
+            node.memory_bytes += used.memory_bytes * containers.len() as u64;
             Some(pb::PodUsage { namespace: pod.namespace, name: pod.name, uid: pod.uid, containers })
         });
         let pods = Vec::from_iter(pods);

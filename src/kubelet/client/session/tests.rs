@@ -230,6 +230,7 @@ async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationT
             uplink,
             host,
             guard,
+            options: crate::Options::default(),
         },
         stop,
     )

@@ -262,9 +262,7 @@ impl PodManager {
                 return;
             }
         };
-        if self.context.is_hollow {
-            crate::bench::strip_host_access(&mut pod);
-        }
+        (self.context.options.adapt_pod)(&mut pod);
         // The worker keeps the pod, and parsing has reserved room for four of these large items.
         pod.status.iter_mut().flat_map(|status| &mut status.container_statuses).for_each(Vec::shrink_to_fit);
         let ended =

@@ -200,7 +200,7 @@ impl SyncLoop {
         metrics::gauge!("hactl_kubelet_pods").set(manager.workers.len() as f64);
 
         for worker in manager.workers.values() {
-            if !manager.context.is_hollow || !worker.is_ready() {
+            if manager.context.options.resyncs_ready_pods || !worker.is_ready() {
                 worker.wake.notify_one();
             }
         }

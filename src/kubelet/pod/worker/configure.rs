@@ -105,7 +105,7 @@ impl PodWorker {
         let image_volumes = self.image_volumes(pod, desired, &image).await?;
         let address = self.checkpoint.address;
         let read = blocking::call(move || {
-            if context.is_hollow {
+            if !context.options.prepares_mounts {
                 return Ok(ContainerConfigHostFiles::default());
             }
             let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::dependencies::Options;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
@@ -64,8 +65,8 @@ pub struct PodWorkerContext {
     pub admissions: Mutex<PodRejectionBackOff>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
-    /// Whether this is a hollow node, whose pods use neither this machine's files nor its network.
-    pub is_hollow: bool,
+    /// Selects the work that is done for each pod.
+    pub options: Options,
 }
 
 impl PodWorkerContext {

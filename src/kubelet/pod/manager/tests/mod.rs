@@ -53,16 +53,14 @@ async fn start(
     let store = Arc::new(KubeletStateStore::new(checkpoint, "node-1", allocatable, 110));
     // The guard watches a different runtime, which simulates a guard that was killed.
     let guard = Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(hollow().0));
-    let (services, host) = (ContainerRuntimeServices::new(runtime), Arc::new(LinuxHost));
-    let parts = KubeletSharedComponents::new(
-        &config,
-        &services,
-        host,
+    let dependencies = crate::KubeletDependencies {
+        services: ContainerRuntimeServices::new(runtime),
+        uplink: Arc::new(crate::client::uplink::tests::NoMasters::default()),
+        host: Arc::new(LinuxHost),
         guard,
-        store,
-        Default::default(),
-        "192.0.2.1".to_owned(),
-    );
+        options: crate::Options::default(),
+    };
+    let parts = KubeletSharedComponents::new(&config, &dependencies, store, "192.0.2.1".to_owned());
     let shared = parts.workers.clone();
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);
