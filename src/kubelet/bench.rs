@@ -26,9 +26,9 @@ use crate::dependencies::{KubeletDependencies, Options};
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
 use crate::node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
-use crate::run::{Error, run_with_certificates};
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
+use crate::{Error, run_with_certificates};
 
 /// Maximum number of sessions that the hollow nodes of one process open at a time. They share the same CPUs, and would
 /// otherwise all time out together.

@@ -7,6 +7,9 @@ use crate::client::restart_announcement::KubeletPlannedRestartNotifier;
 use crate::image::gc::ImageGcPolicy;
 use crate::node::pressure::EvictionThresholds;
 
+/// The directory, within the data directory, that records how far each log file is written.
+pub const LOG_CHECKPOINTS_DIR: &str = "kubelet/container-logs";
+
 /// Configuration of one kubelet. Certificates are read from `<data_dir>/pki` by `rpc::pki`.
 #[derive(Clone, Debug, Default)]
 pub struct Config {

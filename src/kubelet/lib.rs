@@ -15,8 +15,10 @@
 
 pub mod bench;
 mod client;
+mod components;
 mod config;
 mod dependencies;
+mod error;
 pub mod fencing;
 mod image;
 mod network;
@@ -28,6 +30,9 @@ mod spec;
 mod stats;
 mod store;
 mod streams;
+mod teardown;
+#[cfg(test)]
+mod tests;
 pub mod util;
 mod volumes;
 
@@ -35,11 +40,14 @@ pub use client::restart_announcement::KubeletPlannedRestartNotifier;
 pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
 pub use config::{Config, NodeCapacityOverrides, ReservedResources};
 pub use dependencies::{KubeletDependencies, Options};
+pub use error::Error;
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
 pub use node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
 pub use node::ownership::{is_copy, machine_id};
 pub use node::pressure::EvictionThresholds;
-pub use run::{Error, checkpointed_masters, kill_containers, release_volumes, run, run_with_dependencies, teardown};
+pub use pod::checkpoint::checkpointed_masters;
+pub use run::{run, run_with_certificates, run_with_dependencies};
+pub use teardown::{kill_containers, release_volumes, teardown};
 pub use volumes::csi::private_root_dir;
 pub use volumes::plugins::provisioned as provisioned_volumes;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::image::pull_records::ImagePullRecords;
@@ -55,13 +54,10 @@ pub struct ImageGarbageCollector {
 }
 
 impl ImageGarbageCollector {
-    /// Runs image garbage collection periodically until shutdown.
-    pub async fn run(self: Arc<Self>, node_uid: String, policy: ImageGcPolicy, shutdown: CancellationToken) {
+    /// Runs image garbage collection periodically. Never returns.
+    pub async fn run(self: Arc<Self>, node_uid: String, policy: ImageGcPolicy) {
         loop {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(IMAGE_GC_INTERVAL) => {}
-            }
+            tokio::time::sleep(IMAGE_GC_INTERVAL).await;
             if let Err(error) = self.collect_garbage(&node_uid, policy).await {
                 tracing::warn!(%error, "image garbage collection failed");
             }

@@ -25,8 +25,8 @@ use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
 use crate::store::KubeletStateStore;
 use crate::util::blocking;
-use crate::util::containment::truncated;
 use crate::util::limiter::PerNamespaceSemaphore;
+use crate::util::message::truncated;
 
 /// Delay before the first progress Event of a pull. Later ones follow at doubling times, because a pod's Events are
 /// rate limited.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 
 use crate::network::{self, proxy::KubeletToKubeProxyClient};
 use crate::runtime::{self, PodBridgeConfig, PodNetwork};
@@ -80,6 +79,7 @@ impl PodBridge {
 }
 
 /// The task that creates the pod bridge.
+#[derive(Clone)]
 pub struct PodBridgeManager {
     /// Creates the bridge in the container runtime.
     pub network: Arc<dyn PodNetwork>,
@@ -96,12 +96,7 @@ pub struct PodBridgeManager {
 impl PodBridgeManager {
     /// Creates the pod bridge once the pod CIDR is known, and again after it was removed or the container runtime
     /// restarted.
-    pub async fn run(
-        self,
-        mut cidr: watch::Receiver<String>,
-        mut runtime_health: watch::Receiver<runtime::Health>,
-        shutdown: CancellationToken,
-    ) {
+    pub async fn run(self, mut cidr: watch::Receiver<String>, mut runtime_health: watch::Receiver<runtime::Health>) {
         let mut offers = self.proxy.watch_network_settings();
         let advise_at = tokio::time::Instant::now() + CIDR_ADVICE_DELAY;
         loop {
@@ -148,7 +143,6 @@ impl PodBridgeManager {
                 }
             };
             tokio::select! {
-                () = shutdown.cancelled() => return,
                 changed = cidr.changed() => if changed.is_err() { return },
                 changed = runtime_health.changed() => if changed.is_err() { return },
                 Ok(()) = offers.changed() => {}

@@ -184,7 +184,7 @@ impl NodeAddressTracker {
         }
     }
 
-    /// Tracks the node's address until the future is dropped. Returns at once on a machine without real interfaces.
+    /// Tracks the node's address until the future is dropped. Does nothing on a machine without real interfaces.
     pub async fn run(mut self, listeners: NodeAddressSubscribers, node_uid: String) {
         let NodeAddressSubscribers { host_ip, claim, proxy, problems, recorder } = listeners;
         while let Some(interfaces) = self.read_interfaces().await {
@@ -203,6 +203,7 @@ impl NodeAddressTracker {
             proxy.publish_site(&self.announced(), claim.is_blocked(), self.uplink.client());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        std::future::pending().await
     }
 
     /// Reads the machine's interfaces, retrying on errors. Returns `None` if the host has no real network.

@@ -16,7 +16,6 @@ use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
 use rpc::tls;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 
@@ -63,6 +62,7 @@ enum CertificateRenewalError {
 }
 
 /// Background task that renews the node's certificate and stores CA bundle updates from the masters.
+#[derive(Clone)]
 pub struct NodeCertificateManager {
     dir: PkiDir,
     masters: MasterFailoverClient,
@@ -102,8 +102,8 @@ impl NodeCertificateManager {
         Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
     }
 
-    /// Renews the certificate when it is due and applies trust updates, until `shutdown`.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    /// Renews the certificate when it is due and applies trust updates. Never returns.
+    pub async fn run(mut self) {
         let mut backoff = Backoff::new(2 * MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         let failures = metrics::counter!("kubelet_certificate_manager_client_expiration_renew_errors");
         loop {
@@ -120,9 +120,8 @@ impl NodeCertificateManager {
                 }
             };
             tokio::select! {
-                () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
-                changed = self.trust_updates.changed() => if changed.is_err() { return },
+                Ok(()) = self.trust_updates.changed() => {}
             }
         }
     }

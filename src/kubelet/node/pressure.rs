@@ -18,7 +18,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::quantity::{self, Quantity};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::image::gc::ImageGarbageCollector;
@@ -238,8 +237,8 @@ pub struct EvictionManager {
 }
 
 impl EvictionManager {
-    /// Monitors node pressure, updates the conditions and evicts pods, until shutdown.
-    pub async fn run(self: Arc<Self>, thresholds: EvictionThresholds, shutdown: CancellationToken) {
+    /// Monitors node pressure, updates the conditions and evicts pods. Never returns.
+    pub async fn run(self: Arc<Self>, thresholds: EvictionThresholds) {
         let mut last_observed: BTreeMap<NodePressure, Instant> = BTreeMap::new();
         let mut disks = vec![self.storage.volumes.data_dir.clone()];
         // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
@@ -247,10 +246,7 @@ impl EvictionManager {
         let mut ticker = tokio::time::interval(MONITOR_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                _ = ticker.tick() => {}
-            }
+            ticker.tick().await;
             // The runtime's file systems are added as soon as it responds.
             if disks.len() == 1
                 && let Ok(info) = self.runtime.profile().with_timeout(self.runtime.version()).await

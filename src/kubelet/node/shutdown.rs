@@ -18,7 +18,6 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::pod::eviction;
 use crate::pod::pod_failure::KubeletPodFailureReason;
@@ -36,36 +35,38 @@ const STATUS_FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// If the machine still runs after this time, the shutdown counts as cancelled and the node accepts pods again.
 const SHUTDOWN_CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits for machine shutdowns and terminates the pods, until `stop`. `grace` is the total time for all pods.
+/// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods.
+///
+/// # Errors
+/// Fails if it cannot listen for SIGPWR, and otherwise never returns.
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
     store: Arc<KubeletStateStore>,
     shutting_down: watch::Sender<bool>,
     grace: Duration,
     interrupted: Arc<tokio::sync::Notify>,
-    stop: CancellationToken,
-) {
-    let mut power = match signal(SignalKind::from_raw(libc::SIGPWR)) {
-        Ok(power) => power,
-        Err(error) => return tracing::error!(%error, "failed to listen for SIGPWR; graceful node shutdown is disabled"),
-    };
-    let watching = async {
-        loop {
-            let (inhibitor, grace) = tokio::select! {
-                _ = power.recv() => (None, grace),
-                () = interrupted.notified() => (None, grace),
-                (inhibitor, delay) = wait_for_logind_shutdown() => (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY))),
-            };
-            tracing::warn!(?grace, "the machine is shutting down; terminating pods");
-            shutting_down.send_replace(true);
-            terminate_pods(&*runtime, &store, Instant::now() + grace).await;
-            tokio::time::sleep(STATUS_FLUSH_DELAY).await;
-            drop(inhibitor);
-            while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
-            shutting_down.send_replace(false);
-        }
-    };
-    stop.run_until_cancelled(watching).await;
+) -> io::Result<()> {
+    let mut power = signal(SignalKind::from_raw(libc::SIGPWR))?;
+    // An earlier run of this task may have failed during a shutdown.
+    shutting_down.send_if_modified(std::mem::take);
+
+    loop {
+        let (inhibitor, grace) = tokio::select! {
+            _ = power.recv() => (None, grace),
+            () = interrupted.notified() => (None, grace),
+            (inhibitor, delay) = wait_for_logind_shutdown() => {
+                (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY)))
+            }
+        };
+
+        tracing::warn!(?grace, "the machine is shutting down; terminating pods");
+        shutting_down.send_replace(true);
+        terminate_pods(&*runtime, &store, Instant::now() + grace).await;
+        tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+        drop(inhibitor);
+        while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
+        shutting_down.send_replace(false);
+    }
 }
 
 /// Terminates pods in order of rising priority. Each priority gets an equal share of the remaining time.

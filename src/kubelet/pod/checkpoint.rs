@@ -200,6 +200,20 @@ const UNTHROTTLED_BYTES: usize = 4 << 20;
 const WRITE_BYTES_PER_SECOND: u32 = 16 << 20;
 
 impl KubeletCheckpoint {
+    /// Updates a loaded checkpoint for the configured epoch and this boot. Returns whether the machine has rebooted
+    /// since it was written.
+    pub fn resume(&mut self, epoch: u64, boot_id: &str) -> bool {
+        if self.epoch < epoch {
+            self.epoch = epoch;
+            // The saved revision belongs to the earlier epoch, and can be higher than those of a restored snapshot.
+            self.revision = 0;
+        }
+
+        let has_rebooted = !self.boot_id.is_empty() && self.boot_id != boot_id;
+        boot_id.clone_into(&mut self.boot_id);
+        has_rebooted
+    }
+
     /// Returns how long to wait before the next write, so that large ConfigMaps cannot keep the disk busy.
     pub fn pause_after_write(&self) -> Option<std::time::Duration> {
         let bytes: usize = self.objects.iter().map(|object| object.json.get().len()).sum();
@@ -254,6 +268,12 @@ impl KubeletCheckpointStore {
         let written = base::fs::replace_private(&self.path, ciphertext);
         Ok(written.map_err(|source| PkiError::File { path: self.path.clone(), source })?)
     }
+}
+
+/// Returns the masters' API addresses from the checkpoint in this data directory. The list is empty if the node has
+/// never run.
+pub fn checkpointed_masters(data_dir: &Path) -> Vec<String> {
+    KubeletCheckpointStore::open(data_dir).map(|store| store.load().masters).unwrap_or_default()
 }
 
 #[cfg(test)]

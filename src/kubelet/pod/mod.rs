@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod allocation;
 pub(crate) mod checkpoint;
+pub(crate) mod checkpoint_writer;
 pub(crate) mod eviction;
 pub(crate) mod history;
 pub(crate) mod hook;

@@ -18,7 +18,6 @@ use rpc::{pb, trusted_path};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::KubeletStatusUpdateQueue;
@@ -50,14 +49,13 @@ pub fn terminating_uids(store: &KubeletStateStore) -> Vec<String> {
 }
 
 /// Watches the manifest directory, publishes the pods that should run on `static_pods`, and keeps their mirror pods in
-/// sync, until shutdown.
+/// sync. Never returns.
 pub async fn run(
     store: Arc<KubeletStateStore>,
     outbox: Arc<KubeletStatusUpdateQueue>,
     recorder: Arc<KubeletEventRecorder>,
     static_pods: watch::Sender<Vec<KubeletCachedApiObject>>,
     config: Config,
-    shutdown: CancellationToken,
 ) {
     let (mut files, mut desired) = (None, store.objects_of(STATIC_PODS));
     let mut mirrors = MirrorPodReconciler::default();
@@ -94,10 +92,8 @@ pub async fn run(
             static_pods.send_replace(desired.clone());
         }
         mirrors.reconcile(&store, &outbox, &current);
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(if config.static_pods.is_some() { FILE_CHECK_INTERVAL } else { MIRROR_RETRY_INTERVAL }) => {}
-        }
+        tokio::time::sleep(if config.static_pods.is_some() { FILE_CHECK_INTERVAL } else { MIRROR_RETRY_INTERVAL })
+            .await;
     }
 }
 

@@ -95,8 +95,10 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// container is gone or being removed.
     async fn container_logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
     /// Keeps the logs of this node's containers in files for log collectors, in the CRI format, until the future is
-    /// dropped. It reports and retries its own failures. A runtime without output returns at once.
-    async fn write_log_files(&self, _directories: &PodLogDirectories) {}
+    /// dropped. It reports and retries its own failures. A runtime without output does nothing.
+    async fn write_log_files(&self, _directories: &PodLogDirectories) {
+        std::future::pending::<()>().await;
+    }
     /// Streams events about this node's containers. The stream ends when the connection to the runtime breaks.
     async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>>;
     /// Returns the exit code and the time of a removed container's last exit, if the runtime still remembers them.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use rpc::pb;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::NodeCapacityOverrides;
 use crate::node::host::{HostStats, KubeletHostInterface};
@@ -38,14 +37,13 @@ pub struct NodeResourceCounterSample {
     used: BTreeMap<String, ContainerStats>,
 }
 
-/// Samples resource usage until shutdown, and publishes each report for the session to send.
+/// Samples resource usage periodically, and publishes each report for the session to send.
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
     host: Arc<dyn KubeletHostInterface>,
     capacity: NodeCapacityOverrides,
     data_dir: PathBuf,
     reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
-    shutdown: CancellationToken,
 ) {
     // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
@@ -53,10 +51,7 @@ pub async fn run(
     let (mut samples, mut listed_at) = (0, None);
     loop {
         let pause = if samples < INITIAL_SAMPLES { INITIAL_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-        }
+        tokio::time::sleep(pause).await;
         samples += 1;
         if let Some(before) = listed_at.replace(Instant::now()) {
             metrics::histogram!("kubelet_pleg_relist_interval_seconds").record(Instant::now() - before);

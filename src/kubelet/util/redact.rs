@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::blocking;
-use super::containment::truncated;
+use super::message::truncated;
 
 /// The text that replaces a value.
 pub const REDACTED: &str = "[redacted]";

@@ -17,7 +17,6 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::pod::{eviction, plan};
@@ -59,14 +58,11 @@ pub struct EphemeralStorageLimitEnforcer {
 }
 
 impl EphemeralStorageLimitEnforcer {
-    /// Starts a storage monitor for each pod that has a storage limit or has finished. Runs until shutdown.
-    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+    /// Starts a storage monitor for each pod that has a storage limit or has finished. Never returns.
+    pub async fn run(self: Arc<Self>) {
         let mut monitors: BTreeMap<String, EphemeralStorageMonitorHandle> = BTreeMap::new();
         loop {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
             // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
             monitors.retain(|uid, monitor| {
                 !monitor.task.is_finished()

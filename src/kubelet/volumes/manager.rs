@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::RECLAIM;
-use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::KubeletStatusUpdateQueue;
@@ -142,13 +141,12 @@ impl VolumeManager {
     }
 
     /// Deletes the data of the PersistentVolumes that the masters have labelled for reclaim on this node, and reports
-    /// each deletion. Runs until `shutdown`.
+    /// each deletion. Never returns.
     pub async fn reclaim(
         self: Arc<Self>,
         outbox: Arc<KubeletStatusUpdateQueue>,
         recorder: Arc<KubeletEventRecorder>,
         node_uid: String,
-        shutdown: CancellationToken,
     ) {
         let (this, outbox, recorder, node_uid) = (&self, &outbox, &recorder, &node_uid);
         loop {
@@ -171,7 +169,6 @@ impl VolumeManager {
             };
             futures::stream::iter(to_reclaim).for_each_concurrent(MAX_CONCURRENT_RECLAIMS, reclaim).await;
             tokio::select! {
-                () = shutdown.cancelled() => return,
                 () = self.store.volumes_changed.notified() => {}
                 () = tokio::time::sleep(RECLAIM_RETRY_INTERVAL), if is_pending => {}
             }

@@ -8,7 +8,7 @@ use super::{PodStatusInputs, whole_seconds};
 use crate::pod::plan;
 use crate::runtime::RuntimeContainerState;
 use crate::spec::roles;
-use crate::util::containment::truncated;
+use crate::util::message::truncated;
 
 const KUBELET_CONDITION_TYPES: [&str; 7] = [
     "PodReadyToStartContainers",

@@ -38,7 +38,7 @@ use crate::pod::{hook, quarantine};
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
-use crate::util::containment::truncated;
+use crate::util::message::truncated;
 use crate::util::redact::Redactor;
 pub use context::PodWorkerContext;
 use create::ContainerStartParams;

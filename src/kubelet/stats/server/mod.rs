@@ -69,8 +69,9 @@ impl KubeletPortTls {
 }
 
 /// The kubelet's open port, before it is served.
+#[derive(Clone)]
 pub struct KubeletApiListener {
-    listener: TcpListener,
+    listener: Arc<TcpListener>,
     certificate: ReloadableCertificate,
     tls: KubeletPortTls,
     authorizer: Arc<KubeletRequestAuthorizer>,
@@ -93,7 +94,7 @@ impl KubeletApiListener {
         let credential = pki::authority::self_signed_server(&config.node_name, CERTIFICATE_TTL, pki::unix_now())?;
         let certificate = ReloadableCertificate::new(&credential, "kubelet's serving")?;
         let tls = KubeletPortTls::new(&certificate, &PkiDir::new(&config.data_dir).bundles()?)?;
-        let listener = bind(Ipv4Addr::UNSPECIFIED, config.api_port).await?;
+        let listener = Arc::new(bind(Ipv4Addr::UNSPECIFIED, config.api_port).await?);
         let client = Box::new(MasterReviewClient::new(masters));
         let authorizer = Arc::new(KubeletRequestAuthorizer::new(client, config.node_name.clone()));
         Ok(Self { port: listener.local_addr()?.port(), listener, certificate, tls, authorizer })

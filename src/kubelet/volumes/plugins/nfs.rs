@@ -22,7 +22,7 @@ use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
 use crate::runtime::RuntimeNamedVolume;
 use crate::spec::podspec;
 use crate::util::blocking;
-use crate::util::containment::truncated;
+use crate::util::message::truncated;
 use crate::volumes::error::{VolumeError, io_context};
 use crate::volumes::pod_dir::file_name;
 use crate::volumes::subpath;

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::components::KubeletSharedComponents;
 use crate::config::Config;
 use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
-use crate::run::KubeletSharedComponents;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{

@@ -78,7 +78,7 @@ async fn every_file_that_a_pod_can_write_counts() {
         node.assign(false, &[("pods", &offender)]).await;
         node.ready("a").await;
         write(&dir.pod_dir("a"), &vec![1; 2 << 20]);
-        tokio::spawn(node.parts.storage.clone().run(node.stop.clone()));
+        tokio::spawn(node.stop.clone().run_until_cancelled_owned(node.parts.storage.clone().run()));
         let status = node.status("a", "an eviction", |status| status["reason"] == "Evicted").await;
         assert!(status["message"].as_str().is_some_and(|message| message.contains(expected)), "{status}");
         assert!(!node.shared.store.pod_checkpoint("b").finished);

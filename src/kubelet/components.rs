@@ -1,0 +1,173 @@
+//! Creates and connects the components that several of the kubelet's tasks use.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rpc::pb;
+use rpc::pki::NodeCertificateReport;
+use tokio::sync::watch;
+
+use crate::client::events::KubeletEventRecorder;
+use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::config::Config;
+use crate::dependencies::KubeletDependencies;
+use crate::fencing::lease::FencingLeaseManager;
+use crate::image::gc::ImageGarbageCollector;
+use crate::image::pull::ImageManager;
+use crate::image::unpack::ImageUnpacker;
+use crate::network::bridge_manager::{PodBridge, PodBridgeError};
+use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::node::pressure::EvictionManager;
+use crate::pod::worker::PodWorkerContext;
+use crate::runtime::ContainerRuntimeServices;
+use crate::spec::podspec;
+use crate::stats::disk_usage::DiskUsageMeter;
+use crate::stats::endpoint::KubeletStatsSources;
+use crate::store::KubeletStateStore;
+use crate::streams::KubeletStreamingServer;
+use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
+use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
+use crate::volumes::limits::EphemeralStorageLimitEnforcer;
+use crate::volumes::manager::VolumeManager;
+use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
+use crate::volumes::tokens::ServiceAccountTokenClient;
+
+/// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
+pub(crate) struct KubeletSharedComponents {
+    pub workers: Arc<PodWorkerContext>,
+    pub storage: Arc<EphemeralStorageLimitEnforcer>,
+    pub garbage_collector: Arc<ImageGarbageCollector>,
+    pub eviction: Arc<EvictionManager>,
+    pub csi: Arc<CsiPlugin>,
+    pub disks: MountedCloudDisks,
+    pub host_ip: watch::Sender<String>,
+    pub shutting_down: watch::Sender<bool>,
+}
+
+impl KubeletSharedComponents {
+    /// Creates and connects the parts. It starts no task.
+    pub fn new(
+        config: &Config,
+        dependencies: &KubeletDependencies,
+        store: Arc<KubeletStateStore>,
+        host_ip: String,
+    ) -> Self {
+        let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
+        let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
+        let data_dir = &config.data_dir;
+        let name_prefix = podspec::short_hash(&config.cluster_id, &config.node_uid);
+
+        let host_ip = watch::Sender::new(host_ip);
+        let shutting_down = watch::Sender::new(false);
+        let pressures = watch::Sender::new(BTreeSet::new());
+        let disks = MountedCloudDisks::default();
+        let outbox = Arc::new(KubeletStatusUpdateQueue::default());
+        let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
+        let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
+        let unpacker = Arc::new(ImageUnpacker::new(&services, host.clone(), data_dir.clone(), name_prefix.clone()));
+        let tokens = Arc::new(ServiceAccountTokenClient::new(uplink.client()));
+
+        let csi = Arc::new(CsiPlugin::new(CsiPluginConfig {
+            data_dir: data_dir.clone(),
+            root_dir: config.root_dir.clone(),
+            boot_id: host.identity().boot_id,
+            store: store.clone(),
+            outbox: outbox.clone(),
+            recorder: recorder.clone(),
+            tokens: tokens.clone(),
+        }));
+        let volumes = Arc::new(VolumeManager {
+            data_dir: data_dir.clone(),
+            store: store.clone(),
+            plugins: plugins::all(data_dir, &services, disks.clone(), csi.clone()),
+            runtime: runtime.profile(),
+        });
+
+        let storage = Arc::new(EphemeralStorageLimitEnforcer {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            volumes: volumes.clone(),
+            meter: DiskUsageMeter::new(runtime.clone(), data_dir.clone()),
+        });
+        let garbage_collector = Arc::new(ImageGarbageCollector {
+            runtime: runtime.clone(),
+            images: images.clone(),
+            store: store.clone(),
+            host: host.clone(),
+            unpacker: unpacker.clone(),
+            recorder: recorder.clone(),
+        });
+        let eviction = Arc::new(EvictionManager {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            host: host.clone(),
+            storage: storage.clone(),
+            garbage_collector: garbage_collector.clone(),
+            pressures: pressures.clone(),
+        });
+
+        let workers = Arc::new(PodWorkerContext {
+            image_manager: ImageManager::new(
+                images.clone(),
+                store.clone(),
+                recorder.clone(),
+                unpacker.clone(),
+                operations.clone(),
+                pressures.subscribe(),
+            ),
+            leases: Arc::new(FencingLeaseManager::new(guard)),
+            proxy: KubeletToKubeProxyClient(config.proxy.clone()),
+            bridge: PodBridge::new(Err(PodBridgeError::Starting)),
+            host_ip: host_ip.subscribe(),
+            pressures: pressures.subscribe(),
+            shutting_down: shutting_down.subscribe(),
+            admissions: Default::default(),
+            options,
+            runtime,
+            images,
+            network,
+            store,
+            outbox,
+            recorder,
+            volumes,
+            unpacker,
+            operations,
+            tokens,
+            host,
+            name_prefix,
+        });
+        Self { workers, storage, garbage_collector, eviction, csi, disks, host_ip, shutting_down }
+    }
+
+    /// Returns the server for the masters' stream requests.
+    pub fn stream_server(
+        &self,
+        config: &Config,
+        usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
+        certificate: watch::Receiver<NodeCertificateReport>,
+    ) -> KubeletStreamingServer {
+        let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
+        let stats = KubeletStatsSources {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            proxy: proxy.clone(),
+            streams: Arc::default(),
+            host: host.clone(),
+            data_dir: config.data_dir.clone(),
+            pod_logs_dir: config.pod_logs_dir.clone(),
+            usage,
+            certificate,
+            metrics: config.metrics,
+            cache: Default::default(),
+        };
+        KubeletStreamingServer {
+            runtime: runtime.clone(),
+            store: store.clone(),
+            host_ip: host_ip.clone(),
+            proxy: proxy.clone(),
+            streams: stats.streams.clone(),
+            stats: Arc::new(stats),
+            agent: config.agent.clone(),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Writes the kubelet's checkpoint to disk in the background.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::pod::checkpoint::KubeletCheckpointStore;
+use crate::store::KubeletStateStore;
+use crate::util::blocking;
+
+/// Writes the checkpoint whenever it changes, and once more after `stop`. Changes made during a write are included in
+/// the next one.
+pub async fn run(store: Arc<KubeletStateStore>, file: Arc<KubeletCheckpointStore>, stop: CancellationToken) {
+    loop {
+        let is_last = tokio::select! {
+            () = stop.cancelled() => true,
+            () = store.checkpoint_dirty.notified() => false,
+        };
+
+        let checkpoint = store.snapshot_checkpoint();
+        let pause = checkpoint.pause_after_write();
+        let file = file.clone();
+        if let Ok(Err(error)) = blocking::call(move || file.save(&checkpoint)).await {
+            tracing::error!(%error, "failed to write pod checkpoint; a reboot would use an outdated assignment");
+        }
+
+        if is_last {
+            return;
+        }
+        if let Some(pause) = pause {
+            // A shutdown ends the pause, and the next round writes the last checkpoint.
+            stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+        }
+    }
+}
