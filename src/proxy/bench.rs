@@ -13,12 +13,12 @@ use nix::sched::{CloneFlags, unshare};
 use rpc::pb::{self, feed_item::Item};
 
 use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::kernel::{netfilter::NftablesMonitor, nft::NftRunner};
+use crate::kernel::{monitor::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::problems::ProxyProblemReporter;
 use crate::run::{KubeProxySharedState, blocking};
 use crate::sync::NftablesSyncer;
-use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway};
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway, table_name};
 use crate::{dns, sockets};
 
 type Result<T> = std::result::Result<T, tower::BoxError>;
@@ -163,8 +163,10 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
         let own = (gateway(test_network_config().subnet), 53).into();
         tokio::spawn(dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
         let own = DataplanePorts { dns_udp: 53, ..DataplanePorts::default() };
-        let mut sync = NftablesSyncer::new(shared.clone(), &test_network_config(), own, NftRunner::default());
-        tokio::spawn(sync.watch_for_external_changes(NftablesMonitor::open()?));
+        let nft = NftRunner::default();
+        let monitor = NftablesMonitor::open(&table_name(&test_network_config().bridge), &nft)?;
+        let mut sync = NftablesSyncer::new(shared.clone(), &test_network_config(), own, nft);
+        tokio::spawn(sync.watch_for_external_changes(monitor));
         let mut timed = async || {
             let started = Instant::now();
             sync.step().await.map(|()| started.elapsed())

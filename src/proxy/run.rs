@@ -18,7 +18,7 @@ use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
 use crate::feed::{self, ProxyNetworkConfigCheckpoint};
 use crate::floating::FloatingIpState;
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RtnetlinkConnection};
-use crate::kernel::netfilter::NftablesMonitor;
+use crate::kernel::monitor::NftablesMonitor;
 use crate::kernel::{self, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::ports::NodePortsByService;
@@ -261,7 +261,8 @@ async fn serve(
     let nft = NftRunner::default();
     nft.run(&format!("add table ip {}", table_name(&network.bridge))).await?;
     kernel::prepare().await?;
-    let (monitor, changes) = (NftablesMonitor::open().map_err(Error::context("netlink"))?, HostNetworkWatcher::open()?);
+    let monitor = NftablesMonitor::open(&table_name(&network.bridge), &nft).map_err(Error::context("netlink"))?;
+    let changes = HostNetworkWatcher::open()?;
     let mut mesh = PodRouteReconciler::new(network.clone(), address, config.data_dir.join("proxy/wireguard.key"))?;
     let view = shared.view.borrow().clone();
     let (mtu, _) = mesh.reconcile(&view).await?;

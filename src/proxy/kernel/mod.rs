@@ -2,6 +2,7 @@
 
 pub mod conntrack;
 pub mod links;
+pub mod monitor;
 pub mod netfilter;
 pub mod nft;
 mod wireguard;

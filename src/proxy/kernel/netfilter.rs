@@ -1,4 +1,4 @@
-//! Netlink access to nftables without running `nft`: change notifications, counters and set elements.
+//! Netlink access to nftables without running `nft`: counters and set elements.
 //!
 //! The numbers are those of linux/netfilter/nf_tables.h.
 
@@ -10,16 +10,12 @@ use netlink_packet_netfilter::{
 };
 use rtnetlink::packet_core::{DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NlasIterator};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
-use tokio::io::{Interest, unix::AsyncFd};
 
 /// Maximum size of a netlink datagram from the kernel, in bytes.
-const MAX_DATAGRAM_BYTES: usize = 64 << 10;
-/// Size of the notification socket's receive buffer, in bytes. It fits the notifications for half a million endpoints,
-/// and uses memory only while they are queued.
-const RECEIVE_BUFFER_BYTES: usize = 128 << 20;
+pub(super) const MAX_DATAGRAM_BYTES: usize = 64 << 10;
 const GET_ELEMENTS: u8 = 13;
 /// The netlink attribute that names the table, in every message about a table or a part of one.
-const TABLE: u16 = 1;
+pub(super) const TABLE: u16 = 1;
 const SET: u16 = 2;
 const ELEMENTS: u16 = 3;
 /// The attribute path of the key within a set element.
@@ -27,7 +23,7 @@ const KEY: [u16; 2] = [1, 1];
 const BYTES: [u16; 3] = [7, 2, 1];
 const PACKETS: [u16; 3] = [7, 2, 2];
 
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
     std::iter::from_fn(move || {
         let message = NetlinkBuffer::new_checked(bytes).ok()?;
         bytes = bytes.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
@@ -48,7 +44,7 @@ pub(super) fn nested<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
 }
 
 /// Returns a top-level attribute of a message, skipping the netfilter header.
-fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Option<&'a [u8]> {
+pub(super) fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Option<&'a [u8]> {
     nested(message.payload().get(4..)?, &[kind])
 }
 
@@ -124,33 +120,4 @@ fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>
         all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(&parse))
     })?;
     Ok(all)
-}
-
-/// Receives a notification for every change of the machine's nftables.
-pub struct NftablesMonitor(AsyncFd<Socket>, Vec<u8>);
-
-impl NftablesMonitor {
-    /// Subscribes to the kernel's nftables notifications.
-    pub fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
-        socket.set_non_blocking(true)?;
-        // This is not allowed in a user namespace. The buffer may then overflow, which `next` reports.
-        let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
-        // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
-        Ok(Self(unsafe { AsyncFd::register(socket) }?, Vec::with_capacity(MAX_DATAGRAM_BYTES)))
-    }
-
-    /// Waits for changes, and returns the name of each changed table with the ID of the process that changed it.
-    ///
-    /// # Errors
-    /// Fails if notifications were lost.
-    pub async fn next(&mut self) -> io::Result<impl Iterator<Item = (&[u8], u32)>> {
-        let Self(socket, bytes) = self;
-        bytes.clear();
-        socket.async_io(Interest::READABLE, |socket| socket.recv(bytes, 0)).await?;
-        Ok(messages(bytes)
-            .filter_map(|message| Some((attribute(&message, TABLE)?.strip_suffix(b"\0")?, message.port_number()))))
-    }
 }

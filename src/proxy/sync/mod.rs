@@ -9,6 +9,7 @@ pub(crate) mod stale_flows;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rpc::link::{LocalPods, NetworkPolicyEnforcementAck};
@@ -19,7 +20,8 @@ use crate::Error;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
-use crate::kernel::netfilter::{self, NftablesMonitor};
+use crate::kernel::monitor::{Change, NftablesMonitor};
+use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
 use crate::ports::NodePortAvailabilityTracker;
 use crate::run::{KubeProxySharedState, blocking, publish};
@@ -46,6 +48,14 @@ const QUARANTINE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of Services, and of NetworkPolicies, in a quarantined namespace that get an Event.
 const MAX_NOTIFIED_OBJECTS: usize = 4;
 
+/// The monitor's request to replace the whole table.
+#[derive(Default)]
+struct RepairRequest {
+    pending: Notify,
+    /// Whether another program is known to have changed the table. Otherwise the repair is a precaution.
+    is_foreign: AtomicBool,
+}
+
 /// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
 /// `syncProxyRules` loop.
 pub struct NftablesSyncer {
@@ -57,7 +67,7 @@ pub struct NftablesSyncer {
     rules: Option<NftablesRuleSet>,
     ports: NodePortAvailabilityTracker,
     floating: watch::Receiver<FloatingIpState>,
-    table_modified: Arc<Notify>,
+    repair: Arc<RepairRequest>,
     cleanup: PendingConntrackCleanup,
     cleanup_from: Instant,
     /// The start of the step that recorded the oldest change in `cleanup`.
@@ -81,7 +91,7 @@ impl NftablesSyncer {
     ) -> Self {
         let (ports, floating) =
             (NodePortAvailabilityTracker::new(shared.clone(), network.node.clone()), shared.floating.subscribe());
-        let (table_modified, cleanup, recorded) = Default::default();
+        let (repair, cleanup, recorded) = Default::default();
         let now = Instant::now();
         Self {
             shared,
@@ -91,7 +101,7 @@ impl NftablesSyncer {
             rules: None,
             ports,
             floating,
-            table_modified,
+            repair,
             cleanup,
             cleanup_from: now,
             pending_since: now,
@@ -122,9 +132,8 @@ impl NftablesSyncer {
             let cleanup_due = self.cleanup_due();
             tokio::select! {
                 biased;
-                () = async { tokio::time::sleep_until(repair_from).await; self.table_modified.notified().await } => {
-                    self.shared.problems.report("", "RulesRepaired", "another program changed hactl's nftables table; it is written anew");
-                    metrics::counter!("hactl_proxy_repairs_total").increment(1);
+                () = async { tokio::time::sleep_until(repair_from).await; self.repair.pending.notified().await } => {
+                    self.report_repair();
                     (self.rules, repair_from) = (None, Instant::now() + RETRY_INTERVAL);
                 }
                 () = tokio::time::sleep_until(self.quarantine_ends), if !self.quarantined.is_empty() => {
@@ -140,6 +149,16 @@ impl NftablesSyncer {
                 Ok(()) = self.floating.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if self.ports.needs_recheck() => {}
             }
+        }
+    }
+
+    fn report_repair(&self) {
+        if self.repair.is_foreign.swap(false, Ordering::Relaxed) {
+            let message = "another program changed hactl's nftables table; it is written anew";
+            self.shared.problems.report("", "RulesRepaired", message);
+            metrics::counter!("hactl_proxy_repairs_total").increment(1);
+        } else {
+            tracing::info!("rewriting the nftables table, because it may have changed");
         }
     }
 
@@ -196,7 +215,7 @@ impl NftablesSyncer {
                 let mut rules = NftablesRuleSet::new(self.network.clone(), self.dataplane_ports);
                 rules.quarantined.clone_from(&self.quarantined);
                 self.cleanup.complete = true;
-                let probe = self.nft.run(&dns_fallback::zone_probe(&table)).await;
+                let probe = self.nft.apply(&dns_fallback::zone_probe(&table)).await;
                 rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
                 rules
             }
@@ -209,7 +228,7 @@ impl NftablesSyncer {
         })
         .await;
         self.cleanup.add_frontends(frontends);
-        self.nft.run(&transaction).await?;
+        self.nft.apply(&transaction).await?;
         for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).problems) {
             self.shared.problems.report(&about, reason, why);
         }
@@ -263,8 +282,8 @@ impl NftablesSyncer {
     /// Returns a task that detects changes by other programs to the nftables table, the host firewall and sysctls, and
     /// triggers their repair.
     pub fn watch_for_external_changes(&self, mut monitor: NftablesMonitor) -> impl Future<Output = ()> + use<> {
-        let (shared, nft, table_modified, table) =
-            (self.shared.clone(), self.nft.clone(), self.table_modified.clone(), table_name(&self.network.bridge));
+        let shared = self.shared.clone();
+        let repair = self.repair.clone();
         let network = self.network.clone();
         async move {
             let firewall_changed = Notify::new();
@@ -272,18 +291,20 @@ impl NftablesSyncer {
                 // Our own large transaction may have overflowed the notification buffer.
                 let mut next_resync = Instant::now() + MIN_RESYNC_INTERVAL;
                 loop {
-                    match monitor.next().await {
-                        Ok(changes) => changes.for_each(|(changed, by)| match changed {
-                            foreign if !foreign.starts_with(b"hactl-") => firewall_changed.notify_one(),
-                            ours if ours == table.as_bytes() && !nft.is_own_process(by) => table_modified.notify_one(),
-                            _ => {}
-                        }),
-                        Err(_) if next_resync <= Instant::now() => {
-                            next_resync = Instant::now() + MIN_RESYNC_INTERVAL;
-                            table_modified.notify_one();
-                            firewall_changed.notify_one();
+                    for change in monitor.next().await {
+                        match change {
+                            Change::Foreign => {
+                                repair.is_foreign.store(true, Ordering::Relaxed);
+                                repair.pending.notify_one();
+                            }
+                            Change::Unattributed => repair.pending.notify_one(),
+                            Change::Lost if next_resync <= Instant::now() => {
+                                next_resync = Instant::now() + MIN_RESYNC_INTERVAL;
+                                repair.pending.notify_one();
+                                firewall_changed.notify_one();
+                            }
+                            Change::Lost | Change::Firewall => firewall_changed.notify_one(),
                         }
-                        Err(_) => firewall_changed.notify_one(),
                     }
                 }
             };
