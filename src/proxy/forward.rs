@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
@@ -30,13 +31,13 @@ pub(crate) struct RecentlyFailedServers(Mutex<BTreeMap<SocketAddr, Instant>>);
 impl RecentlyFailedServers {
     /// Records that `server` has just failed to accept a connection.
     pub fn add(&self, server: SocketAddr) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(server, Instant::now());
+        self.0.lock().insert(server, Instant::now());
     }
 
     /// Shuffles `servers`, and moves those that recently failed to the end.
     pub fn order<T>(&self, servers: &mut [T], address: impl Fn(&T) -> SocketAddr) {
         servers.shuffle(&mut rand::rng());
-        let mut recently_failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recently_failed = self.0.lock();
         recently_failed.retain(|_, since| since.elapsed() < FAILURE_PENALTY_PERIOD);
         servers.sort_by_key(|server| recently_failed.contains_key(&address(server)));
     }

@@ -1,9 +1,10 @@
 //! Reports network problems to the operator as a log line and an Event, and suppresses repeats for a while.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rpc::pb;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -34,8 +35,7 @@ impl ProxyProblemReporter {
     /// Reports a problem unless it is a recent repeat. `about` is the feed key of a Service, Ingress or NetworkPolicy,
     /// or empty for the node.
     pub fn report(&self, about: &str, reason: &str, message: impl ToString) {
-        let (message, mut reported) =
-            (message.to_string(), self.reported.lock().unwrap_or_else(PoisonError::into_inner));
+        let (message, mut reported) = (message.to_string(), self.reported.lock());
         reported.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
         let (begin, key) = (format!("{about} {reason} "), format!("{about} {reason} {message}"));
         let alike = reported.keys().filter(|known| known.starts_with(&begin)).count();

@@ -6,11 +6,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
+use parking_lot::Mutex;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -138,7 +139,7 @@ impl<K: Clone + Ord> FairConcurrencyLimiter<K> {
 
     /// Returns a permit for `client`, or `None` if the client already has its fair share.
     pub fn try_acquire(&self, client: K) -> Option<FairConcurrencyPermit<K>> {
-        let (free, taken) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (free, taken) = &mut *self.0.lock();
         (taken.get(&client).unwrap_or(&0) < free).then(|| {
             *free -= 1;
             *taken.entry(client.clone()).or_default() += 1;
@@ -149,7 +150,7 @@ impl<K: Clone + Ord> FairConcurrencyLimiter<K> {
 
 impl<K: Clone + Ord> Drop for FairConcurrencyPermit<K> {
     fn drop(&mut self) {
-        let (free, taken) = &mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (free, taken) = &mut *self.0.0.lock();
         *free += 1;
         if let Some(count @ 2..) = taken.remove(&self.1) {
             taken.insert(self.1.clone(), count - 1);

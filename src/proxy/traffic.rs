@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rpc::pb::{self, feed_item::Item};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -70,12 +71,7 @@ pub struct IngressTrafficCounters {
 impl IngressTrafficCounters {
     /// Returns the counters of a Service's pod, and creates them if necessary.
     pub fn counters(&self, service: &str, pod: &str) -> Arc<ServicePodTrafficCounters> {
-        self.by_pod
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry((service.into(), pod.into()))
-            .or_default()
-            .clone()
+        self.by_pod.lock().entry((service.into(), pod.into())).or_default().clone()
     }
 
     /// Adds the counts that the dataplane reported.
@@ -102,7 +98,7 @@ impl IngressTrafficCounters {
     /// Returns the counts since the previous call, and resets the counters.
     pub fn take(&self) -> ByServiceAndPod<[u64; 5]> {
         let mut taken = ByServiceAndPod::new();
-        self.by_pod.lock().unwrap_or_else(PoisonError::into_inner).retain(|flow, counters| {
+        self.by_pod.lock().retain(|flow, counters| {
             let in_use = Arc::strong_count(counters) > 1;
             taken.insert(flow.clone(), counters.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
             in_use

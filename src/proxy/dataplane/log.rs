@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, field::Field, span};
@@ -27,7 +27,7 @@ impl DataplaneLogBuffer {
     /// Removes and returns the buffered lines. `debug` says whether to keep debug events from now on.
     pub fn take(&self, debug: bool) -> Vec<DataplaneLogLine> {
         self.debug.store(debug, Ordering::Relaxed);
-        std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner)).into()
+        std::mem::take(&mut *self.lines.lock()).into()
     }
 }
 
@@ -57,7 +57,7 @@ impl tracing::Subscriber for DataplaneLogBuffer {
             };
         });
         text.truncate(text.floor_char_boundary(MAX_LINE_BYTES));
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         if lines.len() == MAX_LINES {
             lines.pop_front();
         }

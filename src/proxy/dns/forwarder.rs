@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
@@ -18,6 +18,7 @@ use futures::{SinkExt as _, StreamExt as _};
 use hickory_proto::op::{Edns, Header, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use hickory_proto::serialize::binary::BinDecodable as _;
+use parking_lot::Mutex;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -41,10 +42,6 @@ const MAX_CACHE_ENTRIES: usize = 10_000;
 const MAX_CACHED_BYTES: usize = 2048;
 /// Maximum TTL of cached responses, in seconds. Kubernetes configures CoreDNS with the same value.
 const MAX_TTL_S: u32 = 30;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 struct UpstreamNameServer {
     address: SocketAddr,
@@ -98,7 +95,7 @@ impl DnsForwarder {
             || async move { self.ask_servers(&Query::query(name, kind)).await.and_then(CachedDnsResponse::new) };
         let result = slot.get_or_init(resolve).await;
         if is_expired(&slot) {
-            let mut cache = lock(&self.cache);
+            let mut cache = self.cache.lock();
             if cache.get(&key).is_some_and(|current| Arc::ptr_eq(current, &slot)) {
                 cache.remove(&key);
             }
@@ -107,7 +104,7 @@ impl DnsForwarder {
     }
 
     fn slot(&self, key: &(Name, RecordType)) -> Arc<DnsCacheSlot> {
-        let mut cache = lock(&self.cache);
+        let mut cache = self.cache.lock();
         if let Some(slot) = cache.get(key).filter(|slot| !is_expired(slot)) {
             return slot.clone();
         }
@@ -122,7 +119,7 @@ impl DnsForwarder {
 
     async fn ask_servers(&self, query: &Query) -> Option<Message> {
         let (mut servers, silent): (Vec<&Arc<UpstreamNameServer>>, Vec<&Arc<UpstreamNameServer>>) =
-            self.servers.iter().partition(|server| lock(&server.probe_at).is_none());
+            self.servers.iter().partition(|server| server.probe_at.lock().is_none());
         if !servers.is_empty() {
             for server in &silent {
                 server.probe(query);
@@ -171,7 +168,7 @@ impl DnsForwarder {
             // Any pod can ask for a name that takes long to resolve. That must not demote the server, because a later
             // one would then deny its private names to all pods.
             if !servers[index].has_responded_since(started) {
-                lock(&servers[index].probe_at).get_or_insert_with(Instant::now);
+                servers[index].probe_at.lock().get_or_insert_with(Instant::now);
                 // A server that is merely slow regains its rank at once.
                 if best.is_some() {
                     servers[index].probe(&root_query());
@@ -237,7 +234,7 @@ impl CachedDnsResponse {
 impl UpstreamNameServer {
     /// Sends a silent server a copy of the query in the background, one at a time. A response restores its rank.
     fn probe(self: &Arc<Self>, query: &Query) {
-        let mut probe_at = lock(&self.probe_at);
+        let mut probe_at = self.probe_at.lock();
         if probe_at.is_some_and(|at| at <= Instant::now()) {
             *probe_at = Some(Instant::now() + LOOKUP_TIMEOUT);
             let (server, query) = (self.clone(), query.clone());
@@ -246,7 +243,7 @@ impl UpstreamNameServer {
     }
 
     fn has_responded_since(&self, time: Instant) -> bool {
-        lock(&self.last_response).is_some_and(|last| last >= time)
+        self.last_response.lock().is_some_and(|last| last >= time)
     }
 
     /// Like [`Self::exchange`], but finds out after [`PROBE_DELAY`] whether the server responds to anything.
@@ -283,8 +280,8 @@ impl UpstreamNameServer {
             request.edns = None;
             response = self.send(&request).await?;
         }
-        *lock(&self.last_response) = Some(Instant::now());
-        *lock(&self.probe_at) = None;
+        *self.last_response.lock() = Some(Instant::now());
+        *self.probe_at.lock() = None;
         Ok(response)
     }
 

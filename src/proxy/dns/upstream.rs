@@ -1,11 +1,12 @@
 //! Chooses the name servers for a name outside the cluster: those of `dns-forward`, or else those of the node.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
 use rpc::pb::Builtin;
 use tokio::time::Instant;
 
@@ -49,7 +50,7 @@ impl DnsForwardZone {
     }
 
     fn probe_for_loop(self: &Arc<Self>) {
-        let mut from = self.next_probe.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut from = self.next_probe.lock();
         if *from <= Instant::now()
             && let Ok(name) = self.domain.prepend_label(format!("{LOOP_PROBE_PREFIX}-{}", rand::random::<u32>()))
         {

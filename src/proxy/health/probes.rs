@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::Instant;
 
@@ -37,12 +38,8 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 pub struct RecentPingSenders(Arc<Mutex<BTreeMap<IpAddr, Instant>>>);
 
 impl RecentPingSenders {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record(&self, sender: IpAddr) {
-        let mut senders = self.lock();
+        let mut senders = self.0.lock();
         if senders.len() < MAX_SENDERS || senders.contains_key(&sender) {
             senders.insert(sender, Instant::now());
         }
@@ -50,7 +47,7 @@ impl RecentPingSenders {
 
     /// Returns the recent senders and forgets the others.
     pub fn recent(&self) -> Vec<String> {
-        let mut senders = self.lock();
+        let mut senders = self.0.lock();
         senders.retain(|_, last| last.elapsed() < RECENT);
         senders.keys().map(ToString::to_string).collect()
     }

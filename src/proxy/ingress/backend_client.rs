@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
 use crate::forward::RecentlyFailedServers;
@@ -41,10 +42,7 @@ pub struct ByteCountingHttpBody {
 
 impl ByteCountingHttpBody {
     fn inspect_body<T>(&self, at: fn(&Incoming) -> T) -> Option<T> {
-        self.body
-            .as_ref()
-            .map(at)
-            .or_else(|| self.unread.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(at))
+        self.body.as_ref().map(at).or_else(|| self.unread.lock().as_ref().map(at))
     }
 }
 
@@ -53,7 +51,7 @@ impl Body for ByteCountingHttpBody {
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        self.body = self.body.take().or_else(|| self.unread.lock().unwrap_or_else(PoisonError::into_inner).take());
+        self.body = self.body.take().or_else(|| self.unread.lock().take());
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
