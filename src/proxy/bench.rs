@@ -7,6 +7,8 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::command::Command;
+use base::task::{self, blocking};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sched::{CloneFlags, unshare};
@@ -16,13 +18,14 @@ use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::kernel::{monitor::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::problems::ProxyProblemReporter;
-use crate::run::{KubeProxySharedState, blocking};
+use crate::run::KubeProxySharedState;
 use crate::sync::NftablesSyncer;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway, table_name};
 use crate::{dns, sockets};
 
-type Result<T> = std::result::Result<T, tower::BoxError>;
+type Result<T> = std::result::Result<T, base::error::BoxError>;
 
+const SHELL_TIMEOUT: Duration = Duration::from_secs(120);
 const ENDPOINTS: u32 = 10;
 /// The benchmark's destinations: a pod's own address, and the ClusterIP of its Service.
 const DESTINATIONS: [&str; 2] = ["10.244.0.10:8080", "10.96.0.5:80"];
@@ -120,8 +123,8 @@ pub(crate) fn isolated<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> 
 }
 
 fn shell(script: &str) -> Result<()> {
-    let output = std::process::Command::new("sh").args(["-ec", script]).output()?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into()) }
+    Command::new("sh", SHELL_TIMEOUT).args(["-ec", script]).run_blocking()?;
+    Ok(())
 }
 
 /// Runs `work` in a simulated pod on the calling thread's bridge. The pod has the addresses `10.244.0.first` to
@@ -161,12 +164,12 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
             Default::default(),
         );
         let own = (gateway(test_network_config().subnet), 53).into();
-        tokio::spawn(dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
+        task::spawn("bench-dns", dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
         let own = DataplanePorts { dns_udp: 53, ..DataplanePorts::default() };
         let nft = NftRunner::default();
         let monitor = NftablesMonitor::open(&table_name(&test_network_config().bridge), &nft)?;
         let mut sync = NftablesSyncer::new(shared.clone(), &test_network_config(), own, nft);
-        tokio::spawn(sync.watch_for_external_changes(monitor));
+        task::spawn("bench-repair", sync.watch_for_external_changes(monitor));
         let mut timed = async || {
             let started = Instant::now();
             sync.step().await.map(|()| started.elapsed())

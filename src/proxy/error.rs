@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
+use base::error::BoxError;
 use ipnet::IpNet;
-use tower::BoxError;
 
 /// A failure to configure the host network or to run the dataplane. The proxy retries after all of them.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -29,14 +29,9 @@ pub enum Error {
         /// The start of the error output.
         stderr: String,
     },
-    /// A firewall tool exited with an error.
-    #[error("{program} failed: {message}")]
-    Command {
-        /// The name of the tool.
-        program: String,
-        /// The first line of the error output.
-        message: String,
-    },
+    /// A program could not be run, timed out or exited with an error.
+    #[error(transparent)]
+    Command(Arc<base::command::Error>),
     /// firewalld was reloaded but does not have the cluster's policy.
     #[error("firewalld has not loaded the policy {name}-fw; see its journal")]
     FirewalldPolicyMissing {
@@ -77,6 +72,12 @@ impl Error {
     /// Returns a function for `map_err` that adds the failed operation to an error.
     pub(crate) fn context<E: Into<BoxError>>(operation: impl Display) -> impl FnOnce(E) -> Self {
         move |cause| Self::Operation { operation: operation.to_string(), cause: Into::<BoxError>::into(cause).into() }
+    }
+}
+
+impl From<base::command::Error> for Error {
+    fn from(error: base::command::Error) -> Self {
+        Self::Command(Arc::new(error))
     }
 }
 

@@ -18,6 +18,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use base::task;
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
@@ -349,7 +350,7 @@ impl NodePortServers {
         // An entry outlives its socket, but there are no more entries than port numbers.
         self.listeners.insert(address, Arc::downgrade(&socket));
         let listener = TcpListener::from_std(socket.try_clone()?.into())?;
-        Ok(tokio::spawn(async move {
+        Ok(task::spawn("node-port", async move {
             let _owned = socket;
             sockets::serve(listener, MAX_CONNECTIONS, serve).await;
         }))
@@ -360,7 +361,7 @@ impl NodePortServers {
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
         let (socket, draining) = (port.bind(true)?, self.shared.draining.clone());
         let task = match port.target {
-            _ if port.protocol == Protocol::Udp => tokio::spawn(async move {
+            _ if port.protocol == Protocol::Udp => task::spawn("node-port", async move {
                 let _held = socket;
                 std::future::pending().await
             }),

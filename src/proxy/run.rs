@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task::blocking;
 use futures::future::BoxFuture;
 use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings, interface_prefix};
 use rpc::node_problems::NodeProblemType;
@@ -110,16 +111,6 @@ impl KubeProxySharedState {
 /// Stores `new` in a watch channel, and notifies the receivers only if the value has changed.
 pub fn publish<T: PartialEq>(sender: &Sender<T>, new: T) {
     sender.send_if_modified(|current| std::mem::replace(current, new) != *current);
-}
-
-/// Runs `work` on Tokio's blocking thread pool, and propagates its panic.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(done) => done,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down.
-        Err(Err(_)) => std::future::pending().await,
-    }
 }
 
 /// Runs the node proxy until `shutdown`. Failures to configure the host are reported through `link` and retried.

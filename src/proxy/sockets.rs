@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base::task;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use parking_lot::Mutex;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
@@ -174,7 +175,7 @@ where
                     continue;
                 };
                 let served = serve(stream);
-                tokio::spawn(async move {
+                task::spawn("proxy-connection", async move {
                     served.await;
                     drop(permit);
                 });

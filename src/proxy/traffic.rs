@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base::task::blocking;
 use parking_lot::Mutex;
 use rpc::pb::{self, feed_item::Item};
 use tokio::sync::Notify;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{KubeProxySharedState, blocking, publish};
+use crate::run::{KubeProxySharedState, publish};
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);

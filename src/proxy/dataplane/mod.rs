@@ -33,6 +33,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::task::blocking;
 use futures::future::BoxFuture;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -40,7 +41,6 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::run::blocking;
 pub use server::run;
 
 /// The name of the control socket in `<data dir>/proxy`, a directory that only its owner can enter.

@@ -10,6 +10,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::sync::Arc;
 
+use base::task::blocking;
 use imbl::ordmap::DiffItem;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use prost::Message;
@@ -21,7 +22,6 @@ use super::listeners::DataplaneListeners;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{NodePortsByService, ServiceNodeOrHealthCheckPort};
-use crate::run::blocking;
 
 const HANDSHAKE_VERSION: u8 = 1;
 /// Twice the limit of a message of the feed.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::task::blocking;
 use futures::future::BoxFuture;
 use rpc::pb;
 use tokio::net::{UnixListener, UnixStream};
@@ -25,7 +26,7 @@ use super::protocol::{
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::ports::NodePortServers;
 use crate::problems::ProxyProblemReporter;
-use crate::run::{KubeProxySharedState, blocking, publish};
+use crate::run::{KubeProxySharedState, publish};
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
@@ -320,6 +321,7 @@ async fn accept_supervisors(
 }
 
 /// Binds the control socket, atomically replacing that of another server, and returns its inode number. Blocks.
+#[expect(clippy::disallowed_methods, reason = "a socket does not survive a reboot, so its name needs no sync")]
 fn bind_control_socket(data_dir: &Path) -> io::Result<(std::os::unix::net::UnixListener, u64)> {
     with_short_path(data_dir, &format!("{SOCKET_NAME}.new"), |draft| {
         match fs::remove_file(draft) {

@@ -10,6 +10,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff::Backoff;
+use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -26,7 +28,7 @@ use super::{connect, log, send_signal, signal_until_exit, systemd};
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePortsByService;
-use crate::run::{KubeProxySharedState, blocking, network_config, publish};
+use crate::run::{KubeProxySharedState, network_config, publish};
 use crate::tables::{DataplanePorts, gateway};
 use crate::{Config, Error};
 
@@ -137,7 +139,10 @@ impl DataplaneSupervisor {
 
     /// Runs for as long as the node does. Failures are reported as problems and retried.
     pub async fn run(mut self, shared: Arc<KubeProxySharedState>, status: watch::Sender<DataplaneListenStatus>) {
-        let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
+        let mut views = shared.view.subscribe();
+        let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+        let mut is_first_restart = true;
+
         let is_pending = self.server.as_ref().is_some_and(|server| !server.usable);
         shared.link.dataplane.send_modify(|health| health.is_pending = is_pending);
         loop {
@@ -150,11 +155,13 @@ impl DataplaneSupervisor {
             if let Err(error) = self.supervise(&shared, address, &status).await {
                 shared.problems.report("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
             }
-            if started.elapsed() > STABLE_AFTER {
-                delay = Duration::ZERO;
+
+            if is_first_restart || started.elapsed() > STABLE_AFTER {
+                backoff.reset();
+            } else {
+                backoff.wait().await;
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).clamp(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+            is_first_restart = false;
         }
     }
 
@@ -217,7 +224,7 @@ impl DataplaneSupervisor {
     ) -> io::Result<DataplaneConnection> {
         let (stream, child) = self.spawn()?;
         let pid = child.id().and_then(|pid| pid.try_into().ok()).map(Pid::from_raw);
-        tokio::spawn(reap(child));
+        task::spawn("dataplane-reap", reap(child));
         let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
@@ -255,7 +262,7 @@ impl DataplaneSupervisor {
             draining
         })
         .await;
-        tokio::spawn(server.retire());
+        task::spawn("dataplane-retire", server.retire());
         let excess = self.draining.len().saturating_sub(MAX_DRAINING_SERVERS);
         for (pid, _) in self.draining.drain(..excess) {
             tracing::warn!(pid = pid.as_raw(), "too many replaced dataplanes are draining; terminating the oldest");
@@ -265,6 +272,7 @@ impl DataplaneSupervisor {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the child outlives this process")]
     fn spawn(&self) -> io::Result<(UnixStream, Child)> {
         let (ours, theirs) = UnixStream::pair()?;
         // This very binary, also when an upgrade has put another file in its place.

@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task;
 use futures::stream::FuturesUnordered;
 use futures::{SinkExt as _, StreamExt as _};
 use hickory_proto::op::{Edns, Header, Message, MessageType, Query, ResponseCode};
@@ -238,7 +239,9 @@ impl UpstreamNameServer {
         if probe_at.is_some_and(|at| at <= Instant::now()) {
             *probe_at = Some(Instant::now() + LOOKUP_TIMEOUT);
             let (server, query) = (self.clone(), query.clone());
-            tokio::spawn(async move { timeout(LOOKUP_TIMEOUT, server.exchange_and_probe(&query)).await.is_ok() });
+            task::spawn("dns-server-probe", async move {
+                timeout(LOOKUP_TIMEOUT, server.exchange_and_probe(&query)).await.is_ok()
+            });
         }
     }
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::task::{self, blocking};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
@@ -56,7 +57,7 @@ impl DnsForwardZone {
         {
             *from = Instant::now() + LOOP_PROBE_INTERVAL;
             let forwarding = self.clone();
-            tokio::spawn(async move { forwarding.forwarder.lookup(name, RecordType::HINFO).await });
+            task::spawn("dns-loop-probe", async move { forwarding.forwarder.lookup(name, RecordType::HINFO).await });
         }
     }
 }
@@ -81,7 +82,7 @@ impl UpstreamDnsResolver {
 
     /// Rebuilds the forward zones. Those that have not changed keep their caches.
     async fn reload(&self, current: &mut DnsForwardZones) {
-        match crate::run::blocking(UpstreamResolvConf::read).await {
+        match blocking(UpstreamResolvConf::read).await {
             Ok(node) => current.node = node,
             Err(error) => {
                 self.shared.problems.report(

@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff::Backoff;
+use base::error::BoxError;
+use base::task::blocking;
 use futures::stream::{StreamExt as _, select};
 use prost::Message as _;
 use rpc::client::MasterFailoverClient;
@@ -28,8 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The network feed switches to another master when a ping gets no response within this time. It must switch before the
 /// endpoints of a dead machine are removed, and the proxy sends little that could delay a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(30);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(650);
 /// After this long without a master, the local network state counts as stale, because other nodes may have a newer one.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +45,8 @@ pub async fn follow(
     masters: MasterFailoverClient,
     problems: &mut mpsc::Receiver<pb::Problem>,
 ) {
-    let (mut backoff, mut last_contact) = (MIN_RETRY_BACKOFF, Instant::now());
+    let mut backoff = Backoff::new(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
+    let mut last_contact = Instant::now();
     let masters = masters.independent(PING_TIMEOUT);
     loop {
         let (address, outcome) = match masters.connect().await {
@@ -55,7 +59,10 @@ pub async fn follow(
             masters.randomize_next_failover();
         }
         match outcome {
-            Ok(()) => (backoff, last_contact) = (MIN_RETRY_BACKOFF, Instant::now()),
+            Ok(()) => {
+                backoff.reset();
+                last_contact = Instant::now();
+            }
             // The masters are too old to serve a network feed, so pods start without waiting for one.
             Err(status) if status.code() == Code::Unimplemented && shared.view.borrow().cluster().is_none() => {
                 shared.publish_pod_network(Ok(PodNetworkSettings::default()));
@@ -69,8 +76,7 @@ pub async fn follow(
         if last_contact.elapsed() > STALE_AFTER {
             shared.feed_is_current.send_if_modified(std::mem::take);
         }
-        tokio::time::sleep(backoff.mul_f32(rand::random())).await;
-        backoff = MAX_RETRY_BACKOFF.min(backoff * 2);
+        backoff.wait().await;
     }
 }
 
@@ -111,7 +117,7 @@ async fn session(
         while let Ok(Some(update)) = updates.message().await {
             shared.bytes_are_read.send_replace(!update.bytes_are_unread);
             let view = shared.view.borrow().clone();
-            let view = crate::run::blocking(move || view.updated(update)).await;
+            let view = blocking(move || view.updated(update)).await;
             shared.view.send_replace(view.map_err(|error| Status::data_loss(error.to_string()))?);
             shared.feed_is_current.send_if_modified(|informed| !std::mem::replace(informed, true));
         }
@@ -150,9 +156,10 @@ impl ProxyNetworkConfigCheckpoint {
 
     /// Writes `view` to the checkpoint file and returns its size in bytes. Logs a failure and returns `None`.
     pub async fn save(self, view: ProxyClusterNetworkState) -> Option<u64> {
-        let saved = crate::run::blocking(move || {
+        let saved = blocking(move || -> Result<u64, BoxError> {
             let encrypted = self.key.encrypt(&view.to_update().encode_to_vec())?;
-            rpc::pki::files::write_private(&self.file, &encrypted).map(|()| encrypted.len() as u64)
+            base::fs::replace_private(&self.file, &encrypted).map_err(Error::context(self.file.display()))?;
+            Ok(encrypted.len() as u64)
         });
         saved.await.inspect_err(|error| tracing::error!(%error, "failed to write network feed checkpoint")).ok()
     }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::task::{self, blocking};
 use ipnet::IpNet;
 
 use super::command;
@@ -107,7 +108,7 @@ impl FirewalldPolicy {
         self.has_reloaded = true;
         tracing::info!(zone = self.name, "reloading firewalld to activate the policy for pods");
         // The task outlives a cancellation, which would otherwise lose the runtime settings.
-        tokio::spawn(reload(before)).await.map_err(Error::context("reloading firewalld"))?
+        task::spawn("firewalld-reload", reload(before)).await.map_err(Error::context("reloading firewalld"))?
     }
 }
 
@@ -171,14 +172,10 @@ async fn write_if_changed(path: &Path, contents: &str) -> io::Result<()> {
     if tokio::fs::read(path).await.is_ok_and(|current| current == contents.as_bytes()) {
         return Ok(());
     }
-    let (path, contents) = (path.to_owned(), contents.to_owned());
-    crate::run::blocking(move || {
-        let partial = path.with_extension("partial");
-        std::fs::write(&partial, contents)?;
-        std::fs::File::open(&partial)?.sync_all()?;
-        std::fs::rename(partial, path)
-    })
-    .await
+
+    let path = path.to_owned();
+    let contents = contents.to_owned();
+    blocking(move || base::fs::replace(&path, contents, 0o644)).await
 }
 
 /// Removes the node's zone and policy. A running firewalld keeps their empty shells until its next reload.

@@ -9,6 +9,8 @@ const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
 const IPTABLES_TABLES: [&str; 2] = ["filter", "raw"];
 /// The chains of those tables that may get an exception.
 const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "DOCKER-USER"];
+/// Parts of the errors with which iptables rejects a rule that only `nft` can express.
+const UNREADABLE_MESSAGES: [&str; 2] = ["incompatible", "Parsing nftables rule failed"];
 
 /// The tool through which a table must be changed. iptables rejects its own tables once `nft` has added a rule to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,11 +170,7 @@ async fn list_iptables(program: &str, table: &str, chain: Option<&str>) -> Resul
     match command::output(program, &arguments).await {
         // Some versions print only a comment in that case.
         Ok(listing) => Ok(listing.lines().any(|line| line.starts_with('-')).then_some(listing)),
-        Err(Error::Command { message, .. })
-            if message.contains("incompatible") || message.contains("Parsing nftables rule failed") =>
-        {
-            Ok(None)
-        }
+        Err(error) if UNREADABLE_MESSAGES.iter().any(|message| error.to_string().contains(message)) => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -84,6 +84,7 @@ fn script(table: &str, address: SocketAddrV4, api: SocketAddr) -> String {
 
 /// Starts an `nft` process that creates and owns the table. It exits when its input closes, and therefore whenever this
 /// process ends.
+#[expect(clippy::disallowed_methods, reason = "the child runs for as long as this master holds the address")]
 async fn spawn_table_owner(script: &str) -> std::io::Result<Child> {
     let mut child = Command::new("nft")
         .arg("--interactive")

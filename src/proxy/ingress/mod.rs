@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::task::blocking;
 use http::header::{CONNECTION, CONTENT_TYPE, COOKIE, FORWARDED, HOST, TE, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, uri::Authority};
 use http_body_util::Either;
@@ -27,7 +28,7 @@ use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
-use crate::run::{KubeProxySharedState, blocking};
+use crate::run::KubeProxySharedState;
 use crate::sockets;
 use crate::traffic::{ServicePodTrafficCounters, ServiceTrafficMetricKind};
 use backend_client::{ByteCountingHttpBody, IngressBackendClient};

@@ -47,7 +47,7 @@ pub fn raise_limits() {
         let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
         let raised = std::fs::read_to_string(&path).and_then(|text| {
             let current: usize = text.trim().parse().map_err(io::Error::other)?;
-            if current < minimum { std::fs::write(&path, minimum.to_string()) } else { Ok(()) }
+            if current < minimum { base::fs::write_kernel(&path, minimum.to_string()) } else { Ok(()) }
         });
         if let Err(error) = raised {
             tracing::warn!(path, minimum, %error, "failed to raise a conntrack sysctl; set it on the host");

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use base::task;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
@@ -95,7 +96,7 @@ impl RtnetlinkConnection {
     /// Opens an rtnetlink connection in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::context("netlink"))?;
-        Ok(Self { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+        Ok(Self { handle, _connection: AbortOnDropHandle::new(task::spawn("netlink-connection", connection)) })
     }
 
     async fn snapshot(&self) -> Result<NetlinkSnapshot, Error> {
@@ -152,7 +153,10 @@ impl HostNetworkWatcher {
         let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route];
         let (connection, handle, events) =
             rtnetlink::new_multicast_connection(&groups).map_err(Error::context("netlink"))?;
-        let _netlink = RtnetlinkConnection { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) };
+        let _netlink = RtnetlinkConnection {
+            handle,
+            _connection: AbortOnDropHandle::new(task::spawn("netlink-connection", connection)),
+        };
         Ok(Self { events: events.map(drop).chain(futures::stream::pending()).boxed(), _netlink })
     }
 

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
-use std::process::Stdio;
 use std::time::Duration;
 
+use base::command::Command;
+use base::task::blocking;
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use tokio::process::{Child, Command};
 
 use crate::Error;
 
@@ -34,13 +34,6 @@ fn script_file(script: &str) -> std::io::Result<File> {
     writeln!(file, "{script}")?;
     file.rewind()?;
     Ok(file)
-}
-
-fn spawn(script: File, options: &[&str]) -> Result<Child, Error> {
-    let mut command = Command::new("nft");
-    command.args(options);
-    command.args(["-f", "-"]).stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    command.spawn().map_err(Error::context("nft cannot be started; install the package nftables"))
 }
 
 impl NftRunner {
@@ -85,16 +78,22 @@ impl NftRunner {
             return Ok(String::new());
         }
         let script = script.to_owned();
-        let script = crate::run::blocking(move || script_file(&script)).await.map_err(Error::context("nft"))?;
-        let child = spawn(script, options)?;
-        let ran = tokio::time::timeout(RUN_TIMEOUT, child.wait_with_output()).await;
-        let output = ran.map_err(Error::context("nft"))?.map_err(Error::context("nft"))?;
+        let script = blocking(move || script_file(&script)).await.map_err(Error::context("nft"))?;
+        let command = Command::new("nft", RUN_TIMEOUT).args(options).args(["-f", "-"]).configure(|process| {
+            process.stdin(script);
+        });
+
+        let output = match command.output().await {
+            Ok(output) => output,
+            Err(error) if error.is_not_found() => return Err(Error::context("install the package nftables")(error)),
+            Err(error) => return Err(error.into()),
+        };
         if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+            return Ok(output.stdout);
         }
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let stderr: String =
-            stderr.lines().take(2).flat_map(|line| line.chars().chain([' '])).take(MAX_ERROR_CHARS).collect();
+
+        let lines = output.stderr.lines().take(2);
+        let stderr: String = lines.flat_map(|line| line.chars().chain([' '])).take(MAX_ERROR_CHARS).collect();
         let advice = if stderr.contains("not permitted") {
             "hactl must run as root"
         } else {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use base::task;
 use base64::Engine as _;
 use ipnet::IpNet;
 use nl_wireguard::{WireguardIpAddress, WireguardParsed, WireguardParsedPeerFlags, WireguardPeerParsed};
@@ -19,7 +20,7 @@ pub async fn configure(
 ) -> Result<String, Error> {
     let base64 = base64::prelude::BASE64_STANDARD;
     let (connection, mut handle, _) = nl_wireguard::new_connection().map_err(Error::context("WireGuard"))?;
-    let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = tokio_util::task::AbortOnDropHandle::new(task::spawn("netlink-connection", connection));
     let current = handle.get_by_name(interface).await.map_err(Error::context("WireGuard"))?;
     let mut wanted = BTreeMap::<&str, WireguardPeerParsed>::new();
     // Skip malformed keys, because one would make the kernel reject all peers.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::task::blocking;
 use rpc::link::{LocalPods, NetworkPolicyEnforcementAck};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
 use crate::ports::NodePortAvailabilityTracker;
-use crate::run::{KubeProxySharedState, blocking, publish};
+use crate::run::{KubeProxySharedState, publish};
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::OccupiedHostPortsAndAddresses;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};

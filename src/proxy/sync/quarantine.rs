@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use base::task::blocking;
+
 use crate::kernel::nft::NftRunner;
-use crate::run::blocking;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, namespace_of};
 
 /// Returns the namespaces whose rules `nft --check` rejects. It is empty if the failure has another cause.

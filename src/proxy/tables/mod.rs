@@ -48,8 +48,7 @@ pub fn namespace_of(name: &str) -> &str {
 fn catch_panic<T>(key: &str, problems: &mut RuleProblems, work: impl FnOnce(&mut RuleProblems) -> T) -> Option<T> {
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(problems)));
     if result.is_err() {
-        tracing::error!(key, "computing network rules panicked");
-        metrics::counter!("hactl_panics_total", "component" => "network").increment(1);
+        ::base::task::report_panic("network", key);
         problems.insert(key.to_owned(), ("InternalError", "an internal error keeps it out of the rules".to_owned()));
     }
     result.ok()

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::AtomicUsize;
 
+use base::task::blocking;
 use hickory_proto::rr::rdata::CNAME;
 use nix::sched::{CloneFlags, unshare};
 use rpc::pb::feed_item::Item;
@@ -225,7 +226,7 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
         tokio::spawn(run(shared, UdpSocket::bind("127.0.0.10:53").await?, TcpListener::bind("127.0.0.10:53").await?));
         let names = "web.b web.b.svc.cluster.local many outer host my_host.corp.example alias big none";
         let client = format!("unshare -m sh -ec 'mount --bind {dir}/pod /etc/resolv.conf; {dir}/client {names}'");
-        Ok(crate::run::blocking(move || shell(&client)).await)
+        Ok(blocking(move || shell(&client)).await)
     });
     let found = ran.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(found, "10.96.0.5 10.96.0.5 many 192.0.2.7 192.0.2.7 192.0.2.7 192.0.2.7 many -");
