@@ -98,6 +98,18 @@ impl tower::Service<Uri> for IngressBackendPodConnector {
     }
 }
 
+/// A routed request, with the pods that may serve it.
+pub struct BackendRequest<'a> {
+    /// The request line and headers. Its HTTP version is used towards the pod.
+    pub head: Parts,
+    /// The client's body, which has not been read.
+    pub body: Incoming,
+    /// The Service, as `NAMESPACE/NAME`.
+    pub service: &'a str,
+    /// The usable endpoints of the Service, each with its target address.
+    pub pods: Vec<(SocketAddr, &'a rpc::pb::Endpoint)>,
+}
+
 /// Sends the Ingress proxy's requests to backend pods over pooled connections.
 pub struct IngressBackendClient {
     /// The connection pools for HTTP/1.1 and for HTTP/2.
@@ -116,18 +128,20 @@ impl IngressBackendClient {
         }
     }
 
-    /// Sends a request to one of the Service's `pods`, in the HTTP version of `head`.
+    /// Sends a request to one of its pods, and counts it in `requests`.
     ///
     /// # Errors
     /// Returns the status and message for the client if no pod is ready or none responds.
     pub async fn send(
         &self,
-        (head, body): (Parts, Incoming),
-        (service, mut pods): (&str, Vec<(SocketAddr, &rpc::pb::Endpoint)>),
+        request: BackendRequest<'_>,
         requests: &IngressTrafficCounters,
     ) -> Result<Response<ByteCountingHttpBody>, (StatusCode, &'static str)> {
+        let BackendRequest { head, body, service, mut pods } = request;
         self.recently_failed.order(&mut pods, |(address, _)| *address);
-        let (repeatable, started) = (head.method.is_idempotent() && body.is_end_stream(), tokio::time::Instant::now());
+
+        let repeatable = head.method.is_idempotent() && body.is_end_stream();
+        let started = tokio::time::Instant::now();
         let unread = Arc::new(Mutex::new(Some(body)));
         for (address, endpoint) in pods.iter().cycle().take(MAX_ATTEMPTS.min(pods.len() + 1)) {
             let counters = requests.counters(service, &endpoint.pod);

@@ -31,7 +31,7 @@ use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
 use crate::run::KubeProxySharedState;
 use crate::sockets;
 use crate::traffic::{ServicePodTrafficCounters, ServiceTrafficMetricKind};
-use backend_client::{ByteCountingHttpBody, IngressBackendClient};
+use backend_client::{BackendRequest, ByteCountingHttpBody, IngressBackendClient};
 use routes::IngressRoutingTable;
 
 /// Maximum number of connections on each of the two ports, and of WebSockets.
@@ -208,7 +208,8 @@ impl IngressProxy {
         set_forwarding_headers(&mut head.headers, client, authority.as_ref().map_or("", Authority::as_str), http2);
 
         let pods = usable_targets(view.targets(&backend.service, port));
-        let mut response = self.pods.send((head, body), (&backend.service, pods), &self.shared.requests).await?;
+        let request = BackendRequest { head, body, service: &backend.service, pods };
+        let mut response = self.pods.send(request, &self.shared.requests).await?;
         response
             .body()
             .counters
