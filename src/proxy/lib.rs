@@ -15,7 +15,10 @@
 //! proxy never changes anything that belongs to another node.
 
 pub mod bench;
+mod channels;
+mod config;
 pub mod dataplane;
+mod digest;
 mod dns;
 mod error;
 mod feed;
@@ -32,28 +35,13 @@ mod run;
 mod sockets;
 mod sync;
 mod tables;
+mod teardown;
 mod traffic;
 
+pub use config::Config;
 pub use error::Error;
 pub use floating::api::hold as hold_virtual_ip;
 pub use mesh::tunnel_port;
-pub use run::{run, teardown};
+pub use run::run;
 pub use tables::table_name;
-
-/// Configuration of the node proxy.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The node's data directory. The proxy keeps its files in the subdirectory `proxy`.
-    pub data_dir: std::path::PathBuf,
-    /// ID of the cluster, from which the names of network interfaces are derived.
-    pub cluster_id: String,
-    /// Name of the Node object that this proxy serves.
-    pub node_name: String,
-    /// Name of the node's pod bridge, which may not exist yet. The node's nftables table is named after it.
-    pub bridge: String,
-}
-
-/// Returns the first 8 bytes of the SHA-256 hash of `text`, which are the same on every machine.
-fn digest(text: &(impl AsRef<[u8]> + ?Sized)) -> [u8; 8] {
-    *ring::digest::digest(&ring::digest::SHA256, text.as_ref()).as_ref().first_chunk().expect("32 bytes")
-}
+pub use teardown::teardown;

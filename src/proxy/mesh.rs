@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::digest::digest;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::tables::NodeNetworkConfig;
 
@@ -65,14 +66,14 @@ pub fn tunnel_port(pod_network: &str) -> Option<u16> {
 
 /// Returns the cluster's VXLAN network identifier, derived from its interface name prefix.
 pub fn vni(prefix: &str) -> u32 {
-    let [a, b, c, ..] = crate::digest(prefix);
+    let [a, b, c, ..] = digest(prefix);
     u32::from_be_bytes([0, a, b, c])
 }
 
 /// Returns the MAC address of a machine's VXLAN interface. It is derived from the machine's IP address, so nodes need
 /// not exchange it.
 pub fn hardware_address(machine: IpAddr) -> [u8; 6] {
-    let [a, b, c, d, e, ..] = crate::digest(&machine.to_string());
+    let [a, b, c, d, e, ..] = digest(&machine.to_string());
     [2, a, b, c, d, e]
 }
 

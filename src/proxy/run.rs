@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::task::blocking;
 use futures::future::BoxFuture;
-use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings, interface_prefix};
+use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::sync::watch::{Receiver, Sender};
@@ -14,14 +14,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use crate::channels::{publish, publish_pod_network};
+use crate::config::network_config;
 use crate::dataplane::supervisor::{DataplaneListenStatus, DataplaneSupervisor};
 use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
 use crate::feed::{self, ProxyNetworkConfigCheckpoint};
 use crate::floating::FloatingIpState;
-use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RtnetlinkConnection};
+use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::kernel::monitor::NftablesMonitor;
 use crate::kernel::{self, nft::NftRunner};
-use crate::mesh::PodNetworkMode;
 use crate::ports::NodePortsByService;
 use crate::problems::ProxyProblemReporter;
 use crate::tables::{NodeNetworkConfig, gateway, table_name};
@@ -93,24 +94,6 @@ impl KubeProxySharedState {
             draining,
         })
     }
-
-    /// Gives the kubelet the MTU and DNS address for pods, or the reason why the pod network is not ready.
-    pub fn publish_pod_network(&self, offer: Result<PodNetworkSettings, Error>) {
-        self.link.pod_network.send_if_modified(|current| {
-            let is_same = match (&*current, &offer) {
-                (Some(Ok(old)), Ok(new)) => old == new,
-                (Some(Err(old)), Err(new)) => old.to_string() == new.to_string(),
-                _ => false,
-            };
-            *current = Some(offer.map_err(|error| Arc::new(error) as rpc::link::PodNetworkError));
-            !is_same
-        });
-    }
-}
-
-/// Stores `new` in a watch channel, and notifies the receivers only if the value has changed.
-pub fn publish<T: PartialEq>(sender: &Sender<T>, new: T) {
-    sender.send_if_modified(|current| std::mem::replace(current, new) != *current);
 }
 
 /// Runs the node proxy until `shutdown`. Failures to configure the host are reported through `link` and retried.
@@ -217,24 +200,9 @@ async fn serve_with_restarts(
             _ = moved => continue,
             served = serve(shared, config, &now, address, listening.clone()) => served.err()?,
         };
-        shared.publish_pod_network(Err(failed));
+        publish_pod_network(&shared.link, Err(failed));
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Derives this node's network configuration. Returns `None` until the feed holds the cluster's ranges and the node's
-/// pod CIDR.
-pub fn network_config(config: &Config, view: &ProxyClusterNetworkState) -> Option<NodeNetworkConfig> {
-    let cluster = view.cluster()?;
-    Some(NodeNetworkConfig {
-        node: config.node_name.clone(),
-        bridge: config.bridge.clone(),
-        prefix: interface_prefix(&config.cluster_id),
-        subnet: view.node(&config.node_name)?.subnet.parse::<ipnet::IpNet>().ok()?.trunc(),
-        pods: cluster.pods.parse().ok()?,
-        services: cluster.services.parse().ok()?,
-        mode: PodNetworkMode::from_name(&cluster.mode)?,
-    })
 }
 
 /// Applies the first rules and routes, then runs the tasks that keep them current.
@@ -302,7 +270,7 @@ async fn run_pod_network_publisher(shared: Arc<KubeProxySharedState>, mtu: u32) 
             .service("kube-system/kube-dns")
             .and_then(|service| parse_valid(&service.cluster_ips).next())
             .or(dns);
-        shared.publish_pod_network(Ok(PodNetworkSettings { mtu: Some(mtu), dns }));
+        publish_pod_network(&shared.link, Ok(PodNetworkSettings { mtu: Some(mtu), dns }));
     }
 }
 
@@ -331,24 +299,4 @@ async fn run_route_sync(
             () = tokio::time::sleep(RETRY_INTERVAL), if !unreachable.is_empty() => {}
         }
     }
-}
-
-/// Stops the node's dataplane and removes its table, rules, routes and tunnel from the machine. Its proxy must not run.
-///
-/// # Errors
-/// Fails if the dataplane cannot be stopped or the kernel rejects a change.
-pub fn teardown(config: &Config, pods: ipnet::IpNet) -> BoxFuture<'_, Result<(), Error>> {
-    Box::pin(async move {
-        dataplane::stop(&config.data_dir).await?;
-        let (table, nft) = (table_name(&config.bridge), NftRunner::default());
-        // If nft does not work here, there is no table to delete.
-        if nft.run(&format!("add table ip {table}")).await.is_ok() {
-            nft.run(&format!("delete table ip {table}")).await?;
-        }
-        // The node must be able to leave even if the firewall rejects a change.
-        if let Err(error) = crate::firewall::remove(&config.bridge).await {
-            tracing::warn!(%error, "failed to remove an exception from the host firewall");
-        }
-        RtnetlinkConnection::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
-    })
 }

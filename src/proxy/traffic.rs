@@ -16,9 +16,10 @@ use rpc::pb::{self, feed_item::Item};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::channels::publish;
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{KubeProxySharedState, publish};
+use crate::run::KubeProxySharedState;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);

@@ -24,9 +24,10 @@ use super::protocol::{
     self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
 };
 use super::{SOCKET_NAME, socket_path, with_short_path};
+use crate::channels::publish;
 use crate::ports::NodePortServers;
 use crate::problems::ProxyProblemReporter;
-use crate::run::{KubeProxySharedState, publish};
+use crate::run::KubeProxySharedState;
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.

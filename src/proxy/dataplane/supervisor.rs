@@ -25,10 +25,12 @@ use super::protocol::{
     self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
 };
 use super::{connect, log, send_signal, signal_until_exit, systemd};
+use crate::channels::publish;
+use crate::config::network_config;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePortsByService;
-use crate::run::{KubeProxySharedState, network_config, publish};
+use crate::run::KubeProxySharedState;
 use crate::tables::{DataplanePorts, gateway};
 use crate::{Config, Error};
 

@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::Error;
+use crate::channels::publish_pod_network;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::run::KubeProxySharedState;
 
@@ -65,7 +66,7 @@ pub async fn follow(
             }
             // The masters are too old to serve a network feed, so pods start without waiting for one.
             Err(status) if status.code() == Code::Unimplemented && shared.view.borrow().cluster().is_none() => {
-                shared.publish_pod_network(Ok(PodNetworkSettings::default()));
+                publish_pod_network(&shared.link, Ok(PodNetworkSettings::default()));
                 shared.link.enforced.send_replace(NetworkPolicyEnforcementAck {
                     revision: u64::MAX,
                     pods: shared.link.pods.borrow().clone(),

@@ -12,6 +12,8 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 
+use crate::digest::digest;
+
 /// A snapshot of the cluster's Services, EndpointSlices, NetworkPolicies, Ingresses and nodes, as received from the
 /// network feed. Cloning is O(1).
 #[derive(Clone, Default)]
@@ -57,7 +59,7 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
 fn item_digest(key: &str, item: &Item) -> u64 {
     let mut bytes = key.as_bytes().to_vec();
     item.encode(&mut bytes);
-    u64::from_be_bytes(crate::digest(&bytes))
+    u64::from_be_bytes(digest(&bytes))
 }
 
 /// Returns the name of the Service to which the feed key of a Service or EndpointSlice belongs.

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{DesiredFloatingIps, FloatingIpElectionCandidate, FloatingIpState};
 use crate::Error;
+use crate::channels::publish;
 use crate::kernel::nft::NftRunner;
-use crate::run::publish;
 
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its

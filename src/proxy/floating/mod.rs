@@ -28,6 +28,9 @@ use tokio::time::Instant;
 
 use election::{FloatingIpElection, FloatingIpElectionPhase, MacAddress};
 
+use crate::channels::publish;
+use crate::digest::digest;
+
 /// Interval between scans for network interfaces that were added or removed.
 const LINK_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The EtherType, followed by the ARP header for IPv4 over Ethernet up to the low byte of the operation (RFC 826).
@@ -136,7 +139,7 @@ pub async fn run(
     mut desired: watch::Receiver<DesiredFloatingIps>,
     state: &watch::Sender<FloatingIpState>,
 ) {
-    let [a, b, c, d, ..] = crate::digest(prefix);
+    let [a, b, c, d, ..] = digest(prefix);
     let inherited = state.borrow().clone();
     let (mut manager, mut next_scan) =
         (FloatingIpManager { tag: [2, a, b, c, d], inherited, ..FloatingIpManager::default() }, Instant::now());
@@ -164,7 +167,7 @@ pub async fn run(
             manager.set_desired(&desired.borrow());
         }
         manager.advance();
-        crate::run::publish(state, manager.state(&desired.borrow()));
+        publish(state, manager.state(&desired.borrow()));
     }
 }
 

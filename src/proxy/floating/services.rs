@@ -6,8 +6,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{DesiredFloatingIps, FloatingIpElectionCandidate};
+use crate::channels::publish;
 use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState, parse_valid};
-use crate::run::{KubeProxySharedState, publish};
+use crate::run::KubeProxySharedState;
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]

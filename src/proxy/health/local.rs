@@ -11,14 +11,13 @@ use rpc::pb::Builtin;
 use tokio::time::Instant;
 
 use super::{
-    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, PROBE_PORT, count_failure,
-    probes,
+    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure, probes,
 };
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
 use crate::run::KubeProxySharedState;
-use crate::tables::NodeNetworkConfig;
 use crate::tables::dns_fallback::DNS_SERVICE;
+use crate::tables::{NodeNetworkConfig, PROBE_PORT};
 
 const API_SERVICE: &str = "default/kubernetes";
 const API_NAME: &str = "kubernetes.default.svc.cluster.local.";

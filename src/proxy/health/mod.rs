@@ -20,23 +20,19 @@ mod namespace;
 mod peers;
 mod probes;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ipnet::IpNet;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::time::Instant;
 
 use crate::kernel::links::RtnetlinkConnection;
 use crate::run::KubeProxySharedState;
-use crate::tables::NodeNetworkConfig;
+use crate::tables::{NodeNetworkConfig, probe_address};
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
-/// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
-pub const PROBE_PORT: u16 = 8473;
 /// The time between two attempts of a check that passes.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two attempts of a check that fails.
@@ -49,11 +45,6 @@ const SUCCESS_THRESHOLD: u32 = 2;
 const FALLBACK_MTU: u32 = 576;
 /// How often the report for other nodes is renewed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the address of a node's probe: the last host address of its pod range, which no pod gets.
-pub fn probe_address(subnet: IpNet) -> IpAddr {
-    subnet.hosts().next_back().unwrap_or(subnet.network())
-}
 
 /// A change of a check's result that has lasted long enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,10 +19,9 @@ use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::probes::{self, RecentPingSenders};
-use super::{PROBE_PORT, probe_address};
 use crate::Error;
 use crate::kernel::links::RtnetlinkConnection;
-use crate::tables::{NodeNetworkConfig, gateway};
+use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
 
 /// The probe's interface inside its namespace.
 const INTERFACE: &str = "eth0";

@@ -19,13 +19,13 @@ use tokio::time::Instant;
 
 use super::local::allow_forwarding_advice;
 use super::{
-    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, PROBE_PORT, count_failure,
-    masters, probe_address, probes,
+    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure, masters,
+    probes,
 };
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::firewall::{self, HostFirewall};
 use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
-use crate::tables::{NodeNetworkConfig, gateway};
+use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
 
 const FIXED_PEERS: usize = 2;
 /// The peer's report is requested after this many failures. The next failure raises the problem.

@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::Error;
+use crate::channels::publish;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
@@ -25,7 +26,7 @@ use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
 use crate::ports::NodePortAvailabilityTracker;
-use crate::run::{KubeProxySharedState, publish};
+use crate::run::KubeProxySharedState;
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::OccupiedHostPortsAndAddresses;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};

@@ -8,8 +8,7 @@ use rpc::link::LocalPods;
 use rpc::pb;
 
 use super::table::NftablesFragment;
-use super::{NodeNetworkConfig, gateway};
-use crate::health::{PROBE_PORT, probe_address};
+use super::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
 use crate::mesh::{self, PodNetworkMode, VXLAN_PORT};
 
 /// Connection mark for traffic of the cluster, which Docker's rules and the host firewall must let pass.

@@ -32,6 +32,8 @@ pub use base::{MASQUERADE, SERVICE};
 use services::{OccupiedHostPortsAndAddresses, ServiceFrontend};
 use table::DesiredNftablesTable;
 
+/// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
+pub const PROBE_PORT: u16 = 8473;
 /// Once the changed Services of a namespace reach this many entries, its others wait for the next transaction. Pods
 /// start only after a transaction, and so do not wait for all that another namespace has changed.
 const MAX_NAMESPACE_BATCH_ENTRIES: usize = 20_000;
@@ -96,6 +98,11 @@ pub fn table_name(bridge: &str) -> String {
 /// Returns a node's own address in its pod CIDR, which is the pods' default gateway.
 pub fn gateway(subnet: IpNet) -> IpAddr {
     subnet.hosts().find(|host| *host != subnet.network()).unwrap_or(subnet.network())
+}
+
+/// Returns the address of a node's probe: the last host address of its pod range, which no pod gets.
+pub fn probe_address(subnet: IpNet) -> IpAddr {
+    subnet.hosts().next_back().unwrap_or(subnet.network())
 }
 
 /// Returns the lower-case name of a protocol, as nftables and DNS SRV records use it.

@@ -10,6 +10,7 @@ use rpc::service_cost::ServiceNftablesRuleCost;
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, protocol_name};
+use crate::digest::digest;
 use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid, usable_targets};
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
@@ -270,7 +271,7 @@ impl ServiceFrontend {
         for (index, backend) in self.backends.iter().enumerate() {
             let set = format!(
                 "{AFFINITY_SET_PREFIX}{}",
-                hex::encode(crate::digest(&format!("{service} {} {seconds}", backend.ip())))
+                hex::encode(digest(&format!("{service} {} {seconds}", backend.ip())))
             );
             out.set(&set, &format!("type {address}; flags dynamic, timeout; timeout {seconds}s"));
             let go = format!("meta l4proto {protocol} update @{set} {{ {ip} saddr }} dnat to {backend}");

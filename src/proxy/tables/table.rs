@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use crate::digest::digest;
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum NftablesObjectId {
     /// The keyword `set` or `map`, and the name, which determines the declaration.
@@ -36,7 +38,7 @@ impl NftablesFragment {
 
     /// Declares a chain that is named after a hash of its rules, so that equal chains are shared. Returns its name.
     pub fn shared_chain(&mut self, kind: &str, lines: &str) -> String {
-        let name = format!("{kind}-{}", hex::encode(crate::digest(lines)));
+        let name = format!("{kind}-{}", hex::encode(digest(lines)));
         self.chain(&name, lines);
         name
     }

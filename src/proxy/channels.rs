@@ -1,0 +1,26 @@
+//! Writes to watch channels without waking their receivers for an equal value.
+
+use std::sync::Arc;
+
+use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings};
+use tokio::sync::watch::Sender;
+
+use crate::Error;
+
+/// Stores `new` in a watch channel, and notifies the receivers only if the value has changed.
+pub fn publish<T: PartialEq>(sender: &Sender<T>, new: T) {
+    sender.send_if_modified(|current| std::mem::replace(current, new) != *current);
+}
+
+/// Gives the kubelet the MTU and DNS address for pods, or the reason why the pod network is not ready.
+pub fn publish_pod_network(link: &KubeletKubeProxyChannels, offer: Result<PodNetworkSettings, Error>) {
+    link.pod_network.send_if_modified(|current| {
+        let is_same = match (&*current, &offer) {
+            (Some(Ok(old)), Ok(new)) => old == new,
+            (Some(Err(old)), Err(new)) => old.to_string() == new.to_string(),
+            _ => false,
+        };
+        *current = Some(offer.map_err(|error| Arc::new(error) as rpc::link::PodNetworkError));
+        !is_same
+    });
+}
