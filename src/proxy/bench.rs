@@ -13,13 +13,13 @@ use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sched::{CloneFlags, unshare};
 use rpc::pb::{self, feed_item::Item};
+use tokio::sync::watch;
 
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::kernel::{monitor::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::problems::ProxyProblemReporter;
-use crate::run::KubeProxySharedState;
-use crate::sync::NftablesSyncer;
+use crate::sync::{self, NftablesSyncer};
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway, table_name};
 use crate::{dns, sockets};
 
@@ -157,26 +157,27 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
             "ip link set lo up; ip link add hbenchn0 address 02:00:00:00:00:01 up type bridge; ip address add 10.244.0.1/24 dev hbenchn0",
         )?;
         crate::kernel::prepare().await?;
-        let shared = KubeProxySharedState::new(
-            Arc::default(),
-            synthetic_network_state(services),
-            ProxyProblemReporter::new().0,
-            Default::default(),
-        );
+        let view = watch::Sender::new(synthetic_network_state(services));
+        let (problems, _) = ProxyProblemReporter::new();
+        let channels = sync::Channels::standalone(view.subscribe(), problems.clone());
+
+        let dns = dns::Server { view: view.subscribe(), problems, counters: Arc::default(), drain: Default::default() };
         let own = (gateway(test_network_config().subnet), 53).into();
-        task::spawn("bench-dns", dns::run(shared.clone(), sockets::udp(own)?, sockets::tcp(own)?));
+        task::spawn("bench-dns", dns.run(sockets::udp(own)?, sockets::tcp(own)?));
+
         let own = DataplanePorts { dns_udp: 53, ..DataplanePorts::default() };
         let nft = NftRunner::default();
         let monitor = NftablesMonitor::open(&table_name(&test_network_config().bridge), &nft)?;
-        let mut sync = NftablesSyncer::new(shared.clone(), &test_network_config(), own, nft);
+        let mut sync = NftablesSyncer::new(channels, &test_network_config(), own, nft);
         task::spawn("bench-repair", sync.watch_for_external_changes(monitor));
+
         let mut timed = async || {
             let started = Instant::now();
             sync.step().await.map(|()| started.elapsed())
         };
         let mut results = ProxyBenchResults { first_table: timed().await?, ..ProxyBenchResults::default() };
         for service in 0..services.min(20) {
-            shared.view.send_modify(|view| set_endpoints(view, service, ENDPOINTS - 1));
+            view.send_modify(|view| set_endpoints(view, service, ENDPOINTS - 1));
             results.changes.push(timed().await?);
         }
         results.changes.sort();

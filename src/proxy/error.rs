@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base::error::BoxError;
 use ipnet::IpNet;
 
-/// A failure to configure the host network or to run the dataplane. The proxy retries after all of them.
+/// A failure to configure the host network or to run the dataplane.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// A system call, a netlink request or another step failed.
@@ -66,6 +66,9 @@ pub enum Error {
     /// The task that supervises the dataplane has ended.
     #[error("the dataplane's supervisor has stopped")]
     SupervisorStopped,
+    /// An essential task has ended.
+    #[error(transparent)]
+    Task(Arc<base::task::Failure>),
 }
 
 impl Error {
@@ -78,6 +81,12 @@ impl Error {
 impl From<base::command::Error> for Error {
     fn from(error: base::command::Error) -> Self {
         Self::Command(Arc::new(error))
+    }
+}
+
+impl From<base::task::Failure> for Error {
+    fn from(failure: base::task::Failure) -> Self {
+        Self::Task(Arc::new(failure))
     }
 }
 

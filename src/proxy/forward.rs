@@ -9,9 +9,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
 
-use crate::run::KubeProxySharedState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::sockets;
 
 const MAX_CONNECTIONS: usize = 8192;
@@ -43,11 +45,16 @@ impl RecentlyFailedServers {
     }
 }
 
-pub(crate) async fn serve_api(shared: Arc<KubeProxySharedState>, listener: TcpListener) {
+pub(crate) async fn serve_api(
+    view: watch::Receiver<ProxyClusterNetworkState>,
+    connections: TaskTracker,
+    listener: TcpListener,
+) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
-        let (views, recently_failed) = (shared.view.subscribe(), recently_failed.clone());
-        shared.draining.track_future(async move {
+        let views = view.clone();
+        let recently_failed = recently_failed.clone();
+        connections.track_future(async move {
             let deadline = Instant::now() + MASTER_TIMEOUT;
             while Instant::now() < deadline {
                 let mut masters = views.borrow().masters();

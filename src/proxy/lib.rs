@@ -8,8 +8,8 @@
 //!      │                                                          └─ floating ─▶ ARP
 //!      └────── traffic, problems
 //! ```
-//! Start reading at `run`; `health` checks that the network works. The pod bridge and pod addresses belong to the
-//! kubelet, which the proxy talks to through `rpc::link`.
+//! Start reading at `run`; `host` sets the kernel up, and `health` checks that the network works. The pod bridge and
+//! pod addresses belong to the kubelet, which the proxy talks to through `rpc::link`.
 //!
 //! **Invariant:** the kernel's rules and the dataplane process keep working when this process or the masters stop. The
 //! proxy never changes anything that belongs to another node.
@@ -26,11 +26,13 @@ pub mod firewall;
 mod floating;
 pub mod forward;
 mod health;
+mod host;
 mod ingress;
 mod kernel;
 mod mesh;
 mod ports;
 mod problems;
+mod routes;
 mod run;
 mod sockets;
 mod sync;

@@ -22,15 +22,16 @@ use base::task;
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
-use rpc::link::HostPortClaims;
+use rpc::link::{HostPortClaims, KubeletKubeProxyChannels};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::watch;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey, parse_valid};
-use crate::run::KubeProxySharedState;
+use crate::problems::ProxyProblemReporter;
 use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
 use crate::{forward, sockets};
@@ -62,16 +63,18 @@ impl ServiceNodeOrHealthCheckPort {
         sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
     }
 
-    fn report_in_use(self, shared: &KubeProxySharedState, node: &str, service: &str, error: &io::Error) {
+    fn report_in_use(self, problems: &ProxyProblemReporter, node: &str, service: &str, error: &io::Error) {
         let why =
             format!("port {} of node {node} cannot be bound, so the Service does not use it: {error}", self.number);
-        shared.problems.report(&format!("service/{service}"), "NodePortInUse", why);
+        problems.report(&format!("service/{service}"), "NodePortInUse", why);
     }
 }
 
 /// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
 pub struct NodePortAvailabilityTracker {
-    shared: Arc<KubeProxySharedState>,
+    link: Arc<KubeletKubeProxyChannels>,
+    node_ports: watch::Sender<NodePortsByService>,
+    problems: ProxyProblemReporter,
     node: String,
     view: ProxyClusterNetworkState,
     /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
@@ -87,11 +90,27 @@ pub struct NodePortAvailabilityTracker {
 
 impl NodePortAvailabilityTracker {
     /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
-    pub fn new(shared: Arc<KubeProxySharedState>, node: String) -> Self {
+    pub fn new(
+        link: Arc<KubeletKubeProxyChannels>,
+        node_ports: watch::Sender<NodePortsByService>,
+        problems: ProxyProblemReporter,
+        node: String,
+    ) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
-        let waiting = shared.node_ports.borrow().keys().cloned().collect();
+        let waiting = node_ports.borrow().keys().cloned().collect();
         let (view, claims, yielded, ingress_held_at) = Default::default();
-        Self { shared, node, view, waiting, claims, yielded, ingress_held_at, has_reconciled: false }
+        Self {
+            link,
+            node_ports,
+            problems,
+            node,
+            view,
+            waiting,
+            claims,
+            yielded,
+            ingress_held_at,
+            has_reconciled: false,
+        }
     }
 
     /// Returns true if some port must be checked again even without a change of the network state.
@@ -106,9 +125,9 @@ impl NodePortAvailabilityTracker {
         services.extend(
             changes.with_prefix("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into),
         );
-        let (mut taken, before) = (BTreeSet::new(), self.shared.node_ports.borrow().clone());
+        let (mut taken, before) = (BTreeSet::new(), self.node_ports.borrow().clone());
         let is_first = !std::mem::replace(&mut self.has_reconciled, true);
-        let claims = self.shared.link.port_claims.borrow().clone();
+        let claims = self.link.port_claims.borrow().clone();
         if claims != self.claims {
             self.claims = claims;
             let claimed = before.iter().filter(|(_, ports)| ports.iter().any(|port| self.claimant(*port).is_some()));
@@ -135,7 +154,7 @@ impl NodePortAvailabilityTracker {
                 match self.probe(port, is_ours) {
                     Ok(()) => drop(free.insert(port)),
                     Err(error) => {
-                        port.report_in_use(&self.shared, &self.node, &service, &error);
+                        port.report_in_use(&self.problems, &self.node, &service, &error);
                         taken.insert((port.protocol, port.number));
                         self.waiting.insert(service.clone());
                     }
@@ -148,7 +167,7 @@ impl NodePortAvailabilityTracker {
             }
         }
         if !all.ptr_eq(&before) {
-            self.shared.node_ports.send_replace(all);
+            self.node_ports.send_replace(all);
         }
         self.report_yielded(yielded);
         taken
@@ -212,11 +231,11 @@ impl NodePortAvailabilityTracker {
             for about in
                 ingresses.map(|(name, _)| format!("ingress/{name}")).chain([format!("service/{INGRESS_SERVICE}")])
             {
-                self.shared.problems.report(&about, "NodePortInUse", &why);
+                self.problems.report(&about, "NodePortInUse", &why);
             }
         }
         self.yielded = yielded;
-        let problems = &self.shared.link.problems;
+        let problems = &self.link.problems;
         // With an address of its own, the Ingress proxy does not depend on the node's ports.
         let service = self.view.service(INGRESS_SERVICE).filter(|service| service.balanced_ips.is_empty());
         let Some(service) = service.filter(|_| !self.yielded.is_empty()) else {
@@ -261,7 +280,7 @@ impl NodePortAvailabilityTracker {
                     "the kernel of node {} has no SCTP, so its pods cannot use port {}: {error}",
                     self.node, port.port
                 );
-                self.shared.problems.report(&format!("service/{name}"), "ProtocolNotSupported", why);
+                self.problems.report(&format!("service/{name}"), "ProtocolNotSupported", why);
             }
         }
         all
@@ -280,9 +299,21 @@ impl NodePortAvailabilityTracker {
     }
 }
 
-/// Holds and serves the ports in `shared.node_ports`. Dropping it releases them; open connections go on.
+/// What the servers of node ports read and write.
+pub struct Channels {
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// The ports to hold.
+    pub node_ports: watch::Receiver<NodePortsByService>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+    /// Tracks the open connections.
+    pub connections: TaskTracker,
+}
+
+/// Holds and serves the node ports. Dropping it releases them; open connections go on.
 pub struct NodePortServers {
-    shared: Arc<KubeProxySharedState>,
+    channels: Channels,
     node: String,
     applied: NodePortsByService,
     /// The task that serves each bound port, by Service.
@@ -296,12 +327,12 @@ pub struct NodePortServers {
 impl NodePortServers {
     /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of
     /// new ones keeps the connections in their queues.
-    pub fn start(shared: Arc<KubeProxySharedState>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
+    pub fn start(channels: Channels, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
         let address = |socket: &OwnedFd| socket2::SockRef::from(socket).local_addr().ok()?.as_socket();
         let listeners =
             inherited.iter().filter_map(|socket| Some((address(socket)?, Arc::downgrade(socket)))).collect();
         let (applied, servers, failed) = Default::default();
-        let mut started = Self { shared, node, applied, servers, listeners, failed };
+        let mut started = Self { channels, node, applied, servers, listeners, failed };
         started.reconcile();
         started
     }
@@ -313,7 +344,7 @@ impl NodePortServers {
 
     /// Binds and releases the ports that changed since the last call.
     pub fn reconcile(&mut self) {
-        let (wanted, mut services) = (self.shared.node_ports.borrow().clone(), std::mem::take(&mut self.failed));
+        let (wanted, mut services) = (self.channels.node_ports.borrow().clone(), std::mem::take(&mut self.failed));
         services.extend(self.applied.diff(&wanted).map(|change| match change {
             DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => {
                 name.clone()
@@ -325,7 +356,7 @@ impl NodePortServers {
                 match before.remove(port).map_or_else(|| self.hold(&service, *port), Ok) {
                     Ok(server) => drop(self.servers.entry(service.clone()).or_default().insert(*port, server)),
                     Err(error) => {
-                        port.report_in_use(&self.shared, &self.node, &service, &error);
+                        port.report_in_use(&self.channels.problems, &self.node, &service, &error);
                         self.failed.insert(service.clone());
                     }
                 }
@@ -359,7 +390,7 @@ impl NodePortServers {
     fn hold(&mut self, service: &str, port: ServiceNodeOrHealthCheckPort) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
-        let (socket, draining) = (port.bind(true)?, self.shared.draining.clone());
+        let (socket, draining) = (port.bind(true)?, self.channels.connections.clone());
         let task = match port.target {
             _ if port.protocol == Protocol::Udp => task::spawn("node-port", async move {
                 let _held = socket;
@@ -373,9 +404,11 @@ impl NodePortServers {
                 })
             })?,
             None => {
-                let (shared, node, service) = (self.shared.clone(), self.node.clone(), service.to_owned());
+                let view = self.channels.view.clone();
+                let node = self.node.clone();
+                let service = service.to_owned();
                 let handler = hyper::service::service_fn(move |_| {
-                    std::future::ready(health_check_response(&shared.view.borrow(), &node, &service))
+                    std::future::ready(health_check_response(&view.borrow(), &node, &service))
                 });
                 let mut http = hyper::server::conn::http1::Builder::new();
                 // Without keep-alive, so that a replaced dataplane does not go on responding from its last view.

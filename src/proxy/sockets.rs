@@ -17,10 +17,28 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::Interval;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 const BACKLOG: i32 = 4096;
 /// Delay after a failed `accept`, which usually means that the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The graceful shutdown of a group of servers. Clones share it.
+#[derive(Clone, Default)]
+pub struct Drain {
+    /// Cancelled when the servers must stop accepting connections.
+    pub shutdown: CancellationToken,
+    /// Tracks the connections that may finish their requests after `shutdown`.
+    pub connections: TaskTracker,
+}
+
+impl Drain {
+    /// Spawns the work for one request or connection, and tracks it.
+    pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        task::spawn(name, self.connections.track_future(work));
+    }
+}
 
 /// Returns a non-blocking socket bound to `address`, which need not exist yet. `shared` sets `SO_REUSEPORT`.
 pub fn bound(address: SocketAddr, kind: Type, shared: bool) -> io::Result<Socket> {

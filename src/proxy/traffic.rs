@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use base::task::blocking;
 use parking_lot::Mutex;
+use rpc::link::KubeletKubeProxyChannels;
 use rpc::pb::{self, feed_item::Item};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::channels::publish;
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::KubeProxySharedState;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
@@ -116,30 +116,47 @@ struct ServiceTrafficMeter {
     totals: ByServiceAndPod<[u64; 5]>,
 }
 
+/// What the traffic meter reads and writes.
+#[derive(Clone)]
+pub struct Channels {
+    /// The channels to the kubelet.
+    pub link: Arc<KubeletKubeProxyChannels>,
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// The Ingress proxy's request counters.
+    pub requests: Arc<IngressTrafficCounters>,
+    /// Whether the master has last said that someone reads the byte counts.
+    pub bytes_are_read: watch::Receiver<bool>,
+    /// Whether the rules must count bytes.
+    pub counts_bytes: watch::Sender<bool>,
+    /// The latest measurement, to be sent to a master.
+    pub traffic: watch::Sender<Option<pb::Traffic>>,
+}
+
 /// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
-pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) {
+pub async fn run(channels: Channels, network: NodeNetworkConfig) {
     let (mut meter, mut since) = (ServiceTrafficMeter::default(), Instant::now());
-    let (mut scrapes, mut read_at) = (shared.link.metrics_read.subscribe(), None);
+    let (mut scrapes, mut read_at) = (channels.link.metrics_read.subscribe(), None);
     loop {
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
-        shared.requests.collect().await;
+        channels.requests.collect().await;
         let window_ms =
             std::mem::replace(&mut since, Instant::now()).elapsed().as_millis().try_into().unwrap_or(u32::MAX);
-        if scrapes.borrow_and_update().has_changed() || *shared.bytes_are_read.borrow() {
+        if scrapes.borrow_and_update().has_changed() || *channels.bytes_are_read.borrow() {
             read_at = Some(since);
         }
-        let lacks_bytes = !*shared.counts_bytes.borrow();
-        publish(&shared.counts_bytes, read_at.is_some_and(|at| at.elapsed() < BYTE_COUNTING_PERIOD));
-        let (shared, network) = (shared.clone(), network.clone());
+        let lacks_bytes = !*channels.counts_bytes.borrow();
+        publish(&channels.counts_bytes, read_at.is_some_and(|at| at.elapsed() < BYTE_COUNTING_PERIOD));
+        let (channels, network) = (channels.clone(), network.clone());
         meter = blocking(move || {
-            let (view, mut flows) = (shared.view.borrow().clone(), shared.requests.take());
+            let (view, mut flows) = (channels.view.borrow().clone(), channels.requests.take());
             if let Err(error) = meter.read_kernel(&network, &view, &mut flows) {
                 tracing::debug!(%error, "failed to read traffic counters");
             }
             if !flows.is_empty() {
-                shared.link.metrics.send_replace(meter.update_and_render(&view, &flows));
+                channels.link.metrics.send_replace(meter.update_and_render(&view, &flows));
             }
-            shared.traffic.send_replace(Some(pb::Traffic {
+            channels.traffic.send_replace(Some(pb::Traffic {
                 window_ms,
                 flows: flows.into_iter().map(to_wire).collect(),
                 lacks_bytes,

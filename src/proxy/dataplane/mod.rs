@@ -20,7 +20,7 @@
 
 mod listeners;
 mod log;
-mod protocol;
+pub(crate) mod protocol;
 mod server;
 pub(crate) mod supervisor;
 pub(crate) mod systemd;

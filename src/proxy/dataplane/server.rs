@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use base::task::blocking;
+use base::health::Registry;
+use base::task::{Tasks, blocking};
 use futures::future::BoxFuture;
 use rpc::pb;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
@@ -25,9 +25,13 @@ use super::protocol::{
 };
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::channels::publish;
-use crate::ports::NodePortServers;
+use crate::dns::DnsCounters;
+use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::floating::FloatingIpState;
+use crate::ports::{self, NodePortServers, NodePortsByService};
 use crate::problems::ProxyProblemReporter;
-use crate::run::KubeProxySharedState;
+use crate::sockets::Drain;
+use crate::traffic::IngressTrafficCounters;
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
@@ -52,7 +56,7 @@ pub enum DataplaneStopReason {
 /// Runs the dataplane process. Its standard input is a connection to the supervisor that started it.
 ///
 /// # Errors
-/// When no supervisor started it, or one of its tasks panicked.
+/// When no supervisor started it, or one of its tasks ended.
 pub fn run(data_dir: PathBuf) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(async move {
         let log = Arc::new(DataplaneLogBuffer::default());
@@ -99,42 +103,32 @@ pub async fn serve(
 ) -> Result<(), Error> {
     let handshake = protocol::receive_handshake(&mut supervisor).await;
     let (listeners, state) = handshake.map_err(Error::context("the handshake with `hactl run` failed"))?;
-    let (problems, queued_problems) = ProxyProblemReporter::new();
-    let shared = KubeProxySharedState::new(Arc::default(), state.view, problems, CancellationToken::new());
-    shared.node_ports.send_replace(state.node_ports);
-    shared.floating.send_replace(state.floating);
+    let sockets = listeners.to_async().map_err(Error::context("failed to use the listening sockets"))?;
 
-    let mut tasks =
-        spawn_servers(&shared, &listeners).map_err(Error::context("failed to use the listening sockets"))?;
-    let prefix = rpc::link::interface_prefix(&state.node.cluster_id);
-    let floating = tasks.spawn(floating::services::run(shared.clone(), state.node.node_name.clone(), prefix));
-    let informed = watch::Sender::new(());
-    tasks.spawn(expire_feed_is_current(shared.clone(), informed.subscribe()));
-    let control = DataplaneControlServer {
-        port_servers: NodePortServers::start(shared.clone(), state.node.node_name.clone(), state.node_port_sockets),
-        shared: shared.clone(),
-        node: state.node,
-        binary: state.binary,
-        listeners,
-        log,
-        queued_problems,
-        feed_confirmations: informed,
-    };
+    let drain = Drain::default();
+    let control = DataplaneControlServer::new(listeners, state, log, &drain);
+    // A failure ends this process. The supervisor reports that, and starts another.
+    let health = Registry::<()>::default();
+    let mut servers = Tasks::new(&drain.shutdown, &health);
+    control.start_servers(&servers, sockets, &drain);
+    // The elections continue after the shutdown, to release their addresses.
+    let mut elections = Tasks::new(&CancellationToken::new(), &health);
+    control.start_elections(&elections, &drain);
+
     let reason = tokio::select! {
         reason = control.run(data_dir, supervisor) => reason,
         reason = next_signal() => reason,
-        Some(Err(error)) = tasks.join_next() => return Err(Error::context("a task of the dataplane failed")(error)),
+        failure = servers.failed() => return Err(failure.into()),
+        failure = elections.failed() => return Err(failure.into()),
     };
 
     if reason == DataplaneStopReason::Replaced {
         // The addresses stay on this machine, so the election task must not announce their release.
-        floating.abort();
-        while !floating.is_finished() {
-            tokio::task::yield_now().await;
-        }
+        elections.shut_down(STOP_DRAIN_TIMEOUT).await;
     }
-    shared.shutdown.cancel();
-    shared.draining.close();
+    drain.shutdown.cancel();
+    drain.connections.close();
+
     let deadline = async {
         if reason == DataplaneStopReason::Replaced {
             tokio::select! {
@@ -146,55 +140,118 @@ pub async fn serve(
         tokio::time::sleep(STOP_DRAIN_TIMEOUT).await;
     };
     tokio::select! {
-        () = shared.draining.wait() => {}
+        () = drain.connections.wait() => {}
         () = deadline => {}
     }
     Ok(())
 }
 
-/// Starts the servers. They stop accepting on `shared.shutdown`, and register their connections with `shared.draining`.
-fn spawn_servers(shared: &Arc<KubeProxySharedState>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
-    let AsyncDataplaneListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
-    let (api, ingress) =
-        (forward::serve_api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
-    let (mut tasks, [stop_api, stop_ingress]) = (JoinSet::new(), [(); 2].map(|()| shared.shutdown.clone()));
-    // Tracked themselves, so that a connection accepted at the last moment is waited for.
-    let draining = &shared.draining;
-    tasks.spawn(draining.track_future(async move { stop_api.run_until_cancelled(api).await.unwrap_or_default() }));
-    tasks.spawn(
-        draining.track_future(async move { stop_ingress.run_until_cancelled(ingress).await.unwrap_or_default() }),
-    );
-    tasks.spawn(draining.track_future(dns::run(shared.clone(), dns_udp, dns_tcp)));
-    Ok(tasks)
-}
-
-/// Keeps `shared.feed_is_current` true for a grace period after each confirmation from the supervisor.
-async fn expire_feed_is_current(shared: Arc<KubeProxySharedState>, mut confirmations: watch::Receiver<()>) {
+/// Keeps `feed_is_current` true for a grace period after each confirmation from the supervisor.
+async fn expire_feed_is_current(feed_is_current: watch::Sender<bool>, confirmations: Arc<Notify>) {
     loop {
-        match tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.changed()).await {
-            Ok(Ok(())) => publish(&shared.feed_is_current, true),
-            Ok(Err(_)) => return,
-            Err(_) => publish(&shared.feed_is_current, false),
-        }
+        let confirmed = tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.notified()).await;
+        publish(&feed_is_current, confirmed.is_ok());
     }
 }
 
 /// The dataplane's side of the control socket. It responds to one supervisor at a time; dropping it closes the control
 /// socket and the node ports.
 struct DataplaneControlServer {
-    shared: Arc<KubeProxySharedState>,
+    view: watch::Sender<ProxyClusterNetworkState>,
+    node_ports: watch::Sender<NodePortsByService>,
+    floating: watch::Sender<FloatingIpState>,
+    requests: Arc<IngressTrafficCounters>,
+    dns: Arc<DnsCounters>,
+    problems: ProxyProblemReporter,
     node: DataplaneNodeIdentity,
     binary: String,
     listeners: DataplaneListeners,
     port_servers: NodePortServers,
     log: Arc<DataplaneLogBuffer>,
     queued_problems: mpsc::Receiver<pb::Problem>,
-    feed_confirmations: watch::Sender<()>,
+    feed_confirmations: Arc<Notify>,
 }
 
 impl DataplaneControlServer {
+    /// Continues from `state`, and binds its node ports.
+    fn new(
+        listeners: DataplaneListeners,
+        state: DataplaneHandoverState,
+        log: Arc<DataplaneLogBuffer>,
+        drain: &Drain,
+    ) -> Self {
+        let view = watch::Sender::new(state.view);
+        let node_ports = watch::Sender::new(state.node_ports);
+        let (problems, queued_problems) = ProxyProblemReporter::new();
+
+        let channels = ports::Channels {
+            view: view.subscribe(),
+            node_ports: node_ports.subscribe(),
+            problems: problems.clone(),
+            connections: drain.connections.clone(),
+        };
+        let port_servers = NodePortServers::start(channels, state.node.node_name.clone(), state.node_port_sockets);
+
+        Self {
+            view,
+            node_ports,
+            floating: watch::Sender::new(state.floating),
+            requests: Arc::default(),
+            dns: Arc::default(),
+            problems,
+            node: state.node,
+            binary: state.binary,
+            listeners,
+            port_servers,
+            log,
+            queued_problems,
+            feed_confirmations: Arc::default(),
+        }
+    }
+
+    /// Starts the servers. `drain` tracks them too, so that a connection accepted at the last moment is waited for.
+    fn start_servers(&self, tasks: &Tasks, sockets: AsyncDataplaneListeners, drain: &Drain) {
+        let api = forward::serve_api(self.view.subscribe(), drain.connections.clone(), sockets.api);
+        tasks.essential("dataplane-api", drain.connections.track_future(api));
+
+        let channels = ingress::Channels {
+            view: self.view.subscribe(),
+            problems: self.problems.clone(),
+            requests: self.requests.clone(),
+            drain: drain.clone(),
+        };
+        let ingress = ingress::run(channels, self.listeners.gateway, sockets.http, sockets.https);
+        tasks.essential("dataplane-ingress", drain.connections.track_future(ingress));
+
+        let server = dns::Server {
+            view: self.view.subscribe(),
+            problems: self.problems.clone(),
+            counters: self.dns.clone(),
+            drain: drain.clone(),
+        };
+        let dns = server.run(sockets.dns_udp, sockets.dns_tcp);
+        tasks.graceful().essential("dataplane-dns", drain.connections.track_future(dns));
+    }
+
+    /// Starts the elections for the floating addresses of Services.
+    fn start_elections(&self, tasks: &Tasks, drain: &Drain) {
+        let feed_is_current = watch::Sender::new(false);
+        let channels = floating::services::Channels {
+            view: self.view.subscribe(),
+            feed_is_current: feed_is_current.subscribe(),
+            state: self.floating.clone(),
+            problems: self.problems.clone(),
+            drain: drain.clone(),
+        };
+        let prefix = rpc::link::interface_prefix(&self.node.cluster_id);
+        tasks.essential("dataplane-floating", floating::services::run(channels, self.node.node_name.clone(), prefix));
+
+        let expiry = expire_feed_is_current(feed_is_current, self.feed_confirmations.clone());
+        tasks.essential("dataplane-feed-expiry", expiry);
+    }
+
     async fn run(mut self, data_dir: &Path, mut first: UnixStream) -> DataplaneStopReason {
-        let (problems, orphaned) = (self.shared.problems.clone(), AtomicBool::new(false));
+        let (problems, orphaned) = (self.problems.clone(), AtomicBool::new(false));
         let (accepted, mut supervisors) = mpsc::channel(1);
         let sessions = async {
             let mut next = tokio::select! {
@@ -234,40 +291,40 @@ impl DataplaneControlServer {
         let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
-            view: self.shared.view.borrow().clone(),
-            node_ports: self.shared.node_ports.borrow().clone(),
-            floating: self.shared.floating.borrow().clone(),
+            view: self.view.borrow().clone(),
+            node_ports: self.node_ports.borrow().clone(),
+            floating: self.floating.borrow().clone(),
             node_port_sockets: self.port_servers.listeners(),
         };
         protocol::send_handshake(&mut stream, &self.listeners, state).await?;
         // Discard the counts gathered without a supervisor. They would be reported as the traffic of the last seconds,
         // and autoscalers would react.
-        self.shared.requests.take();
+        self.requests.take();
         self.respond(&mut stream).await
     }
 
     /// Applies updates until the connection fails.
     async fn respond(&mut self, stream: &mut UnixStream) -> io::Result<()> {
-        let mut floating = self.shared.floating.subscribe();
+        let mut floating = self.floating.subscribe();
         floating.mark_changed();
         loop {
             let update: SupervisorToDataplaneMessage = protocol::receive(stream).await?;
             if let Some(changes) = update.view {
-                let view = self.shared.view.borrow().clone();
-                self.shared.view.send_replace(blocking(move || view.updated(changes)).await?);
+                let view = self.view.borrow().clone();
+                self.view.send_replace(blocking(move || view.updated(changes)).await?);
             }
-            self.shared.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
+            self.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
             self.port_servers.reconcile();
             if update.feed_is_current {
-                self.feed_confirmations.send_replace(());
+                self.feed_confirmations.notify_one();
             }
-            let requests = if update.collect_requests { self.shared.requests.take() } else { Default::default() };
+            let requests = if update.collect_requests { self.requests.take() } else { Default::default() };
             let report = DataplaneActivityReport {
                 problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),
-                dns_queries: self.shared.dns.queries.swap(0, Ordering::Relaxed),
-                dns_upstream_failures: self.shared.dns.upstream_failures.swap(0, Ordering::Relaxed),
+                dns_queries: self.dns.queries.swap(0, Ordering::Relaxed),
+                dns_upstream_failures: self.dns.upstream_failures.swap(0, Ordering::Relaxed),
                 floating: Some(floating.borrow_and_update()).filter(|now| now.has_changed()).map(|now| (&*now).into()),
             };
             protocol::send(stream, &report).await?;

@@ -14,6 +14,7 @@ use base::backoff::Backoff;
 use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use rpc::link::KubeletKubeProxyChannels;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -27,11 +28,13 @@ use super::protocol::{
 use super::{connect, log, send_signal, signal_until_exit, systemd};
 use crate::channels::publish;
 use crate::config::network_config;
+use crate::dns::DnsCounters;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePortsByService;
-use crate::run::KubeProxySharedState;
+use crate::problems::ProxyProblemReporter;
 use crate::tables::{DataplanePorts, gateway};
+use crate::traffic::IngressTrafficCounters;
 use crate::{Config, Error};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,6 +55,28 @@ const MAX_STDERR_LINE_BYTES: u64 = 2048;
 
 /// The gateway address and the ports at which the dataplane listens, or why it cannot. `None` until that is known.
 pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>;
+
+/// What the supervisor sends to the dataplane, and where it puts the reports.
+pub struct Channels {
+    /// The channels to the kubelet.
+    pub link: Arc<KubeletKubeProxyChannels>,
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// Whether a master currently keeps the network state up to date.
+    pub feed_is_current: watch::Receiver<bool>,
+    /// The node ports that the dataplane must hold.
+    pub node_ports: watch::Receiver<NodePortsByService>,
+    /// The state of the floating addresses, which the dataplane decides.
+    pub floating: watch::Sender<FloatingIpState>,
+    /// Where the dataplane listens.
+    pub listening: watch::Sender<DataplaneListenStatus>,
+    /// The Ingress proxy's request counters.
+    pub requests: Arc<IngressTrafficCounters>,
+    /// The DNS server's query and failure counters.
+    pub dns: Arc<DnsCounters>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+}
 
 /// Keeps one dataplane process running. Dropping the supervisor leaves that process running.
 pub struct DataplaneSupervisor {
@@ -140,22 +165,23 @@ impl DataplaneSupervisor {
     }
 
     /// Runs for as long as the node does. Failures are reported as problems and retried.
-    pub async fn run(mut self, shared: Arc<KubeProxySharedState>, status: watch::Sender<DataplaneListenStatus>) {
-        let mut views = shared.view.subscribe();
+    pub async fn run(mut self, channels: Channels) {
+        let mut views = channels.view.clone();
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
         let mut is_first_restart = true;
 
         let is_pending = self.server.as_ref().is_some_and(|server| !server.usable);
-        shared.link.dataplane.send_modify(|health| health.is_pending = is_pending);
+        channels.link.dataplane.send_modify(|health| health.is_pending = is_pending);
         loop {
             let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
-                // The sender is in `shared`, so this cannot fail.
-                let _ = views.changed().await;
+                if views.changed().await.is_err() {
+                    return;
+                }
                 continue;
             };
             let started = Instant::now();
-            if let Err(error) = self.supervise(&shared, address, &status).await {
-                shared.problems.report("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
+            if let Err(error) = self.supervise(&channels, address).await {
+                channels.problems.report("", "DataplaneFailed", format!("restarting the dataplane process: {error}"));
             }
 
             if is_first_restart || started.elapsed() > STABLE_AFTER {
@@ -168,29 +194,24 @@ impl DataplaneSupervisor {
     }
 
     /// Keeps one server current until it fails or the node's gateway address changes.
-    async fn supervise(
-        &mut self,
-        shared: &KubeProxySharedState,
-        address: IpAddr,
-        status: &watch::Sender<DataplaneListenStatus>,
-    ) -> Result<(), Error> {
+    async fn supervise(&mut self, channels: &Channels, address: IpAddr) -> Result<(), Error> {
         let listeners = self.listen(address).await.map_err(Error::context("listening for pods"));
         let ports = listeners.as_ref().map(|listeners| (address, listeners.ports)).map_err(Error::clone);
-        publish(status, Some(ports));
+        publish(&channels.listening, Some(ports));
         let listeners = listeners?;
         let mut server = match self.server.take_if(|server| server.usable) {
             Some(server) => server,
             None => {
-                let started = self.start(shared, &listeners).await.inspect_err(|_| record_failure(shared));
+                let started = self.start(channels, &listeners).await.inspect_err(|_| record_failure(channels));
                 started.map_err(Error::context("it failed to start"))?
             }
         };
-        shared.link.dataplane.send_modify(|health| health.is_pending = false);
+        channels.link.dataplane.send_modify(|health| health.is_pending = false);
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
         let moved = |view: &ProxyClusterNetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
-        let result = server.follow(shared, moved).await.inspect_err(|_| record_failure(shared));
+        let result = server.follow(channels, moved).await.inspect_err(|_| record_failure(channels));
         let exited = result.as_ref().is_err_and(|error| {
             use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
             matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
@@ -219,20 +240,16 @@ impl DataplaneSupervisor {
     }
 
     /// Starts a server and returns when it serves.
-    async fn start(
-        &mut self,
-        shared: &KubeProxySharedState,
-        listeners: &DataplaneListeners,
-    ) -> io::Result<DataplaneConnection> {
+    async fn start(&mut self, channels: &Channels, listeners: &DataplaneListeners) -> io::Result<DataplaneConnection> {
         let (stream, child) = self.spawn()?;
         let pid = child.id().and_then(|pid| pid.try_into().ok()).map(Pid::from_raw);
         task::spawn("dataplane-reap", reap(child));
         let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
-            view: shared.view.borrow().clone(),
-            node_ports: shared.node_ports.borrow().clone(),
-            floating: shared.floating.borrow().clone(),
+            view: channels.view.borrow().clone(),
+            node_ports: channels.node_ports.borrow().clone(),
+            floating: channels.floating.borrow().clone(),
             node_port_sockets: std::mem::take(&mut self.node_port_sockets),
         };
         let mut server = DataplaneConnection {
@@ -242,10 +259,10 @@ impl DataplaneSupervisor {
             view: state.view.clone(),
             node_ports: state.node_ports.clone(),
         };
-        let update = server.next_update(shared, false).await;
+        let update = server.next_update(channels, false).await;
         let handshake = async {
             protocol::send_handshake(&mut server.stream, listeners, state).await?;
-            server.exchange(shared, &update).await
+            server.exchange(channels, &update).await
         };
         if let Err(error) = with_timeout(HANDOVER_TIMEOUT_S, handshake).await {
             self.retire(server).await;
@@ -289,8 +306,8 @@ impl DataplaneSupervisor {
 }
 
 /// Tells the machine's agent that the dataplane has failed, so that it does not confirm a new binary.
-fn record_failure(shared: &KubeProxySharedState) {
-    shared.link.dataplane.send_modify(|health| {
+fn record_failure(channels: &Channels) {
+    channels.link.dataplane.send_modify(|health| {
         health.is_pending = true;
         health.failures = health.failures.saturating_add(1);
     });
@@ -314,18 +331,19 @@ impl DataplaneConnection {
     /// Sends every change, and heartbeats in between, until `is_done` or an error.
     async fn follow(
         &mut self,
-        shared: &KubeProxySharedState,
+        channels: &Channels,
         is_done: impl Fn(&ProxyClusterNetworkState) -> bool,
     ) -> io::Result<()> {
-        let (mut views, mut node_ports) = (shared.view.subscribe(), shared.node_ports.subscribe());
+        let mut views = channels.view.clone();
+        let mut node_ports = channels.node_ports.clone();
         let mut collect_requests = false;
         while !is_done(&self.view) {
-            let update = self.next_update(shared, collect_requests).await;
-            with_timeout(RESPONSE_TIMEOUT_S, self.exchange(shared, &update)).await?;
+            let update = self.next_update(channels, collect_requests).await;
+            with_timeout(RESPONSE_TIMEOUT_S, self.exchange(channels, &update)).await?;
             collect_requests = tokio::select! {
-                () = shared.requests.collection_requested.notified() => true,
-                _ = views.changed() => false,
-                _ = node_ports.changed() => false,
+                () = channels.requests.collection_requested.notified() => true,
+                Ok(()) = views.changed() => false,
+                Ok(()) = node_ports.changed() => false,
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => false,
                 // The server sends nothing unasked, so this is the end of the connection.
                 read = self.stream.read_u8() => return Err(read.err().unwrap_or(io::ErrorKind::InvalidData.into())),
@@ -336,17 +354,13 @@ impl DataplaneConnection {
 
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
     /// because it can be slow.
-    async fn next_update(
-        &mut self,
-        shared: &KubeProxySharedState,
-        collect_requests: bool,
-    ) -> SupervisorToDataplaneMessage {
-        let (view, node_ports) = (shared.view.borrow().clone(), shared.node_ports.borrow().clone());
+    async fn next_update(&mut self, channels: &Channels, collect_requests: bool) -> SupervisorToDataplaneMessage {
+        let (view, node_ports) = (channels.view.borrow().clone(), channels.node_ports.borrow().clone());
         let old = std::mem::replace(&mut self.view, view.clone());
         let update = SupervisorToDataplaneMessage {
             view: blocking(move || view.update_since(&old)).await,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
-            feed_is_current: *shared.feed_is_current.borrow(),
+            feed_is_current: *channels.feed_is_current.borrow(),
             collect_requests,
             debug_log: tracing::enabled!(tracing::Level::DEBUG),
         };
@@ -355,27 +369,23 @@ impl DataplaneConnection {
     }
 
     /// Sends one update and processes the report.
-    async fn exchange(
-        &mut self,
-        shared: &KubeProxySharedState,
-        update: &SupervisorToDataplaneMessage,
-    ) -> io::Result<()> {
+    async fn exchange(&mut self, channels: &Channels, update: &SupervisorToDataplaneMessage) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
         report.log.iter().for_each(log::emit);
         for problem in report.problems {
-            shared.problems.report(&problem.about, &problem.reason, problem.message);
+            channels.problems.report(&problem.about, &problem.reason, problem.message);
         }
         metrics::counter!("hactl_dns_queries_total").increment(report.dns_queries);
         metrics::counter!("hactl_dns_upstream_failures_total").increment(report.dns_upstream_failures);
         // The upstream DNS health check reads and resets this counter.
-        shared.dns.upstream_failures.fetch_add(report.dns_upstream_failures, std::sync::atomic::Ordering::Relaxed);
+        channels.dns.upstream_failures.fetch_add(report.dns_upstream_failures, std::sync::atomic::Ordering::Relaxed);
         if let Some(floating) = report.floating.map(FloatingIpState::from) {
             metrics::gauge!("hactl_proxy_floating_addresses").set(floating.held.len() as f64);
-            publish(&shared.floating, floating);
+            publish(&channels.floating, floating);
         }
         if update.collect_requests {
-            shared.requests.add_collected(report.requests);
+            channels.requests.add_collected(report.requests);
         }
         Ok(())
     }

@@ -20,10 +20,12 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinDecodable as _;
 use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
 use tokio_util::codec::LengthDelimitedCodec;
 
 use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::run::KubeProxySharedState;
+use crate::problems::ProxyProblemReporter;
+use crate::sockets::{self, Drain, FairConcurrencyLimiter};
 use upstream::UpstreamDnsResolver;
 use zone::{DnsZoneLookupResult, TTL_S};
 
@@ -136,66 +138,77 @@ impl PendingDnsResponse {
     }
 }
 
-/// Serves DNS until `shared.shutdown`. Queries that were already received still get a response.
-pub async fn run(shared: Arc<KubeProxySharedState>, udp: UdpSocket, tcp: TcpListener) {
-    let upstream = Arc::new(UpstreamDnsResolver::new(shared.clone()));
-    let streams = crate::sockets::serve(tcp, MAX_CONNECTIONS, |stream| {
-        shared.draining.track_future(serve_tcp(shared.clone(), upstream.clone(), stream))
-    });
-    tokio::join!(shared.shutdown.run_until_cancelled(streams), serve_udp(&shared, &upstream, Arc::new(udp)));
+/// The DNS server of a node.
+#[derive(Clone)]
+pub struct Server {
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+    /// The query and failure counters.
+    pub counters: Arc<DnsCounters>,
+    /// The signal to stop, and the work that may finish afterwards.
+    pub drain: Drain,
 }
 
-/// Serves DNS over UDP. Send errors are ignored, because the client retries.
-async fn serve_udp(shared: &KubeProxySharedState, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
-    let (limiter, mut stopped) = (
-        crate::sockets::FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES),
-        std::pin::pin!(shared.shutdown.cancelled()),
-    );
-    let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
-    loop {
-        let received = tokio::select! {
-            biased;
-            () = &mut stopped => return,
-            received = socket.recv_from(&mut bytes) => received,
-        };
-        let Ok((length, client)) = received else { continue };
-        let Some(mut response) = PendingDnsResponse::for_query(&shared.view.borrow(), &bytes[..length]) else {
-            continue;
-        };
-        shared.dns.queries.fetch_add(1, Ordering::Relaxed);
-        if response.unresolved.is_some()
-            && let Some(permit) = limiter.try_acquire(client.ip())
-        {
-            let (upstream, socket) = (upstream.clone(), socket.clone());
-            shared.draining.spawn(async move {
-                response.complete(&upstream).await;
+impl Server {
+    /// Serves DNS until the shutdown. Queries that were already received still get a response.
+    pub async fn run(self, udp: UdpSocket, tcp: TcpListener) {
+        let upstream = UpstreamDnsResolver::new(self.view.clone(), self.problems.clone(), self.counters.clone());
+        let upstream = Arc::new(upstream);
+
+        let streams = sockets::serve(tcp, MAX_CONNECTIONS, |stream| {
+            self.drain.connections.track_future(self.clone().serve_tcp(upstream.clone(), stream))
+        });
+        tokio::join!(self.drain.shutdown.run_until_cancelled(streams), self.serve_udp(&upstream, Arc::new(udp)));
+    }
+
+    /// Serves DNS over UDP. Send errors are ignored, because the client retries.
+    async fn serve_udp(&self, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
+        let limiter = FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES);
+        let mut stopped = std::pin::pin!(self.drain.shutdown.cancelled());
+        let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
+        loop {
+            let received = tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                received = socket.recv_from(&mut bytes) => received,
+            };
+            let Ok((length, client)) = received else { continue };
+            let Some(mut response) = PendingDnsResponse::for_query(&self.view.borrow(), &bytes[..length]) else {
+                continue;
+            };
+            self.counters.queries.fetch_add(1, Ordering::Relaxed);
+            if response.unresolved.is_some()
+                && let Some(permit) = limiter.try_acquire(client.ip())
+            {
+                let (upstream, socket) = (upstream.clone(), socket.clone());
+                self.drain.spawn("dns-query", async move {
+                    response.complete(&upstream).await;
+                    let _ = socket.send_to(&response.into_datagram(), client).await;
+                    drop(permit);
+                });
+            } else {
                 let _ = socket.send_to(&response.into_datagram(), client).await;
-                drop(permit);
-            });
-        } else {
-            let _ = socket.send_to(&response.into_datagram(), client).await;
+            }
         }
     }
-}
 
-async fn serve_tcp(
-    shared: Arc<KubeProxySharedState>,
-    upstream: Arc<UpstreamDnsResolver>,
-    stream: TcpStream,
-) -> Option<()> {
-    let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
-    loop {
-        let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;
-        let mut response = PendingDnsResponse::for_query(&shared.view.borrow(), &question)?;
-        shared.dns.queries.fetch_add(1, Ordering::Relaxed);
-        response.complete(&upstream).await;
-        tokio::time::timeout(IDLE_TIMEOUT, frames.send(bytes::Bytes::from(response.message.to_vec().ok()?)))
-            .await
-            .ok()?
-            .ok()?;
-        // The network state of a replaced dataplane no longer changes, so the client must reconnect to its successor.
-        if shared.shutdown.is_cancelled() {
-            return Some(());
+    async fn serve_tcp(self, upstream: Arc<UpstreamDnsResolver>, stream: TcpStream) -> Option<()> {
+        let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
+        loop {
+            let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;
+            let mut response = PendingDnsResponse::for_query(&self.view.borrow(), &question)?;
+            self.counters.queries.fetch_add(1, Ordering::Relaxed);
+            response.complete(&upstream).await;
+            tokio::time::timeout(IDLE_TIMEOUT, frames.send(bytes::Bytes::from(response.message.to_vec().ok()?)))
+                .await
+                .ok()?
+                .ok()?;
+            // The state of a replaced dataplane no longer changes, so the client must reconnect to its successor.
+            if self.drain.shutdown.is_cancelled() {
+                return Some(());
+            }
         }
     }
 }

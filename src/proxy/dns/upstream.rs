@@ -9,12 +9,14 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
 use rpc::pb::Builtin;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::DnsCounters;
 use super::forwarder::DnsForwarder;
 use super::resolv_conf::UpstreamResolvConf;
-use crate::feed::network_state::parse_valid;
-use crate::run::KubeProxySharedState;
+use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
+use crate::problems::ProxyProblemReporter;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
 /// The settings and /etc/resolv.conf are read at most this often.
@@ -40,7 +42,9 @@ struct DnsForwardZones {
 
 /// Resolves names outside the cluster through the upstream servers configured for their domain.
 pub struct UpstreamDnsResolver {
-    shared: Arc<KubeProxySharedState>,
+    view: watch::Receiver<ProxyClusterNetworkState>,
+    problems: ProxyProblemReporter,
+    counters: Arc<DnsCounters>,
     forwardings: tokio::sync::Mutex<DnsForwardZones>,
 }
 
@@ -76,8 +80,12 @@ pub(super) fn is_expanded_cluster_name(name: &Name, searches: &[Name]) -> bool {
 
 impl UpstreamDnsResolver {
     /// Creates a resolver that loads its configuration at the first query.
-    pub fn new(shared: Arc<KubeProxySharedState>) -> Self {
-        Self { shared, forwardings: Default::default() }
+    pub fn new(
+        view: watch::Receiver<ProxyClusterNetworkState>,
+        problems: ProxyProblemReporter,
+        counters: Arc<DnsCounters>,
+    ) -> Self {
+        Self { view, problems, counters, forwardings: Default::default() }
     }
 
     /// Rebuilds the forward zones. Those that have not changed keep their caches.
@@ -85,14 +93,10 @@ impl UpstreamDnsResolver {
         match blocking(UpstreamResolvConf::read).await {
             Ok(node) => current.node = node,
             Err(error) => {
-                self.shared.problems.report(
-                    "",
-                    "DNSUpstreamFails",
-                    format!("failed to read /etc/resolv.conf: {error}"),
-                );
+                self.problems.report("", "DNSUpstreamFails", format!("failed to read /etc/resolv.conf: {error}"));
             }
         }
-        let view = self.shared.view.borrow().clone();
+        let view = self.view.borrow().clone();
         // A node may list the cluster's DNS first, to resolve Services itself.
         let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns);
         let own = Vec::from_iter(service.into_iter().flat_map(|service| parse_valid::<IpAddr>(&service.cluster_ips)));
@@ -128,18 +132,18 @@ impl UpstreamDnsResolver {
         if servers.is_empty() {
             let why =
                 format!("there is no name server for {domain} but the cluster's own; name another in dns-forward");
-            self.shared.problems.report("", "DNSUpstreamFails", why);
+            self.problems.report("", "DNSUpstreamFails", why);
         } else if name.iter().next().is_some_and(|label| label.starts_with(LOOP_PROBE_PREFIX.as_bytes())) {
             let why = format!(
                 "the name servers {servers:?} forward queries for {domain} back to the cluster; name others in dns-forward"
             );
-            self.shared.problems.report("", "DNSLoop", why);
+            self.problems.report("", "DNSLoop", why);
             return ResponseCode::ServFail;
         }
         // The health check queries the root while pods' queries fail, and must not keep itself running.
         let is_from_pod = !name.is_root();
         let Some(response) = forwarding.forwarder.lookup(name, kind).await else {
-            self.shared.dns.upstream_failures.fetch_add(is_from_pod.into(), std::sync::atomic::Ordering::Relaxed);
+            self.counters.upstream_failures.fetch_add(is_from_pod.into(), std::sync::atomic::Ordering::Relaxed);
             forwarding.probe_for_loop();
             return ResponseCode::ServFail;
         };

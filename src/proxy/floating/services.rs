@@ -1,14 +1,14 @@
 //! Decides for which floating addresses of LoadBalancer Services this node is a candidate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{DesiredFloatingIps, FloatingIpElectionCandidate};
+use super::{DesiredFloatingIps, FloatingIpElectionCandidate, FloatingIpState};
 use crate::channels::publish;
 use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState, parse_valid};
-use crate::run::KubeProxySharedState;
+use crate::problems::ProxyProblemReporter;
+use crate::sockets::Drain;
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
@@ -67,19 +67,35 @@ fn candidacy(
     })
 }
 
-/// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's
-/// interface prefix.
-pub async fn run(shared: Arc<KubeProxySharedState>, node: String, prefix: String) {
-    let (desired, standing) = (watch::Sender::new(DesiredFloatingIps::new()), &shared.floating);
-    let (mut views, mut feed_is_current, mut results) =
-        (shared.view.subscribe(), shared.feed_is_current.subscribe(), standing.subscribe());
+/// What the elections for the addresses of Services read and write.
+pub struct Channels {
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// Whether a master currently keeps the network state up to date.
+    pub feed_is_current: watch::Receiver<bool>,
+    /// The results of the elections. It starts with those of the previous process.
+    pub state: watch::Sender<FloatingIpState>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+    /// The signal to stop, and the work that may finish afterwards.
+    pub drain: Drain,
+}
+
+/// Takes part in the elections until the shutdown, then releases the addresses. `prefix` is the cluster's interface
+/// prefix. Never returns.
+pub async fn run(channels: Channels, node: String, prefix: String) {
+    let Channels { view: mut views, mut feed_is_current, state, problems, drain } = channels;
+    let desired = watch::Sender::new(DesiredFloatingIps::new());
+    let mut results = state.subscribe();
+
     let follow = async {
-        let (mut view, mut services, mut held) =
-            (ProxyClusterNetworkState::default(), BTreeMap::new(), BTreeSet::new());
+        let mut view = ProxyClusterNetworkState::default();
+        let mut services = BTreeMap::new();
+        let mut held = BTreeSet::new();
         let mut digests = ServiceEndpointHashCache::default();
         // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
         desired.send_modify(|_| {});
-        while !shared.shutdown.is_cancelled() {
+        while !drain.shutdown.is_cancelled() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
             let changes = view.changes_since(&old);
             digests.invalidate(&changes);
@@ -99,17 +115,17 @@ pub async fn run(shared: Arc<KubeProxySharedState>, node: String, prefix: String
                     let why = format!(
                         "{address} cannot be used: {why}. Choose another as spec.loadBalancerIP, and fix load-balancer-pool"
                     );
-                    shared.problems.report(&format!("service/{name}"), "AddressInUse", why);
+                    problems.report(&format!("service/{name}"), "AddressInUse", why);
                 }
             }
             if std::mem::replace(&mut held, results.borrow().held.clone()) != held {
                 tracing::info!(addresses = ?held, "floating addresses held by this node changed");
             }
             tokio::select! {
-                () = shared.shutdown.cancelled() => {}
-                _ = views.changed() => {}
-                _ = feed_is_current.changed() => {}
-                _ = results.changed() => {}
+                () = drain.shutdown.cancelled() => {}
+                Ok(()) = views.changed() => {}
+                Ok(()) = feed_is_current.changed() => {}
+                Ok(()) = results.changed() => {}
             }
         }
         desired.send_replace(DesiredFloatingIps::new());
@@ -118,7 +134,7 @@ pub async fn run(shared: Arc<KubeProxySharedState>, node: String, prefix: String
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(super::run(&prefix, desired.subscribe(), standing), shared.draining.track_future(follow));
+    tokio::join!(super::run(&prefix, desired.subscribe(), &state), drain.connections.track_future(follow));
 }
 
 #[cfg(test)]

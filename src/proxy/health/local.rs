@@ -11,11 +11,11 @@ use rpc::pb::Builtin;
 use tokio::time::Instant;
 
 use super::{
-    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure, probes,
+    Channels, HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure,
+    probes,
 };
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
-use crate::run::KubeProxySharedState;
 use crate::tables::dns_fallback::DNS_SERVICE;
 use crate::tables::{NodeNetworkConfig, PROBE_PORT};
 
@@ -146,12 +146,12 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
 }
 
 async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) {
-    let NetworkHealthChecker { shared, network, .. } = checker;
+    let NetworkHealthChecker { channels, network, .. } = checker;
     let (mut streak, mut upstream_until) = (HealthCheckResultStreak::default(), Instant::now());
     loop {
         let started = Instant::now();
         if check == NodeLocalNetworkCheckKind::UpstreamDns
-            && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0
+            && channels.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0
         {
             upstream_until = started + UPSTREAM_WINDOW;
         }
@@ -164,9 +164,9 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheck
         match streak.record(passed) {
             Some(HealthCheckTransition::Failed) => {
                 let (reason, message) = check.describe(network, firewall::detect().await.as_ref());
-                shared.link.problems.raise(check.problem_type(), reason, message);
+                channels.link.problems.raise(check.problem_type(), reason, message);
             }
-            Some(HealthCheckTransition::Recovered) => shared.link.problems.clear(check.problem_type()),
+            Some(HealthCheckTransition::Recovered) => channels.link.problems.clear(check.problem_type()),
             None => {}
         }
         if check == NodeLocalNetworkCheckKind::Service {
@@ -178,16 +178,16 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheck
 
 /// Returns whether the check passes, or `None` if it does not apply to this cluster.
 async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) -> Option<bool> {
-    let NetworkHealthChecker { shared, network, probe, .. } = checker;
+    let NetworkHealthChecker { channels, network, probe, .. } = checker;
     match check {
         NodeLocalNetworkCheckKind::Dns => {
-            let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
+            let server = builtin_address(channels, DNS_SERVICE, Builtin::Dns)?;
             let both =
                 async move { tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::connect(server)) };
             probe.run(both).await.map(|(udp, tcp)| udp.is_some() && tcp)
         }
         NodeLocalNetworkCheckKind::UpstreamDns => {
-            let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
+            let server = builtin_address(channels, DNS_SERVICE, Builtin::Dns)?;
             let both = async move {
                 tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::query(server, ".", RecordType::NS))
             };
@@ -196,7 +196,7 @@ async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkChec
             cluster.map(|_| matches!(upstream, Some(ResponseCode::NoError | ResponseCode::NXDomain)))
         }
         NodeLocalNetworkCheckKind::Api => {
-            probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await
+            probe.run(probes::connect(builtin_address(channels, API_SERVICE, Builtin::Api)?)).await
         }
         NodeLocalNetworkCheckKind::Service => {
             let service = SocketAddr::new(network.services.network(), PROBE_PORT);
@@ -207,8 +207,8 @@ async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkChec
 
 /// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a
 /// NetworkPolicy.
-fn builtin_address(shared: &KubeProxySharedState, name: &str, builtin: Builtin) -> Option<SocketAddr> {
-    let view = shared.view.borrow();
+fn builtin_address(channels: &Channels, name: &str, builtin: Builtin) -> Option<SocketAddr> {
+    let view = channels.view.borrow();
     let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
     let port = u16::try_from(service.ports.first()?.port).ok()?;
     let address = parse_valid(&service.cluster_ips).next()?;
@@ -216,7 +216,7 @@ fn builtin_address(shared: &KubeProxySharedState, name: &str, builtin: Builtin) 
 }
 
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
-pub async fn check_conntrack(shared: &KubeProxySharedState) {
+pub async fn check_conntrack(channels: &Channels) {
     let read = |name: &'static str| async move {
         let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
         text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))
@@ -236,9 +236,9 @@ pub async fn check_conntrack(shared: &KubeProxySharedState) {
                          {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
                         limit.saturating_mul(2)
                     );
-                    shared.link.problems.raise(NodeProblemType::Conntrack, "ConntrackFull", message);
+                    channels.link.problems.raise(NodeProblemType::Conntrack, "ConntrackFull", message);
                 }
-                ..CONNTRACK_RECOVERED_PERCENT => shared.link.problems.clear(NodeProblemType::Conntrack),
+                ..CONNTRACK_RECOVERED_PERCENT => channels.link.problems.clear(NodeProblemType::Conntrack),
                 _ => {}
             }
         }

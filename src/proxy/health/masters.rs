@@ -13,8 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{FAILING_INTERVAL, count_failure, probes};
-use crate::run::KubeProxySharedState;
+use super::{Channels, FAILING_INTERVAL, count_failure, probes};
 
 /// Timeout of one request to a master, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,8 +23,8 @@ const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Another master is asked about a master after this many failed connections.
 const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
 
-fn masters(shared: &KubeProxySharedState) -> Result<MasterFailoverClient, Status> {
-    let masters = shared.link.registration.borrow().as_ref().map(|site| site.masters.clone());
+fn masters(channels: &Channels) -> Result<MasterFailoverClient, Status> {
+    let masters = channels.link.registration.borrow().as_ref().map(|site| site.masters.clone());
     masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
 }
 
@@ -36,8 +35,8 @@ async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> 
         .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
 }
 
-async fn connect_to_any(shared: &KubeProxySharedState) -> Result<Channel, Status> {
-    let connected = masters(shared)?.connect().await;
+async fn connect_to_any(channels: &Channels) -> Result<Channel, Status> {
+    let connected = masters(channels)?.connect().await;
     connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
 
@@ -45,9 +44,9 @@ async fn connect_to_any(shared: &KubeProxySharedState) -> Result<Channel, Status
 ///
 /// # Errors
 /// When no master responds, or it is of a build without these checks.
-pub async fn check(shared: &KubeProxySharedState, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
+pub async fn check(channels: &Channels, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
     within_timeout(async {
-        let mut client = NetworkClient::new(connect_to_any(shared).await?);
+        let mut client = NetworkClient::new(connect_to_any(channels).await?);
         client.check(request).await.map(tonic::Response::into_inner)
     })
     .await
@@ -58,11 +57,11 @@ fn now_ms() -> i64 {
 }
 
 /// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
-async fn measure_offset(shared: &KubeProxySharedState, address: Option<&str>) -> Option<ClockOffset> {
+async fn measure_offset(channels: &Channels, address: Option<&str>) -> Option<ClockOffset> {
     let measured = within_timeout(async {
         let channel = match address {
-            Some(address) => masters(shared)?.connect_to(address).await?,
-            None => connect_to_any(shared).await?,
+            Some(address) => masters(channels)?.connect_to(address).await?,
+            None => connect_to_any(channels).await?,
         };
         let sent_ms = now_ms();
         let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await?.into_inner();
@@ -81,15 +80,15 @@ fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Opt
 }
 
 /// Reports a clock that differs from those of all masters. The masters compare their own clocks. Never returns.
-pub async fn check_clock(shared: &KubeProxySharedState) {
+pub async fn check_clock(channels: &Channels) {
     let mut reported = None;
     loop {
         let started = Instant::now();
-        let mut offset = measure_offset(shared, None).await;
+        let mut offset = measure_offset(channels, None).await;
         if offset.is_some_and(ClockOffset::is_excessive)
-            && let Ok(addresses) = masters(shared).map(|masters| masters.addresses())
+            && let Ok(addresses) = masters(channels).map(|masters| masters.addresses())
         {
-            let all = join_all(addresses.iter().map(|address| measure_offset(shared, Some(address.as_str())))).await;
+            let all = join_all(addresses.iter().map(|address| measure_offset(channels, Some(address.as_str())))).await;
             offset = all.into_iter().flatten().min_by_key(|offset| offset.0.unsigned_abs());
         }
         if let Some(offset) = offset {
@@ -99,9 +98,9 @@ pub async fn check_clock(shared: &KubeProxySharedState) {
                 Some(offset) => {
                     count_failure("clock");
                     let message = format!("its clock is {offset} the masters' clocks: {}", clock::ADVICE);
-                    shared.link.problems.raise(NodeProblemType::Clock, "ClockSkewed", message);
+                    channels.link.problems.raise(NodeProblemType::Clock, "ClockSkewed", message);
                 }
-                None => shared.link.problems.clear(NodeProblemType::Clock),
+                None => channels.link.problems.clear(NodeProblemType::Clock),
             }
         }
         // The jitter spreads nodes that have started together.
@@ -136,11 +135,11 @@ impl MasterConnectivityCheckState {
 }
 
 /// Reports masters that are alive but that this node cannot connect to. Never returns.
-pub async fn check_connections(shared: &KubeProxySharedState) {
+pub async fn check_connections(channels: &Channels) {
     let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheckState>::new();
     loop {
         let started = Instant::now();
-        let addresses = shared.view.borrow().masters();
+        let addresses = channels.view.borrow().masters();
         checks.retain(|address, _| addresses.contains(address));
         let results = join_all(addresses.iter().map(|address| probes::connect(*address))).await;
         for (address, connected) in addresses.into_iter().zip(results) {
@@ -150,7 +149,7 @@ pub async fn check_connections(shared: &KubeProxySharedState) {
             }
         }
         if checks.values().any(|check| check.failures >= FAILURES_BEFORE_CONFIRMATION)
-            && let Ok(response) = check(shared, pb::CheckRequest { live_masters: true, ..Default::default() }).await
+            && let Ok(response) = check(channels, pb::CheckRequest { live_masters: true, ..Default::default() }).await
         {
             for (address, check) in checks.iter_mut().filter(|(_, check)| check.failures > 0) {
                 check.confirm(response.live_masters.contains(&address.to_string()));
@@ -158,7 +157,7 @@ pub async fn check_connections(shared: &KubeProxySharedState) {
         }
         let blocked = Vec::from_iter(checks.iter().filter(|(_, check)| check.is_blocked).map(|(address, _)| *address));
         match blocked.first() {
-            None => shared.link.problems.clear(NodeProblemType::MasterConnection),
+            None => channels.link.problems.clear(NodeProblemType::MasterConnection),
             Some(first) => {
                 let message = format!(
                     "it cannot connect to the API of a running master at {}, so its pods cannot use that master and it cannot \
@@ -166,7 +165,7 @@ pub async fn check_connections(shared: &KubeProxySharedState) {
                     Vec::from_iter(blocked.iter().map(ToString::to_string)).join(", "),
                     first.port()
                 );
-                shared.link.problems.raise(NodeProblemType::MasterConnection, "MasterUnreachable", message);
+                channels.link.problems.raise(NodeProblemType::MasterConnection, "MasterUnreachable", message);
             }
         }
         // A master that is known to be down or blocked needs no quick attempts.

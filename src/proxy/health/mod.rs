@@ -24,12 +24,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rpc::link::KubeletKubeProxyChannels;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::dns::DnsCounters;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::kernel::links::RtnetlinkConnection;
-use crate::run::KubeProxySharedState;
 use crate::tables::{NodeNetworkConfig, probe_address};
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
@@ -45,6 +48,17 @@ const SUCCESS_THRESHOLD: u32 = 2;
 const FALLBACK_MTU: u32 = 576;
 /// How often the report for other nodes is renewed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the checks read and write.
+#[derive(Clone)]
+pub struct Channels {
+    /// The channels to the kubelet.
+    pub link: Arc<KubeletKubeProxyChannels>,
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// The DNS server's query and failure counters.
+    pub dns: Arc<DnsCounters>,
+}
 
 /// A change of a check's result that has lasted long enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +100,7 @@ fn count_failure(check: &'static str) {
 
 /// The state that the checks from the probe's namespace share.
 struct NetworkHealthChecker<'a> {
-    shared: &'a KubeProxySharedState,
+    channels: &'a Channels,
     network: &'a NodeNetworkConfig,
     probe: &'a ConnectivityProbeNetns,
     netlink: &'a RtnetlinkConnection,
@@ -98,16 +112,16 @@ impl NetworkHealthChecker<'_> {
     /// Returns the MTU of this node's pods, or the one that its first pod will get.
     async fn pod_mtu(&self) -> u32 {
         let bridge = PodBridge::find(self.netlink, self.network).await;
-        let offered = || self.shared.link.pod_network.borrow().as_ref()?.as_ref().ok()?.mtu;
+        let offered = || self.channels.link.pod_network.borrow().as_ref()?.as_ref().ok()?.mtu;
         bridge.ok().and_then(|bridge| bridge.pod_mtu).or_else(offered).unwrap_or(FALLBACK_MTU)
     }
 
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = ProbeReportWithdrawalGuard(self.shared);
+        let _withdrawn_on_drop = ProbeReportWithdrawalGuard(self.channels);
         loop {
-            self.shared.link.probe_report.send_replace(Some(pb::ProbeReport {
+            self.channels.link.probe_report.send_replace(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
                 recent_senders: self.probe.senders.recent(),
                 forwarding_fails: self.forwarding_fails.load(Ordering::Relaxed),
@@ -118,7 +132,7 @@ impl NetworkHealthChecker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct ProbeReportWithdrawalGuard<'a>(&'a KubeProxySharedState);
+struct ProbeReportWithdrawalGuard<'a>(&'a Channels);
 
 impl Drop for ProbeReportWithdrawalGuard<'_> {
     fn drop(&mut self) {
@@ -127,30 +141,30 @@ impl Drop for ProbeReportWithdrawalGuard<'_> {
 }
 
 /// Runs all checks until the future is dropped, which also removes the probe from the machine.
-pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) {
+pub async fn run(channels: Channels, network: NodeNetworkConfig) {
     tokio::join!(
-        keep_probing(&shared, &network),
-        masters::check_clock(&shared),
-        masters::check_connections(&shared),
-        local::check_conntrack(&shared),
+        keep_probing(&channels, &network),
+        masters::check_clock(&channels),
+        masters::check_connections(&channels),
+        local::check_conntrack(&channels),
     );
 }
 
 /// Attaches the probe whenever that is possible, and reports when it is not.
-async fn keep_probing(shared: &KubeProxySharedState, network: &NodeNetworkConfig) {
+async fn keep_probing(channels: &Channels, network: &NodeNetworkConfig) {
     let mut streak = HealthCheckResultStreak::default();
     loop {
-        let result = probe_until_detached(shared, network).await;
+        let result = probe_until_detached(channels, network).await;
         // The Ready condition explains a node that has no pod network yet.
-        let is_ready = shared.view.borrow().node(&network.node).is_some_and(|node| node.ready);
+        let is_ready = channels.view.borrow().node(&network.node).is_some_and(|node| node.ready);
         let error = result.err().filter(|_| is_ready);
         match (streak.record(error.is_none()), error) {
-            (Some(HealthCheckTransition::Failed), Some(error)) => shared.link.problems.raise(
+            (Some(HealthCheckTransition::Failed), Some(error)) => channels.link.problems.raise(
                 NodeProblemType::NetworkCheck,
                 "ProbeUnavailable",
                 format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
             ),
-            (Some(HealthCheckTransition::Recovered), _) => shared.link.problems.clear(NodeProblemType::NetworkCheck),
+            (Some(HealthCheckTransition::Recovered), _) => channels.link.problems.clear(NodeProblemType::NetworkCheck),
             _ => {}
         }
         tokio::time::sleep(FAILING_INTERVAL).await;
@@ -161,10 +175,10 @@ async fn keep_probing(shared: &KubeProxySharedState, network: &NodeNetworkConfig
 ///
 /// # Errors
 /// When the probe cannot be attached although it should be.
-async fn probe_until_detached(shared: &KubeProxySharedState, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
+async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
     let address = probe_address(network.subnet);
     // A pod may have received the address from a build that did not reserve it.
-    let is_address_taken = || shared.link.pods.borrow().values().any(|pod| pod.address == address);
+    let is_address_taken = || channels.link.pods.borrow().values().any(|pod| pod.address == address);
     if is_address_taken() {
         return Ok(());
     }
@@ -172,13 +186,13 @@ async fn probe_until_detached(shared: &KubeProxySharedState, network: &NodeNetwo
     let bridge = match PodBridge::find(&netlink, network).await {
         Ok(bridge) => bridge,
         // `docker network prune` removes an unused bridge, and the kubelet creates it again for the next pod.
-        Err(_) if shared.link.pods.borrow().is_empty() => return Ok(()),
+        Err(_) if channels.link.pods.borrow().is_empty() => return Ok(()),
         Err(error) => return Err(error),
     };
     let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge).await?;
-    shared.link.problems.clear(NodeProblemType::NetworkCheck);
+    channels.link.problems.clear(NodeProblemType::NetworkCheck);
     let checker = NetworkHealthChecker {
-        shared,
+        channels,
         network,
         probe: &probe,
         netlink: &netlink,

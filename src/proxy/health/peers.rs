@@ -163,13 +163,13 @@ fn select_peers(view: &ProxyClusterNetworkState, own: &str, cursor: &mut String,
 
 /// Checks the peers. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
-    let NetworkHealthChecker { shared, network: config, .. } = checker;
+    let NetworkHealthChecker { channels, network: config, .. } = checker;
     let (mut checks, mut cursor) = (BTreeMap::<String, PeerNodeConnectivityCheck>::new(), config.node.clone());
     let mut published = None;
     loop {
         let started = Instant::now();
         let keep = checks.get(&cursor).is_some_and(PeerNodeConnectivityCheck::is_open);
-        let mut peers = select_peers(&shared.view.borrow(), &config.node, &mut cursor, keep);
+        let mut peers = select_peers(&channels.view.borrow(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
         let mut previous = std::mem::take(&mut checks);
@@ -216,7 +216,7 @@ async fn check_peer(
     check.record(symptom);
     if check.needs_report() {
         let request = pb::CheckRequest { peer: peer.name.clone(), ..Default::default() };
-        match masters::check(checker.shared, request).await.map(|response| response.peer) {
+        match masters::check(checker.channels, request).await.map(|response| response.peer) {
             Ok(Some(report)) if report.uptime_seconds >= MIN_UPTIME_SECONDS => {
                 check.record_report(Some(gather_evidence(checker, &peer, &report).await));
             }
@@ -282,13 +282,13 @@ async fn publish(
             (finding.symptom == PeerNodeProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
         };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
-            checker.shared.link.problems.clear(kind);
+            checker.channels.link.problems.clear(kind);
             continue;
         };
         let names =
             Vec::from_iter(findings.iter().filter(|(finding, _)| *finding == first).map(|(_, name)| name.as_str()));
         let (reason, message) = describe(first, &names, checker.network, mtu, firewall.as_ref());
-        checker.shared.link.problems.raise(kind, reason, message);
+        checker.channels.link.problems.raise(kind, reason, message);
     }
 }
 

@@ -28,9 +28,9 @@ use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
-use crate::run::KubeProxySharedState;
-use crate::sockets;
-use crate::traffic::{ServicePodTrafficCounters, ServiceTrafficMetricKind};
+use crate::problems::ProxyProblemReporter;
+use crate::sockets::{self, Drain};
+use crate::traffic::{IngressTrafficCounters, ServicePodTrafficCounters, ServiceTrafficMetricKind};
 use backend_client::{BackendRequest, ByteCountingHttpBody, IngressBackendClient};
 use routes::IngressRoutingTable;
 
@@ -52,8 +52,21 @@ const HOP_BY_HOP: [&str; 7] =
 
 type IngressRejection = (StatusCode, &'static str);
 
+/// What the Ingress proxy reads and writes.
+#[derive(Clone)]
+pub struct Channels {
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+    /// The Ingress proxy's request counters.
+    pub requests: Arc<IngressTrafficCounters>,
+    /// The signal to stop, and the work that may finish afterwards.
+    pub drain: Drain,
+}
+
 struct IngressProxy {
-    shared: Arc<KubeProxySharedState>,
+    channels: Channels,
     routes: watch::Sender<IngressRoutingTable>,
     pods: IngressBackendClient,
     websockets: sockets::FairConcurrencyLimiter,
@@ -71,17 +84,17 @@ struct IngressClientConnection {
 
 /// Serves Ingresses on both listeners, and rebuilds the routing table when an Ingress or TLS Secret changes. Connects
 /// to pods from the address `gateway`.
-pub async fn run(shared: Arc<KubeProxySharedState>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
+pub async fn run(channels: Channels, gateway: IpAddr, http: TcpListener, https: TcpListener) {
     let proxy = Arc::new(IngressProxy {
-        shared,
+        channels,
         routes: Default::default(),
         pods: IngressBackendClient::new(gateway),
         websockets: sockets::FairConcurrencyLimiter::new(MAX_CONNECTIONS),
         client_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
         namespace_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
     });
-    let mut views = proxy.shared.view.subscribe();
-    let mut view = views.borrow().clone();
+    let mut views = proxy.channels.view.clone();
+    let mut view = views.borrow_and_update().clone();
     proxy.rebuild_routes(view.clone()).await;
     let follow = async {
         while views.changed().await.is_ok() {
@@ -95,7 +108,7 @@ pub async fn run(shared: Arc<KubeProxySharedState>, gateway: IpAddr, http: TcpLi
     let serve = |listener, secure| {
         let proxy = proxy.clone();
         sockets::serve(listener, MAX_CONNECTIONS, move |stream| {
-            proxy.shared.draining.track_future(proxy.clone().accept(stream, secure))
+            proxy.channels.drain.connections.track_future(proxy.clone().accept(stream, secure))
         })
     };
     tokio::join!(follow, serve(http, false), serve(https, true));
@@ -103,7 +116,7 @@ pub async fn run(shared: Arc<KubeProxySharedState>, gateway: IpAddr, http: TcpLi
 
 impl IngressProxy {
     async fn rebuild_routes(&self, view: ProxyClusterNetworkState) {
-        let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.shared.problems.clone());
+        let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.channels.problems.clone());
         let routes = blocking(move || {
             let routes = IngressRoutingTable::build(&view, &previous);
             for (ingress, why) in &routes.problems {
@@ -156,7 +169,7 @@ impl IngressProxy {
         builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_TIMEOUT);
         let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let stops = async {
-            self.shared.shutdown.cancelled().await;
+            self.channels.drain.shutdown.cancelled().await;
             tokio::time::sleep(DRAIN_IDLE_TIMEOUT).await;
         };
         let idles = async {
@@ -192,10 +205,10 @@ impl IngressProxy {
         let namespace = crate::tables::namespace_of(&backend.service).to_owned();
         let _client_permit = self.client_requests.try_acquire(client.address).ok_or(overloaded)?;
         let _namespace_permit = self.namespace_requests.try_acquire(namespace).ok_or(overloaded)?;
-        let view = self.shared.view.borrow().clone();
+        let view = self.channels.view.borrow().clone();
         let Some(port) = backend.port(&view) else {
             let why = format!("the backend {} is no Service with endpoints and that TCP port", backend.service);
-            self.shared.problems.report(&backend.ingress, "NotServed", why);
+            self.channels.problems.report(&backend.ingress, "NotServed", why);
             return Err((StatusCode::SERVICE_UNAVAILABLE, "the Service or its port is missing"));
         };
         // Behind any other protocol, such as h2c, a client could ask for paths that are not routed.
@@ -209,7 +222,7 @@ impl IngressProxy {
 
         let pods = usable_targets(view.targets(&backend.service, port));
         let request = BackendRequest { head, body, service: &backend.service, pods };
-        let mut response = self.pods.send(request, &self.shared.requests).await?;
+        let mut response = self.pods.send(request, &self.channels.requests).await?;
         response
             .body()
             .counters
@@ -219,7 +232,7 @@ impl IngressProxy {
         *response.version_mut() = Version::HTTP_11;
         if let Some(upgrade) = upgrade {
             self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut response), response.body().counters.clone())?;
-        } else if from_http1 && self.shared.shutdown.is_cancelled() {
+        } else if from_http1 && self.channels.drain.shutdown.is_cancelled() {
             // Closing a busy connection without notice would race with the client's next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -235,7 +248,7 @@ impl IngressProxy {
     ) -> Result<(), IngressRejection> {
         let permit =
             self.websockets.try_acquire(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
-        self.shared.draining.spawn(async move {
+        self.channels.drain.spawn("ingress-websocket", async move {
             if let Ok((client, pod)) = tokio::try_join!(client, pod)
                 && let Ok((received, sent)) =
                     tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await

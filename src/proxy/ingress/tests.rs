@@ -99,9 +99,11 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
     view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
     view.set("slice/a/web/1", Some(Item::Slice(pods)));
     view.set("ingress/a/web", ingress(1, &[("", "/web", false, "web"), ("", "/gone", false, "gone")]));
-    let shared = KubeProxySharedState::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
+    let view = watch::Sender::new(view);
+    let (problems, _) = ProxyProblemReporter::new();
+    let channels = Channels { view: view.subscribe(), problems, requests: Arc::default(), drain: Drain::default() };
     tokio::spawn(sockets::serve(backend, 100, pod));
-    tokio::spawn(run(shared.clone(), address.ip(), http, https));
+    tokio::spawn(run(channels.clone(), address.ip(), http, https));
     let send = async |http2, path: &str, (name, value): (&str, &str), body: &str| {
         let request = Request::post(format!("http://{address}{path}")).header(name, value).body(body.to_owned());
         let client = Http::builder(TokioExecutor::new()).http2_only(http2).build_http();
@@ -113,7 +115,12 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
         assert_eq!(echoed, r#"HTTP/1.1 "127.0.0.1" b"order""#);
     }
     assert_eq!(
-        shared.requests.take().values().map(|counts| counts[ServiceTrafficMetricKind::Requests as usize]).sum::<u64>(),
+        channels
+            .requests
+            .take()
+            .values()
+            .map(|counts| counts[ServiceTrafficMetricKind::Requests as usize])
+            .sum::<u64>(),
         10
     );
     for (path, status) in [("/other", 404), ("/gone", 503), ("/web/%2e%2E/other", 400)] {
@@ -141,7 +148,7 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
         .await
         .expect("sent");
     slow.read_u8().await.expect("asked to go on");
-    shared.shutdown.cancel();
+    channels.drain.shutdown.cancel();
     let mut idle = TcpStream::connect(address).await.expect("connected");
     assert!(idle.read_u8().await.is_err(), "closed");
     let mut response = String::new();

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::task::blocking;
-use rpc::link::{LocalPods, NetworkPolicyEnforcementAck};
+use rpc::link::{KubeletKubeProxyChannels, LocalPods, NetworkPolicyEnforcementAck};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -25,8 +25,8 @@ use crate::kernel::conntrack;
 use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
-use crate::ports::NodePortAvailabilityTracker;
-use crate::run::KubeProxySharedState;
+use crate::ports::{NodePortAvailabilityTracker, NodePortsByService};
+use crate::problems::ProxyProblemReporter;
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::OccupiedHostPortsAndAddresses;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
@@ -50,6 +50,37 @@ const QUARANTINE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of Services, and of NetworkPolicies, in a quarantined namespace that get an Event.
 const MAX_NOTIFIED_OBJECTS: usize = 4;
 
+/// What the rules follow, and where their results go.
+#[derive(Clone)]
+pub struct Channels {
+    /// The channels to the kubelet.
+    pub link: Arc<KubeletKubeProxyChannels>,
+    /// The current network state.
+    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    /// The state of the floating addresses, which the dataplane decides.
+    pub floating: watch::Receiver<FloatingIpState>,
+    /// Whether the rules count bytes, which the traffic meter decides.
+    pub counts_bytes: watch::Receiver<bool>,
+    /// The node ports that no other program has, for the dataplane to hold.
+    pub node_ports: watch::Sender<NodePortsByService>,
+    /// Reports problems to the log and as Events.
+    pub problems: ProxyProblemReporter,
+}
+
+impl Channels {
+    /// Returns channels that follow `view`, with no kubelet, dataplane or traffic meter behind them.
+    pub fn standalone(view: watch::Receiver<ProxyClusterNetworkState>, problems: ProxyProblemReporter) -> Self {
+        Self {
+            link: Arc::default(),
+            view,
+            floating: watch::Sender::default().subscribe(),
+            counts_bytes: watch::Sender::default().subscribe(),
+            node_ports: watch::Sender::default(),
+            problems,
+        }
+    }
+}
+
 /// The monitor's request to replace the whole table.
 #[derive(Default)]
 struct RepairRequest {
@@ -61,14 +92,13 @@ struct RepairRequest {
 /// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
 /// `syncProxyRules` loop.
 pub struct NftablesSyncer {
-    shared: Arc<KubeProxySharedState>,
+    channels: Channels,
     network: NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
     nft: NftRunner,
     /// The rules as last applied; `None` when the kernel's table may differ and must be replaced.
     rules: Option<NftablesRuleSet>,
     ports: NodePortAvailabilityTracker,
-    floating: watch::Receiver<FloatingIpState>,
     repair: Arc<RepairRequest>,
     cleanup: PendingConntrackCleanup,
     cleanup_from: Instant,
@@ -86,29 +116,31 @@ pub struct NftablesSyncer {
 impl NftablesSyncer {
     /// Creates a syncer whose first step replaces the whole table.
     pub fn new(
-        shared: Arc<KubeProxySharedState>,
+        channels: Channels,
         network: &NodeNetworkConfig,
         dataplane_ports: DataplanePorts,
         nft: NftRunner,
     ) -> Self {
-        let (ports, floating) =
-            (NodePortAvailabilityTracker::new(shared.clone(), network.node.clone()), shared.floating.subscribe());
-        let (repair, cleanup, recorded) = Default::default();
+        let ports = NodePortAvailabilityTracker::new(
+            channels.link.clone(),
+            channels.node_ports.clone(),
+            channels.problems.clone(),
+            network.node.clone(),
+        );
         let now = Instant::now();
         Self {
-            shared,
+            channels,
             network: network.clone(),
             dataplane_ports,
             nft,
             rules: None,
             ports,
-            floating,
-            repair,
-            cleanup,
+            repair: Arc::default(),
+            cleanup: PendingConntrackCleanup::default(),
             cleanup_from: now,
             pending_since: now,
             changed_at: now,
-            recorded,
+            recorded: Default::default(),
             quarantined: BTreeSet::new(),
             quarantine_ends: now,
         }
@@ -116,15 +148,15 @@ impl NftablesSyncer {
 
     /// Syncs the rules after every change, forever. Failures are reported and retried.
     pub async fn run(mut self) {
-        let (mut views, mut pods) = (self.shared.view.subscribe(), self.shared.link.pods.subscribe());
+        let mut pods = self.channels.link.pods.subscribe();
         let mut repair_from = Instant::now();
-        let mut claims = self.shared.link.port_claims.subscribe();
-        let mut published = self.shared.link.published_sandboxes.subscribe();
-        let mut counts_bytes = self.shared.counts_bytes.subscribe();
+        let mut claims = self.channels.link.port_claims.subscribe();
+        let mut published = self.channels.link.published_sandboxes.subscribe();
+
         blocking(conntrack::raise_limits).await;
         loop {
             if let Err(error) = self.step().await {
-                self.shared.problems.report("", "RulesNotApplied", error);
+                self.channels.problems.report("", "RulesNotApplied", error);
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -142,13 +174,13 @@ impl NftablesSyncer {
                     (self.rules, self.quarantined) = (None, BTreeSet::new());
                 }
                 () = std::future::ready(()), if self.rules.as_ref().is_some_and(NftablesRuleSet::has_deferred) => {}
-                _ = views.changed() => {}
+                Ok(()) = self.channels.view.changed() => {}
                 _ = pods.changed() => {}
                 _ = claims.changed() => {}
                 _ = published.changed() => {}
-                _ = counts_bytes.changed() => {}
+                Ok(()) = self.channels.counts_bytes.changed() => {}
                 () = tokio::time::sleep_until(cleanup_due), if !self.cleanup.is_empty() => {}
-                Ok(()) = self.floating.changed() => {}
+                Ok(()) = self.channels.floating.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if self.ports.needs_recheck() => {}
             }
         }
@@ -157,7 +189,7 @@ impl NftablesSyncer {
     fn report_repair(&self) {
         if self.repair.is_foreign.swap(false, Ordering::Relaxed) {
             let message = "another program changed hactl's nftables table; it is written anew";
-            self.shared.problems.report("", "RulesRepaired", message);
+            self.channels.problems.report("", "RulesRepaired", message);
             metrics::counter!("hactl_proxy_repairs_total").increment(1);
         } else {
             tracing::info!("rewriting the nftables table, because it may have changed");
@@ -174,7 +206,7 @@ impl NftablesSyncer {
             Err(error) if is_whole => error,
             other => return other,
         };
-        let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
+        let (view, pods) = (self.channels.view.borrow().clone(), self.channels.link.pods.borrow().clone());
         let inputs = NftablesRuleInputs { view, pods, taken: OccupiedHostPortsAndAddresses::default() };
         let rejected =
             crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
@@ -189,7 +221,7 @@ impl NftablesSyncer {
             for about in policies.take(MAX_NOTIFIED_OBJECTS).chain(services.take(MAX_NOTIFIED_OBJECTS)) {
                 let message = "nft rejects a rule of this namespace; its Services are not served and its policies \
                                allow nothing";
-                self.shared.problems.report(&about, "InternalError", message);
+                self.channels.problems.report(&about, "InternalError", message);
             }
         }
         (self.quarantined, self.quarantine_ends) = (rejected, Instant::now() + QUARANTINE_PERIOD);
@@ -198,13 +230,13 @@ impl NftablesSyncer {
 
     async fn apply(&mut self) -> Result<(), Error> {
         let started = Instant::now();
-        let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
+        let (view, pods) = (self.channels.view.borrow().clone(), self.channels.link.pods.borrow().clone());
         let enforced = NetworkPolicyEnforcementAck { revision: view.position.revision, pods: pods.clone() };
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }
         self.record_pods(&pods);
-        let addresses = self.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
+        let addresses = self.channels.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
         let inputs = NftablesRuleInputs {
             taken: OccupiedHostPortsAndAddresses { ports: self.ports.reconcile(&view), addresses },
             view,
@@ -222,7 +254,7 @@ impl NftablesSyncer {
                 rules
             }
         };
-        let counts_bytes = *self.shared.counts_bytes.borrow();
+        let counts_bytes = *self.channels.counts_bytes.borrow();
         let (frontends, transaction, rules) = blocking(move || {
             rules.count_bytes(counts_bytes);
             let frontends = rules.update(&inputs);
@@ -232,13 +264,13 @@ impl NftablesSyncer {
         self.cleanup.add_frontends(frontends);
         self.nft.apply(&transaction).await?;
         for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).problems) {
-            self.shared.problems.report(&about, reason, why);
+            self.channels.problems.report(&about, reason, why);
         }
         // Later, the connections of the address's new owner would be deleted too.
         if self.cleanup.has_reused_address(&enforced.pods) {
             self.clean_conntrack().await;
         }
-        publish(&self.shared.link.enforced, enforced);
+        publish(&self.channels.link.enforced, enforced);
         if !transaction.is_empty() {
             self.changed_at = started;
             metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());
@@ -256,7 +288,7 @@ impl NftablesSyncer {
     }
 
     fn record_pods(&mut self, pods: &LocalPods) {
-        let published = *self.shared.link.published_sandboxes.borrow();
+        let published = *self.channels.link.published_sandboxes.borrow();
         let (old_pods, old_published) = std::mem::replace(&mut self.recorded, (pods.clone(), published));
         self.cleanup.add_pods(&old_pods, pods);
         if published != old_published || self.rules.is_none() {
@@ -267,14 +299,14 @@ impl NftablesSyncer {
     /// Deletes stale conntrack entries. The kernel must have the current rules.
     async fn clean_conntrack(&mut self) {
         let (pending, started) = (std::mem::take(&mut self.cleanup), Instant::now());
-        let (network, view) = (self.network.clone(), self.shared.view.borrow().clone());
+        let (network, view) = (self.network.clone(), self.channels.view.borrow().clone());
         let (result, mut pending) = blocking(move || (delete_stale_flows(&pending, &network, &view), pending)).await;
         self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
         match result {
             Ok(deleted) => tracing::debug!(deleted, "deleted stale conntrack entries"),
             Err(error) => {
                 let message = format!("failed to delete stale conntrack entries: {error}");
-                self.shared.problems.report("", "RulesNotApplied", message);
+                self.channels.problems.report("", "RulesNotApplied", message);
                 pending.forget_released_addresses();
                 (self.cleanup, self.cleanup_from) = (pending, Instant::now() + RETRY_INTERVAL);
             }
@@ -284,7 +316,7 @@ impl NftablesSyncer {
     /// Returns a task that detects changes by other programs to the nftables table, the host firewall and sysctls, and
     /// triggers their repair.
     pub fn watch_for_external_changes(&self, mut monitor: NftablesMonitor) -> impl Future<Output = ()> + use<> {
-        let shared = self.shared.clone();
+        let channels = self.channels.clone();
         let repair = self.repair.clone();
         let network = self.network.clone();
         async move {
@@ -318,12 +350,12 @@ impl NftablesSyncer {
                         result = result.and(kernel::enable_forwarding(interface).await);
                     }
                     if let Err(error) = result {
-                        shared.problems.report("", "RulesNotApplied", error);
+                        channels.problems.report("", "RulesNotApplied", error);
                     }
                     tokio::time::sleep(SYSCTL_INTERVAL).await;
                 }
             };
-            tokio::join!(listen, sysctls, crate::firewall::run(&network, &firewall_changed, &shared.link.problems));
+            tokio::join!(listen, sysctls, crate::firewall::run(&network, &firewall_changed, &channels.link.problems));
         }
     }
 }

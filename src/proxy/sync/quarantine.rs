@@ -65,7 +65,7 @@ mod tests {
     use crate::bench::{isolated, service, test_network_config};
     use crate::feed::network_state::ProxyClusterNetworkState;
     use crate::problems::ProxyProblemReporter;
-    use crate::run::KubeProxySharedState;
+    use crate::sync::{Channels, NftablesSyncer};
 
     #[test]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
@@ -84,9 +84,10 @@ mod tests {
                 pods.insert(namespace.into(), pod.into());
             }
             let ((problems, mut reported), nft) = (ProxyProblemReporter::new(), NftRunner::default());
-            let shared = KubeProxySharedState::new(Default::default(), view, problems, Default::default());
-            shared.link.pods.send_replace(pods);
-            crate::sync::NftablesSyncer::new(shared, &test_network_config(), DataplanePorts::default(), nft.clone())
+            let view = tokio::sync::watch::Sender::new(view);
+            let channels = Channels::standalone(view.subscribe(), problems);
+            channels.link.pods.send_replace(pods);
+            NftablesSyncer::new(channels, &test_network_config(), DataplanePorts::default(), nft.clone())
                 .step()
                 .await?;
             assert_eq!(reported.try_recv()?.about, "policy/b/p");

@@ -129,15 +129,11 @@ async fn external_names_are_cached_loops_are_reported_and_large_responses_use_tc
         servers: vec![at.local_addr().expect("bound").to_string()],
     };
     let (problems, mut reported) = ProxyProblemReporter::new();
-    let shared = KubeProxySharedState::new(
-        Arc::default(),
-        view(vec![to(".", &server), to("corp.", &stub)]),
-        problems,
-        Default::default(),
-    );
+    let view = watch::Sender::new(view(vec![to(".", &server), to("corp.", &stub)]));
+    let dns = Server { view: view.subscribe(), problems, counters: Arc::default(), drain: Drain::default() };
     client.connect(server.local_addr().expect("bound")).await.expect("connected");
     let stream = TcpStream::connect(tcp.local_addr().expect("bound")).await.expect("connected");
-    tokio::spawn(run(shared, server, tcp));
+    tokio::spawn(dns.run(server, tcp));
     // The stub server responds only once, so the second lookup must come from the cache.
     tokio::spawn(async move {
         let mut bytes = [0; 512];
