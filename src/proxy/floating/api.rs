@@ -2,7 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::process::Stdio;
+use std::time::Duration;
 
+use base::health::Registry;
+use base::task::Tasks;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
@@ -14,50 +17,83 @@ use crate::Error;
 use crate::channels::publish;
 use crate::kernel::nft::NftRunner;
 
+/// How often the holder checks that the process that owns its table still runs.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the shutdown waits for the announcement that releases the address.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
 /// explanation.
 ///
 /// # Errors
-/// Fails if nftables rejects the forwarding rule.
+/// Fails if nftables rejects the forwarding rule, or a task ends.
 pub fn hold(
     cluster_id: &str,
     address: SocketAddrV4,
     api: SocketAddr,
-    mut ready: watch::Receiver<bool>,
+    ready: watch::Receiver<bool>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
-        let (prefix, ip) = (rpc::link::interface_prefix(cluster_id), *address.ip());
+        let prefix = rpc::link::interface_prefix(cluster_id);
         let script = script(&format!("hactl-{prefix}-api-{}", api.port()), address, api);
         NftRunner::default().run(&script).await?;
-        let (desired, state) =
-            (watch::Sender::new(DesiredFloatingIps::new()), watch::Sender::new(FloatingIpState::default()));
-        let (election, mut results) = (super::run(&prefix, desired.subscribe(), &state), state.subscribe());
-        let follow = async move {
-            let mut owner = None;
-            while !shutdown.is_cancelled() {
-                let priority = 1 + u8::from(*ready.borrow_and_update());
-                publish(&desired, [(ip, FloatingIpElectionCandidate { priority, backends_digest: 0 })].into());
-                tokio::select! {
-                    () = shutdown.cancelled() => {}
-                    Ok(()) = ready.changed() => {}
-                    _ = results.changed() => log_state(&results.borrow()),
-                }
-                if results.borrow().held.is_empty() {
-                    owner = None;
-                } else if owner.as_mut().is_none_or(|owner: &mut Child| !matches!(owner.try_wait(), Ok(None))) {
-                    owner = spawn_table_owner(&script)
-                        .await
-                        .inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip"))
-                        .ok();
-                }
-            }
-            desired.send_replace(DesiredFloatingIps::new());
+
+        let (desired, candidacies) = watch::channel(DesiredFloatingIps::new());
+        let (state, results) = watch::channel(FloatingIpState::default());
+        let holder = Holder { address, script, ready, desired, results };
+
+        // The caller reports a failure.
+        let mut tasks = Tasks::new(&shutdown, &Registry::<()>::default());
+        let election = async move { super::run(&prefix, candidacies, &state).await };
+        tasks.graceful().essential("virtual-ip-election", election);
+        tasks.graceful().essential("virtual-ip-holder", holder.run(tasks.stop_token()));
+
+        let result = tokio::select! {
+            () = shutdown.cancelled() => Ok(()),
+            failure = tasks.failed() => Err(failure.into()),
         };
-        tokio::join!(election, follow);
-        Ok(())
+        tasks.shut_down(RELEASE_TIMEOUT).await;
+        result
     })
+}
+
+/// Enters this master in the election, and forwards the address while the master holds it.
+struct Holder {
+    address: SocketAddrV4,
+    script: String,
+    ready: watch::Receiver<bool>,
+    desired: watch::Sender<DesiredFloatingIps>,
+    results: watch::Receiver<FloatingIpState>,
+}
+
+impl Holder {
+    /// Runs until `stop`. It then withdraws from the election, which releases the address and returns too.
+    async fn run(mut self, stop: CancellationToken) {
+        let mut owner: Option<Child> = None;
+        while !stop.is_cancelled() {
+            let priority = 1 + u8::from(*self.ready.borrow_and_update());
+            let candidate = FloatingIpElectionCandidate { priority, backends_digest: 0 };
+            publish(&self.desired, [(*self.address.ip(), candidate)].into());
+
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Ok(()) = self.ready.changed() => {}
+                Ok(()) = self.results.changed() => log_state(&self.results.borrow()),
+                // `Child::wait` would close the owner's input, and so end it.
+                () = tokio::time::sleep(OWNER_CHECK_INTERVAL) => {}
+            }
+
+            if self.results.borrow().held.is_empty() {
+                owner = None;
+            } else if owner.as_mut().is_none_or(|owner| !matches!(owner.try_wait(), Ok(None))) {
+                let spawned = spawn_table_owner(&self.script).await;
+                owner = spawned.inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip")).ok();
+            }
+        }
+        self.desired.send_replace(DesiredFloatingIps::new());
+    }
 }
 
 fn log_state(state: &FloatingIpState) {

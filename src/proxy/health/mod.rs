@@ -189,7 +189,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
         Err(_) if channels.link.pods.borrow().is_empty() => return Ok(()),
         Err(error) => return Err(error),
     };
-    let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge).await?;
+    let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge, &channels.link.problems).await?;
     channels.link.problems.clear(NodeProblemType::NetworkCheck);
     let checker = NetworkHealthChecker {
         channels,

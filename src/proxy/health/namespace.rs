@@ -9,13 +9,17 @@ use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd as _;
+use std::sync::Arc;
 
+use base::task::{Supervisor, Tasks};
 use nix::sched::{CloneFlags, unshare};
+use rpc::node_problems::NodeProblemRegistry;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::probes::{self, RecentPingSenders};
@@ -64,6 +68,7 @@ pub struct ConnectivityProbeNetns {
     /// The probes of other nodes that have reached this one.
     pub senders: RecentPingSenders,
     runtime: Handle,
+    responders: Tasks,
     _stop_on_drop: oneshot::Sender<()>,
 }
 
@@ -76,13 +81,16 @@ impl ConnectivityProbeNetns {
         netlink: &RtnetlinkConnection,
         network: &NodeNetworkConfig,
         bridge: PodBridge,
+        conditions: &NodeProblemRegistry,
     ) -> Result<Self, Error> {
         let (stop, stopped) = oneshot::channel();
         let (runtime, namespace) =
             spawn_thread(stopped).await.map_err(Error::context("failed to create a network namespace"))?;
-        let probe = Self { bridge, senders: RecentPingSenders::default(), runtime, _stop_on_drop: stop };
+        let responders = Tasks::new(&CancellationToken::new(), conditions);
+        let probe = Self { bridge, senders: RecentPingSenders::default(), runtime, responders, _stop_on_drop: stop };
+
         add_veth(netlink, network, bridge, &namespace).await?;
-        let configured = configure(network.clone(), probe.senders.clone());
+        let configured = configure(network.clone(), probe.senders.clone(), probe.responders.on(&probe.runtime));
         probe.run(configured).await.ok_or(Error::ProbeStopped)??;
         Ok(probe)
     }
@@ -149,7 +157,7 @@ async fn add_veth(
 }
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
-async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders) -> Result<(), Error> {
+async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders, tasks: Supervisor) -> Result<(), Error> {
     let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
     let netlink = RtnetlinkConnection::open()?;
     let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
@@ -163,7 +171,10 @@ async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders) -> Re
     let local = (Ipv4Addr::UNSPECIFIED, PROBE_PORT);
     let udp = UdpSocket::bind(local).await.map_err(Error::context("failed to open the probe's UDP port"))?;
     let tcp = TcpListener::bind(local).await.map_err(Error::context("failed to open the probe's TCP port"))?;
-    tokio::spawn(probes::respond_udp(udp, senders));
-    tokio::spawn(probes::respond_tcp(tcp));
+
+    let udp = Arc::new(udp);
+    let tcp = Arc::new(tcp);
+    tasks.restarting("proxy-probe-udp", move || probes::respond_udp(udp.clone(), senders.clone()));
+    tasks.restarting("proxy-probe-tcp", move || probes::respond_tcp(tcp.clone()));
     Ok(())
 }

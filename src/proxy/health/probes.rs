@@ -54,7 +54,7 @@ impl RecentPingSenders {
 }
 
 /// Responds to each echo request with a datagram of the same size.
-pub async fn respond_udp(socket: UdpSocket, senders: RecentPingSenders) {
+pub async fn respond_udp(socket: Arc<UdpSocket>, senders: RecentPingSenders) {
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         match socket.recv_from(&mut buffer).await {
@@ -71,7 +71,7 @@ pub async fn respond_udp(socket: UdpSocket, senders: RecentPingSenders) {
 }
 
 /// Accepts connections and closes them.
-pub async fn respond_tcp(listener: TcpListener) {
+pub async fn respond_tcp(listener: Arc<TcpListener>) {
     loop {
         if let Err(error) = listener.accept().await {
             pause_after(&error).await;
@@ -141,7 +141,7 @@ mod tests {
     async fn the_responder_echoes_requests_and_remembers_their_sender() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let (target, senders) = (socket.local_addr().expect("an address"), RecentPingSenders::default());
-        let responder = tokio::spawn(respond_udp(socket, senders.clone()));
+        let responder = tokio::spawn(respond_udp(Arc::new(socket), senders.clone()));
         assert!(echo(target, SMALL_PACKET_BYTES).await);
         assert!(echo(target, 1450).await);
         assert_eq!(senders.recent(), ["127.0.0.1"]);
