@@ -162,15 +162,8 @@ pub(crate) async fn client(builder: reqwest::ClientBuilder, ca_bundle: Option<Pa
     builder.user_agent(concat!("hactl/", env!("CARGO_PKG_VERSION"))).build().map_err(unavailable)
 }
 
-/// Formats an error and its chain of sources on one line.
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
-    Vec::from_iter(std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string))
-        .join(": ")
-        .replace('\n', " ")
-}
-
 pub(crate) fn unavailable(error: impl std::error::Error) -> CloudError {
-    CloudErrorKind::Unavailable.with_message(format_error_chain(&error))
+    CloudErrorKind::Unavailable.with_message(base::error::chain(&error).replace('\n', " "))
 }
 
 /// Classifies an HTTP status when the body has no known error code. A 404 without the provider's code may come from a

@@ -16,7 +16,7 @@ use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::error::{DataDirError, ErrorContextExt, InvalidNetworkAddressError, Result, format_error_chain};
+use crate::error::{DataDirError, ErrorContextExt, InvalidNetworkAddressError, Result};
 use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, write_private};
 use crate::settings::Settings;
 
@@ -273,7 +273,7 @@ impl HostAddressWatcher {
                 return tracing::error!("failed to watch this machine's address; restart hactl");
             };
             self = watcher;
-            let error = result.err().map(|error| format_error_chain(&error));
+            let error = result.err().map(|error| base::error::chain(&error));
             if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {
                 tracing::warn!(%error, "failed to check this machine's address; retrying");
             }

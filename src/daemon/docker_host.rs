@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use kubelet::runtime::docker::DEFAULT_HOST;
 use serde_json::Value;
 
-use crate::error::{DockerHostError, ErrorContextExt, Result, format_error_chain};
+use crate::error::{DockerHostError, ErrorContextExt, Result};
 use crate::setting;
 use crate::settings::{SettingFlags, Settings};
 
@@ -62,7 +62,7 @@ pub fn mismatch_warning(settings: &Settings) -> Option<String> {
             return None;
         }
         Ok(Some(SelectedDockerEndpoint { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
-        Err(error) => format_error_chain(&error),
+        Err(error) => base::error::chain(&error),
     };
     Some(format!(
         "{problem}, but this node keeps its pods on the engine at {used}; to move it, remove the node and create it \

@@ -3,12 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use base::error::BoxError;
+
 use crate::settings::SettingsError;
 
 /// The result of an operation on this machine's installation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error from preparing, starting, running or removing hactl on this machine.
 #[derive(Debug, thiserror::Error)]
@@ -284,21 +284,6 @@ impl<T, E: Into<BoxError>> ErrorContextExt<T> for Result<T, E> {
     }
 }
 
-/// Formats an error and its causes as one line. Skips a cause that the previous message already ends with, because some
-/// libraries repeat it.
-pub fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let (mut text, mut source) = (error.to_string(), error.source());
-    while let Some(cause) = source {
-        let message = cause.to_string();
-        if !text.ends_with(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        source = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,7 +293,7 @@ mod tests {
         let read: Result<(), _> = Err(std::io::Error::from_raw_os_error(2));
         let used = read.context("cannot read a: No such file or directory (os error 2)").context("cannot use a");
         assert_eq!(
-            format_error_chain(&used.expect_err("it failed")),
+            base::error::chain(&used.expect_err("it failed")),
             "cannot use a: cannot read a: No such file or directory (os error 2)"
         );
     }

@@ -28,6 +28,4 @@ pub mod settings;
 pub mod systemd;
 pub mod upgrade;
 
-pub use error::{
-    DataDirError, DockerHostError, Error, InvalidNetworkAddressError, Result, SystemdError, format_error_chain,
-};
+pub use error::{DataDirError, DockerHostError, Error, InvalidNetworkAddressError, Result, SystemdError};

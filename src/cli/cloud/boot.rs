@@ -102,7 +102,7 @@ impl CloudBootArgs {
             };
             match prepare::join_instance(options, cloud.as_ref()).await {
                 Ok(installation) => return Ok(installation),
-                Err(error) => eprintln!("not joined yet: {}", daemon::format_error_chain(&error)),
+                Err(error) => eprintln!("not joined yet: {}", base::error::chain(&error)),
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }

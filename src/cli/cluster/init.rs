@@ -108,7 +108,7 @@ pub async fn serve(
             Ok(true) => note(format!("settings: {}", daemon::settings::DEFAULT_CONFIG_FILE)),
             Ok(false) => {}
             // hactl runs without these files, for example where /etc is read-only.
-            Err(error) => crate::cli::output::print_warning(daemon::format_error_chain(&error)),
+            Err(error) => crate::cli::output::print_warning(base::error::chain(&error)),
         }
     }
     if systemd::is_used(foreground) {

@@ -21,7 +21,7 @@ use super::archive::BundleArchive;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::cluster::status;
-use crate::cli::output::{self, Progress, format_error_chain, pluralize};
+use crate::cli::output::{self, Progress, pluralize};
 use crate::cli::{local_dir, version};
 
 /// Timeout for the cluster's status, and for each list of objects.
@@ -102,7 +102,7 @@ impl BundleWriter {
     }
 
     fn or_record<T>(&mut self, part: &str, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.problems.insert(part.to_owned(), format_error_chain(&error))).ok()
+        result.map_err(|error| self.problems.insert(part.to_owned(), base::error::chain(error.as_ref()))).ok()
     }
 }
 

@@ -119,7 +119,7 @@ fn evaluate_status(status: Result<pb::ClusterStatusResponse>, findings: &mut Pre
     let status = match status {
         Ok(status) => status,
         Err(error) => {
-            let message = format!("the cluster's status is unknown: {}", output::format_error_chain(&error));
+            let message = format!("the cluster's status is unknown: {}", base::error::chain(error.as_ref()));
             return add(FindingStatus::Warning, message);
         }
     };

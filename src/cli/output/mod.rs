@@ -40,7 +40,7 @@ pub fn print_warning(message: impl AsRef<str>) {
 
 /// Prints `error: <error and its causes>` to stderr.
 pub fn print_error(error: &anyhow::Error) {
-    let message = printable_lines(&format_error_chain(error));
+    let message = printable_lines(&base::error::chain(error.as_ref()));
     note(format!("{} {message}", color::stderr_label("error:", console::Color::Red)));
 }
 
@@ -59,11 +59,6 @@ pub fn print_all(bytes: &[u8]) -> Result<()> {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
     }
-}
-
-/// Formats an error and its causes as one line.
-pub fn format_error_chain(error: &anyhow::Error) -> String {
-    daemon::format_error_chain(&**error)
 }
 
 #[cfg(test)]

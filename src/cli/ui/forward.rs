@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::guard;
 use super::masters::MasterSelector;
-use crate::cli::output::format_error_chain;
 
 /// Maximum size of a request body, as in the API server.
 const MAX_BODY_BYTES: usize = 3 << 20;
@@ -178,7 +177,8 @@ pub async fn send_with_failover(
                 Some(response)
             }
             Some(Err(error)) => {
-                last_failure = format!("the request to {} failed: {}", master.address, format_error_chain(&error));
+                last_failure =
+                    format!("the request to {} failed: {}", master.address, base::error::chain(error.as_ref()));
                 let transport = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
                 match transport {
                     // The credentials could not be refreshed, which another master does not change.

@@ -26,7 +26,7 @@ use tower::{BoxError, ServiceBuilder};
 
 use crate::cli::client::api;
 use crate::cli::client::credentials::{url_host_port, wrong_cluster_hint};
-use crate::cli::output::{format_error_chain, note, print_warning, printable};
+use crate::cli::output::{note, print_warning, printable};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Least time between two probes, however many requests fail.
@@ -141,7 +141,7 @@ impl MasterSelector {
     pub async fn connect(&self) -> Result<()> {
         let (address, _) = self.first_to_respond(&self.candidates(), false).await.map_err(|error| {
             let default_hint = "no master responds; check `hactl cluster status` or `hactl local status`";
-            let remedy = wrong_cluster_hint(&format_error_chain(&error)).unwrap_or(default_hint);
+            let remedy = wrong_cluster_hint(&base::error::chain(error.as_ref())).unwrap_or(default_hint);
             error.context(remedy)
         })?;
         self.select(address);

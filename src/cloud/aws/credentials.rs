@@ -15,7 +15,7 @@ use rpc::http_proxy::HttpProxyRules;
 use tokio::sync::Mutex;
 
 use crate::Result;
-use crate::api_client::{format_error_chain, unavailable};
+use crate::api_client::unavailable;
 
 /// Credentials are renewed this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(120);
@@ -54,7 +54,7 @@ impl AwsCredentialChainCache {
                 CredentialsError::CredentialsNotLoaded(_) => {
                     "set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into()
                 }
-                other => format_error_chain(&other),
+                other => base::error::chain(&other).replace('\n', " "),
             };
             CloudErrorKind::Unauthenticated.with_message(format!("failed to load AWS credentials: {why}"))
         })?;

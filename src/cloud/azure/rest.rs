@@ -15,7 +15,7 @@ use control::object::json::{items, text};
 use serde_json::Value;
 
 use super::AzureProvider;
-use crate::api_client::{self, OPERATION_TIMEOUT, classify_status, format_error_chain};
+use crate::api_client::{self, OPERATION_TIMEOUT, classify_status};
 use crate::{
     CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
     retry_transient,
@@ -108,7 +108,7 @@ async fn fetch_token() -> Result<AccessToken> {
     // The library's own client would send requests for the machine's identity to `HTTP_PROXY`.
     let client = api_client::client(api_client::with_proxy_from_env(reqwest::Client::builder()), None).await?;
     for source in credential_sources(client)
-        .map_err(|error| CloudErrorKind::Unauthenticated.with_message(format_error_chain(&error)))?
+        .map_err(|error| CloudErrorKind::Unauthenticated.with_message(base::error::chain(&error).replace('\n', " ")))?
     {
         match tokio::time::timeout(TOKEN_TIMEOUT, source.get_token(&[&format!("{PUBLIC_ENDPOINT}/.default")], None))
             .await

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::GcpProvider;
 use super::descriptor::{ENDPOINT_VARIABLE, location_defaults};
-use crate::api_client::{OPERATION_TIMEOUT, classify_status, format_error_chain};
+use crate::api_client::{OPERATION_TIMEOUT, classify_status};
 use crate::environment::CloudEnvironmentVariables;
 use crate::{
     CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
@@ -62,8 +62,10 @@ impl GcpProvider {
     /// Returns an access token from Application Default Credentials.
     async fn token(&self) -> Result<String> {
         let none = |error: &dyn std::error::Error| {
-            CloudErrorKind::Unauthenticated
-                .with_message(format!("failed to load Google Cloud credentials: {}", format_error_chain(error)))
+            CloudErrorKind::Unauthenticated.with_message(format!(
+                "failed to load Google Cloud credentials: {}",
+                base::error::chain(error).replace('\n', " ")
+            ))
         };
         let mut cached = self.credentials.lock().await;
         // Credentials that fail are not put back, so the next call looks them up again.

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use crate::installation::InstalledMachineConfig;
 use crate::preflight::doctor;
 use crate::settings::{ResolvedSettings, SettingFlags};
-use crate::{format_error_chain, systemd};
+use crate::systemd;
 pub use redact::SecretRedactor;
 
 /// Maximum size of one source, in bytes. The end of a longer one is kept.
@@ -97,7 +97,7 @@ fn sources(data_dir: &Path, running: Option<ResolvedSettings>, commit: &str, log
     sources.push(("doctor.txt", findings.map(|report| Ok(report.render(&|_, word| word))).boxed()));
     let recorded = installation.as_ref().map(|installation| installation.settings.clone()).unwrap_or_default();
     let settings = running.map_or_else(|| SettingFlags::default().resolve(&recorded), Ok);
-    let described = settings.as_ref().map_or_else(|error| format_error_chain(error) + "\n", ResolvedSettings::describe);
+    let described = settings.as_ref().map_or_else(|error| base::error::chain(error) + "\n", ResolvedSettings::describe);
     sources.push(("settings.txt", ready(described)));
 
     let log = data_dir.join(LOCAL_LOG);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rpc::link::KubeletKubeProxyChannels;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{ErrorContextExt, Result, format_error_chain};
+use crate::error::{ErrorContextExt, Result};
 
 /// Path of the file in the data directory.
 pub(crate) const FILE: &str = "proxy/report.json";
@@ -44,7 +44,7 @@ fn observe(link: &KubeletKubeProxyChannels, previous: &NodeSelfReport) -> NodeSe
         pid: std::process::id(),
         masters: masters.unwrap_or_default(),
         probe_started: is_probing.then(|| previous.probe_started.unwrap_or_else(rpc::pki::unix_now)),
-        pod_network_error: pod_network.and_then(Result::err).map(|error| format_error_chain(&*error)),
+        pod_network_error: pod_network.and_then(Result::err).map(|error| base::error::chain(&*error)),
         problems: problems
             .iter()
             .map(|(kind, problem)| (kind.condition().to_owned(), problem.message.clone()))
@@ -72,7 +72,7 @@ pub(crate) async fn keep_writing(data_dir: PathBuf, link: Arc<KubeletKubeProxyCh
         is_written = result.is_ok();
         if let Err(error) = result {
             // The node does not need the report, and reports a full or failing disk by itself.
-            tracing::debug!(error = format_error_chain(&error), "failed to save the node's report for `hactl doctor`");
+            tracing::debug!(error = base::error::chain(&error), "failed to save the node's report for `hactl doctor`");
         }
     }
 }

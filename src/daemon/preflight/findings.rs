@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use clap::ValueEnum;
 
-use crate::error::{Result, format_error_chain};
+use crate::error::Result;
 
 /// The name of a check, as shown in findings and as given to `--ignore-preflight-errors`. That flag does not accept the
 /// checks that only `hactl doctor` makes.
@@ -162,7 +162,7 @@ impl PreflightFindings {
     /// Records the error of `result`, if any, with [`Self::fatal`].
     pub(super) fn require(&mut self, check: PreflightCheck, result: Result<()>) {
         if let Err(error) = result {
-            self.fatal(check, format_error_chain(&error));
+            self.fatal(check, base::error::chain(&error));
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 use clap::{Args, FromArgMatches};
 
 use super::*;
-use crate::{format_error_chain, setting};
+use crate::setting;
 
 /// Names that existing files, units and data directories use. None of them may ever stop working.
 const ALIASES: &str = "\
@@ -112,7 +112,7 @@ fn errors_in_the_config_file_name_their_line() {
         ("console-oidc-issuer: https://id.example.com\n", "needs console-oidc-client-id"),
         ("max-pods: 1\nnode-pods: 2\n", "give different values to max-pods"),
     ] {
-        let error = format_error_chain(&resolve(text).expect_err(text));
+        let error = base::error::chain(&resolve(text).expect_err(text));
         assert!(error.contains(expected), "{text:?}: {error}");
     }
 }

@@ -22,7 +22,7 @@ use super::host::{SystemdHost, UpgradeHost};
 use super::staging::{self, Staging};
 use crate::error::{Error, ErrorContextExt};
 use crate::settings::ResolvedSettings;
-use crate::{format_error_chain, systemd};
+use crate::systemd;
 
 /// The folder of the data directory in which a master that cannot be upgraded keeps binaries for other machines.
 const DISTRIBUTION_DIR: &str = "upgrade";
@@ -35,7 +35,7 @@ const NO_UNIT: &str = "hactl does not run from its systemd unit there; upgrade i
 
 impl From<Error> for MachineError {
     fn from(error: Error) -> Self {
-        Self::failed(format_error_chain(&error))
+        Self::failed(base::error::chain(&error))
     }
 }
 
@@ -147,7 +147,7 @@ impl LocalMachineAgent {
             dataplane: link.dataplane.subscribe(),
         });
         if let Err(error) = remove_file(&agent.0.directory.file(INCOMING)) {
-            tracing::warn!(error = format_error_chain(&error), "failed to remove an incomplete binary");
+            tracing::warn!(error = base::error::chain(&error), "failed to remove an incomplete binary");
         }
         // An unreadable record is reported by `describe`.
         if agent.0.step().is_ok_and(|step| step.is_some_and(Step::is_in_progress)) {
@@ -221,7 +221,7 @@ impl AgentState {
         let binary = self.context.binary.as_ref().map_err(|error| MachineError::rejected(&error.message))?;
         if self.is_main_process.get().is_none() {
             let status =
-                self.context.host.status().map_err(|error| MachineError::unavailable(format_error_chain(&error)))?;
+                self.context.host.status().map_err(|error| MachineError::unavailable(base::error::chain(&error)))?;
             if status.pid != std::process::id() {
                 return Err(MachineError::rejected(NO_UNIT));
             }

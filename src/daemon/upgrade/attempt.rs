@@ -17,7 +17,6 @@ use super::directory::{
 use super::host::UpgradeHost;
 use super::staging::{check_checksum, not_staged};
 use crate::error::ErrorContextExt;
-use crate::format_error_chain;
 
 const MAX_UPGRADE_ID_BYTES: usize = 128;
 /// Number of ended upgrades whose delayed calls are recognized.
@@ -74,7 +73,7 @@ impl<'a> LeaderCall<'a> {
         if !directory.path().exists() {
             return Ok(None);
         }
-        let lock = directory.lock().map_err(|error| MachineError::unavailable(format_error_chain(&error)))?;
+        let lock = directory.lock().map_err(|error| MachineError::unavailable(base::error::chain(&error)))?;
         let (saved, leader) = (directory.load()?, (fence.epoch, fence.term));
         if saved.cluster_id == cluster_id && leader < saved.leader {
             let message = format!("the leader of term {} has been replaced", fence.term);

@@ -102,7 +102,7 @@ impl UpgradeHost for SystemdHost {
             let (filter, lines) = (format!("_SYSTEMD_INVOCATION_ID={}", id.trim()), format!("--lines={MAX_LOG_LINES}"));
             run("journalctl", &[&filter, &lines, "--output=cat", "--quiet", "--no-pager"], QUERY_TIMEOUT)
         });
-        log_excerpt(&log.unwrap_or_else(|error| crate::format_error_chain(&error)))
+        log_excerpt(&log.unwrap_or_else(|error| base::error::chain(&error)))
     }
 
     fn install_watchdog(&self, directory: &Path) -> Result<()> {

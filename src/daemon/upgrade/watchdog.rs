@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::directory::{Attempt, CANDIDATE, RESTORE, Step, UpgradeDirectory};
 use super::host::UpgradeHost;
 use crate::error::{ErrorContextExt, Result};
-use crate::format_error_chain;
 
 /// Time from the start of the new binary within which it must be confirmed. Together with the two stop timeouts it
 /// stays below the 2 minutes that an announced restart grants to the Node and its fencing leases.
@@ -37,7 +36,7 @@ pub(super) fn run(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
     };
     let failure = match try_new_binary(directory, host) {
         Ok(failure) => failure,
-        Err(error) => Some(format_error_chain(&error)),
+        Err(error) => Some(base::error::chain(&error)),
     };
     let late_failure = if failure.is_none() { observe_confirmed_binary(directory, host)? } else { None };
     let (overrides_confirmation, failure) = (late_failure.is_some(), failure.or(late_failure));
@@ -71,7 +70,7 @@ pub(super) fn run(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
         tracing::warn!(reason = attempt.failure, "restoring the previous binary");
         // On a full copy-on-write file system even this write fails. The missing link then stands for the step.
         if let Err(error) = directory.save(&mut record) {
-            tracing::warn!(error = format_error_chain(&error), "restoring without a record of it");
+            tracing::warn!(error = base::error::chain(&error), "restoring without a record of it");
         }
         directory.install(RESTORE, &attempt.program)?;
     }
@@ -82,7 +81,7 @@ pub(super) fn run(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
     while let Err(error) = update(directory, |current| *current = Attempt { step: Step::RolledBack, ..attempt.clone() })
     {
         if !std::mem::replace(&mut is_reported, true) {
-            tracing::warn!(error = format_error_chain(&error), "failed to record the rollback; retrying");
+            tracing::warn!(error = base::error::chain(&error), "failed to record the rollback; retrying");
         }
         host.pause();
     }

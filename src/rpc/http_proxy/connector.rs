@@ -107,9 +107,7 @@ fn https_uri(address: &str) -> io::Result<Uri> {
 }
 
 fn with_causes(error: &(dyn StdError + 'static)) -> io::Error {
-    let causes: Vec<String> =
-        std::iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect();
-    io::Error::other(causes.join(": "))
+    io::Error::other(base::error::chain(error))
 }
 
 /// Hands an open connection to one of hyper's proxy handshakes, which expect a connector.

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::cli::output::{self, StreamingTable, format_error_chain, note, print_error};
+use crate::cli::output::{self, StreamingTable, note, print_error};
 use crate::cli::workload::client::{
     KubeconfigAndNamespaceFlags, is_code, percent_encode, request, try_request, user_error,
 };
@@ -109,7 +109,7 @@ impl GetArgs {
         };
         let error = user_error(error);
         Ok(match hint {
-            Some(hint) => anyhow::anyhow!("{}; {hint}", format_error_chain(&error)),
+            Some(hint) => anyhow::anyhow!("{}; {hint}", base::error::chain(error.as_ref())),
             None => error,
         })
     }

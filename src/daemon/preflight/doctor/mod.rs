@@ -19,7 +19,7 @@ use futures::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
 use super::findings::{FindingStatus, PreflightCheck, PreflightFindings};
 use super::{host, remote};
 use crate::diagnostics::node_report::{self, NodeSelfReport};
-use crate::error::{Result, format_error_chain};
+use crate::error::Result;
 use crate::installation::InstalledMachineConfig;
 use crate::prepare::{self, MachineJoinOptions};
 use crate::settings::{ResolvedSettings, SettingFlags};
@@ -193,8 +193,8 @@ fn examine(
     let recorded = installation.as_ref().map(|installation| installation.settings.clone()).unwrap_or_default();
     let resolved = options.flags.resolve(&recorded);
     match &resolved {
-        Err(error) if is_installed.is_none() => findings.warning(PreflightCheck::Settings, format_error_chain(error)),
-        Err(error) => findings.error(PreflightCheck::Settings, format_error_chain(error)),
+        Err(error) if is_installed.is_none() => findings.warning(PreflightCheck::Settings, base::error::chain(error)),
+        Err(error) => findings.error(PreflightCheck::Settings, base::error::chain(error)),
         Ok(settings) if is_master && is_installed.is_some() => {
             findings.require(PreflightCheck::Settings, config::check_master_settings(&options.data_dir, settings));
         }
@@ -454,7 +454,7 @@ async fn masters(machine: Arc<ExaminedMachine>) -> PreflightFindings {
         let message = format!(
             "the masters do not accept this node ({}): if its Node was deleted or its certificate has expired, run \
              `hactl cluster leave --force` and join again",
-            format_error_chain(&error)
+            base::error::chain(&error)
         );
         findings.error(PreflightCheck::Reachability, message);
     }
