@@ -8,8 +8,8 @@
 //! Latency is measured from sending the write, so it includes the write itself. `after_ack` is measured from the
 //! write's response, which is the closest that a client can get to the commit time.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -22,6 +22,7 @@ use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::Progress;
 use http::Method;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -87,7 +88,7 @@ impl WatchBenchLatencyRecorder {
     fn record_arrival(&self, number: u64, sent: u64) {
         let now = self.now();
         self.arrived.fetch_add(1, Ordering::Relaxed);
-        let mut latencies = self.latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latencies = self.latencies.lock();
         load::record(&mut latencies.from_send.latencies, now.saturating_sub(sent));
         match self.acked.get(number as usize).map(|acked| acked.load(Ordering::Relaxed)) {
             Some(0) => latencies.early.push((number, now)),
@@ -187,7 +188,7 @@ impl WatchBenchArgs {
         for watcher in watchers {
             watcher.await?.context("a watch ended early")?;
         }
-        let mut latencies = recorder.latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latencies = recorder.latencies.lock();
         let mut measured = std::mem::replace(&mut latencies.from_send, LoadTestResults::new());
         for (number, arrived) in std::mem::take(&mut latencies.early) {
             let acked = recorder.acked[number as usize].load(Ordering::Relaxed);

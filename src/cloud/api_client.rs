@@ -6,10 +6,11 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use control::cloud::model::{CloudError, CloudErrorKind};
+use parking_lot::Mutex;
 use rpc::http_proxy::HttpProxyRules;
 use serde_json::Value;
 use tokio::sync::OnceCell;
@@ -58,7 +59,7 @@ impl CloudApiClient {
     }
 
     pub(crate) async fn before_request(&self) -> Result<()> {
-        let not_before = *self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
+        let not_before = *self.not_before.lock();
         tokio::time::sleep_until(not_before).await;
         if !(self.lease)() {
             return Err(CloudErrorKind::Pending.with_message("this master is not the leader"));
@@ -99,7 +100,7 @@ impl CloudApiClient {
                 .get("retry-after")
                 .and_then(|value| value.to_str().ok()?.parse().ok())
                 .map_or(pause, Duration::from_secs);
-            let mut not_before = self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut not_before = self.not_before.lock();
             *not_before = (Instant::now() + retry_after.clamp(pause, MAX_RETRY_AFTER)).max(*not_before);
         }
     }

@@ -4,9 +4,10 @@
 //! snapshot delays a heartbeat.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -130,7 +131,7 @@ impl RaftPeerClientPool {
     /// and all callers of a traffic class share the connection. Call this in the runtime that should drive the
     /// connection.
     pub fn client(&self, id: u64, address: &str, lane: RaftPeerTrafficClass) -> PeerRpcClient {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let channel = match channels.get(&(id, lane)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
@@ -156,7 +157,7 @@ impl RaftPeerClientPool {
     }
 
     fn lock_cancel_tokens(&self) -> MutexGuard<'_, BTreeMap<u64, CancellationToken>> {
-        self.cancel_tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cancel_tokens.lock()
     }
 
     fn target(&self, address: &str, name: String, severed: CancellationToken) -> GrpcChannelConfig {
@@ -198,24 +199,24 @@ impl RaftPeerClientPool {
 
     /// Records that member `id` has just sent a request or response.
     pub fn record_contact(&self, id: u64) {
-        self.last_contact.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Instant::now());
+        self.last_contact.lock().insert(id, Instant::now());
     }
 
     /// Returns the time since the last request or response from member `id`; `None` if there was none since this
     /// process started.
     pub fn since_last_contact(&self, id: u64) -> Option<Duration> {
-        let heard = self.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = self.last_contact.lock();
         heard.get(&id).map(|at| at.elapsed())
     }
 
     /// Closes all connections to a member that has left the cluster, including their open streams.
     pub fn forget(&self, id: u64) {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         channels.retain(|(member, _), _| *member != id);
         if let Some(severed) = self.lock_cancel_tokens().remove(&id) {
             severed.cancel();
         }
-        self.last_contact.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.last_contact.lock().remove(&id);
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::RwLock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -33,9 +34,9 @@ const MAX_ROUNDS: usize = 20;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 struct LocalApiForwarderBackends {
-    ports: std::sync::RwLock<Vec<u16>>,
+    ports: RwLock<Vec<u16>>,
     /// API ports of the masters that reported not ready.
-    unready: std::sync::RwLock<Vec<u16>>,
+    unready: RwLock<Vec<u16>>,
     /// Index of the master that served the last connection.
     last: AtomicUsize,
 }
@@ -79,20 +80,18 @@ fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut R
         reservations.reserve_shared(master.api);
         reservations.reserve_shared(master.peer);
     }
-    if let Ok(mut known) = masters.ports.write() {
-        *known = ports(&layout);
-    }
+    *masters.ports.write() = ports(&layout);
 }
 
 impl LocalApiForwarderBackends {
     fn new(ports: Vec<u16>) -> Self {
-        Self { ports: std::sync::RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
+        Self { ports: RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
     }
 
     /// Returns the index and port of each master, in the order in which to try them.
     fn order(&self) -> Vec<(usize, u16)> {
-        let ports = self.ports.read().map(|ports| ports.clone()).unwrap_or_default();
-        let unready = self.unready.read().map(|unready| unready.clone()).unwrap_or_default();
+        let ports = self.ports.read().clone();
+        let unready = self.unready.read().clone();
         let first = self.last.load(Ordering::Relaxed);
         let mut order: Vec<(usize, u16)> =
             (0..ports.len()).map(|step| (first + step) % ports.len()).map(|index| (index, ports[index])).collect();
@@ -106,7 +105,7 @@ async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<LocalApiForwar
     let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
-        let ports = masters.ports.read().map(|ports| ports.clone()).unwrap_or_default();
+        let ports = masters.ports.read().clone();
         let probes = ports.into_iter().map(|port| {
             let (kubeconfig, known) = (layout.kubeconfig(), clients.remove(&port));
             async move {
@@ -120,9 +119,7 @@ async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<LocalApiForwar
             clients.insert(port, client);
             unready.extend((!ready).then_some(port));
         }
-        if let Ok(mut known) = masters.unready.write() {
-            *known = unready;
-        }
+        *masters.unready.write() = unready;
     }
 }
 
@@ -191,7 +188,7 @@ mod tests {
         for (unready, expected) in
             [(vec![], [2, 3, 1]), (vec![2], [3, 1, 2]), (vec![3, 2], [1, 2, 3]), (vec![1, 2, 3], [2, 3, 1])]
         {
-            *masters.unready.write().expect("whole") = unready;
+            *masters.unready.write() = unready;
             assert_eq!(masters.order().into_iter().map(|(_, port)| port).collect::<Vec<_>>(), expected);
         }
     }

@@ -1,12 +1,13 @@
 //! Progress on stderr: one line that updates in place on a terminal, and one plain line per change elsewhere.
 
 use std::io;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use console::Term;
 use daemon::process::stderr_supports_ansi;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle, TermLike};
+use parking_lot::Mutex;
 
 use super::{note, printable};
 
@@ -105,7 +106,7 @@ impl Progress {
     /// every iteration of a loop.
     pub fn update(&self, text: impl AsRef<str>) {
         let text = printable(&console::strip_ansi_codes(text.as_ref()));
-        let mut last_text = self.last_text.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_text = self.last_text.lock();
         if *last_text == text {
             return;
         }

@@ -6,7 +6,6 @@
 //! **Invariant:** a server other than the kubeconfig's own is used only if the kubeconfig's certificate authority has
 //! issued it a master's certificate. Probes carry no token.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -17,6 +16,7 @@ use http_body_util::BodyExt;
 use hyper_util::rt::TokioExecutor;
 use kube::client::middleware::AuthLayer;
 use kube::client::{Body, ConfigExt};
+use parking_lot::{Mutex, MutexGuard};
 use rpc::dial::first_success;
 use rpc::http_proxy::HttpProxyConnector;
 use tokio::sync::Notify;
@@ -308,6 +308,6 @@ impl MasterSelector {
     }
 
     fn lock(&self) -> MutexGuard<'_, MasterSelection> {
-        self.selection.lock().unwrap_or_else(PoisonError::into_inner)
+        self.selection.lock()
     }
 }

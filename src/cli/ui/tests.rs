@@ -2,11 +2,12 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use http::{HeaderMap, Request, request};
+use parking_lot::Mutex;
 use rpc::pki::{ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -191,8 +192,8 @@ impl FakeMaster {
                     return Ok(());
                 }
             }
-            self.requests.lock().expect("a lock").push(head.to_lowercase());
-            let status = match *self.fault.lock().expect("a lock") {
+            self.requests.lock().push(head.to_lowercase());
+            let status = match *self.fault.lock() {
                 Some(MasterFault::Hangs) => continue,
                 Some(MasterFault::Dies) => return Ok(()),
                 Some(MasterFault::Unavailable) => "503 No\r\nretry-after: 1\r\ncontent-length: 0",
@@ -247,7 +248,7 @@ impl TestProxy {
     }
 
     fn fail_first(&self, fault: MasterFault) {
-        *self.masters[0].fault.lock().expect("a lock") = Some(fault);
+        *self.masters[0].fault.lock() = Some(fault);
     }
 }
 
@@ -267,7 +268,7 @@ async fn a_request_moves_to_another_master_only_if_that_is_safe() {
         let proxy = TestProxy::start(is_second_genuine).await;
         proxy.fail_first(fault);
         let (code, _) = tokio::time::timeout(LIMIT, proxy.send(method, PODS, "")).await.expect("in time");
-        let requests = proxy.masters[1].requests.lock().expect("a lock");
+        let requests = proxy.masters[1].requests.lock();
         let moved = requests.iter().filter(|head| head.contains(PODS) && head.contains("bearer secret")).count();
         assert_eq!((code.as_str(), moved), (expected, usize::from(expected == "200")), "{fault:?} {method}");
         assert!(is_second_genuine || requests.is_empty(), "{requests:?}");

@@ -6,11 +6,12 @@ use std::fs::{self, File};
 use std::io::Seek;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use kubelet::KubeletPlannedRestartNotifier;
+use parking_lot::Mutex;
 use rpc::link::{DataplaneHealth, KubeletKubeProxyChannels};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, VersionInfo};
 use rpc::pb;
@@ -61,7 +62,7 @@ impl InstalledBinary {
     }
 
     fn sha256(&self) -> Result<String, Error> {
-        let (file, known) = &mut *self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let (file, known) = &mut *self.opened.lock();
         if let Some(sha256) = known {
             return Ok(sha256.clone());
         }
@@ -76,7 +77,7 @@ impl InstalledBinary {
         if !installed.is_file() {
             return Ok(Some(format!("{path} is not a regular file; replace it with the binary itself")));
         }
-        let running = self.opened.lock().unwrap_or_else(PoisonError::into_inner).0.metadata().with_context(failed)?;
+        let running = self.opened.lock().0.metadata().with_context(failed)?;
         if (running.dev(), running.ino()) != (installed.dev(), installed.ino())
             && File::open(&self.path).and_then(staging::hash).with_context(failed)? != self.sha256()?
         {

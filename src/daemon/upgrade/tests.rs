@@ -5,11 +5,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use rpc::link::DataplaneHealth;
 use rpc::machine::{
     BinaryError, FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, MachineErrorKind,
@@ -72,7 +73,7 @@ struct FakeHost {
 
 impl FakeHost {
     fn state(&self) -> MutexGuard<'_, FakeHostState> {
-        self.state.lock().expect("not poisoned")
+        self.state.lock()
     }
 
     fn maybe_lose_power(&self) {

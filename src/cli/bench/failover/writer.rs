@@ -4,13 +4,14 @@
 //! Every tenth write creates a ConfigMap whose existence is verified at the end; the others increment a counter in one
 //! ConfigMap per writer. Each acknowledged write is recorded with the time at which its successful attempt was sent.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -69,27 +70,27 @@ impl BenchAcknowledgedWriteLog {
         let acknowledged = AcknowledgedWriteTimes { sent, acknowledged_at: Instant::now() };
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         self.measured().record_latency(acknowledged.acknowledged_at - started);
-        let mut latest = self.latest.lock().expect("no writer panics with the lock");
+        let mut latest = self.latest.lock();
         latest.push(acknowledged);
         match created {
-            Some(name) => self.created.lock().expect("as above").push(name),
-            None => self.counted.lock().expect("as above")[writer] = number,
+            Some(name) => self.created.lock().push(name),
+            None => self.counted.lock()[writer] = number,
         }
     }
 
     /// Returns the latencies and errors of all writers.
-    pub fn measured(&self) -> std::sync::MutexGuard<'_, LoadTestResults> {
-        self.measured.lock().expect("no writer panics with the lock")
+    pub fn measured(&self) -> MutexGuard<'_, LoadTestResults> {
+        self.measured.lock()
     }
 
     /// Forgets the times of earlier writes.
     pub fn forget_times(&self) {
-        self.latest.lock().expect("no writer panics with the lock").clear();
+        self.latest.lock().clear();
     }
 
     /// Returns the time of the first acknowledgement of a write that was sent after `since`.
     pub fn first_after(&self, since: Instant) -> Option<Instant> {
-        let latest = self.latest.lock().expect("no writer panics with the lock");
+        let latest = self.latest.lock();
         latest.iter().filter(|one| one.sent > since).map(|one| one.acknowledged_at).min()
     }
 
@@ -108,12 +109,12 @@ impl BenchAcknowledgedWriteLog {
             })
         };
         let mut lost = Vec::new();
-        for name in self.created.lock().expect("no writer panics with the lock").iter() {
+        for name in self.created.lock().iter() {
             if value(name).is_none() {
                 lost.push(format!("{name} is missing"));
             }
         }
-        for (writer, counted) in self.counted.lock().expect("as above").iter().enumerate() {
+        for (writer, counted) in self.counted.lock().iter().enumerate() {
             let name = self.counter(writer);
             let stored = value(&name).unwrap_or(0);
             if stored < *counted {

@@ -1,10 +1,11 @@
 //! Pipelines many benchmark requests on one gRPC stream, so that no request waits for the response to another.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use rpc::pb::bench_client::BenchClient;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
@@ -47,7 +48,7 @@ impl BenchGrpcStream {
     pub async fn request(&self, ask: Ask) -> Result<Answer> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (done, response) = oneshot::channel();
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(id, done);
+        self.waiting.lock().insert(id, done);
         // If the stream has ended, all waiters are dropped, which the receive below reports.
         let _ = self.requests.send(BenchRequest { id, ask: Some(ask) }).await;
         match response.await.context("the master ended the stream")? {
@@ -59,11 +60,11 @@ impl BenchGrpcStream {
 
 async fn receive(mut responses: Streaming<BenchResponse>, waiting: PendingResponses) {
     while let Ok(Some(BenchResponse { id, answer: Some(response) })) = responses.message().await {
-        let waiter = waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let waiter = waiting.lock().remove(&id);
         if let Some(waiter) = waiter {
             // The caller may have timed out.
             let _ = waiter.send(response);
         }
     }
-    waiting.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    waiting.lock().clear();
 }

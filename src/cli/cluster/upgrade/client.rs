@@ -1,11 +1,11 @@
 //! The calls of `hactl cluster upgrade`. Each is repeated on another master if its master restarts or has no leader.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rpc::client::MasterFailoverClient;
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
@@ -123,13 +123,13 @@ impl UpgradeClient {
         let line = Mutex::new(ProgressLine::start(format!("Uploading {}", binary.name)));
         let size = mebibytes(binary.build.size_bytes);
         let show = |sent: u64| {
-            let mut line = line.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut line = line.lock();
             line.update_on_terminal(&format!("{} of {size}", mebibytes(sent)));
         };
         let attempt = |stub: Stub| upload_once(stub, binary, &show).boxed();
         let uploaded = self.call(UPLOAD_TIMEOUT, RETRY_PERIOD, &attempt).await.map_err(explain);
         uploaded.with_context(|| format!("cannot upload {}, and nothing was changed", binary.name))?;
-        line.into_inner().unwrap_or_else(PoisonError::into_inner).done(&size);
+        line.into_inner().done(&size);
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl UpgradeClient {
     }
 
     async fn connect(&self) -> Result<Channel, Status> {
-        let kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let kept = self.channel.lock().clone();
         if let Some(channel) = kept {
             return Ok(channel);
         }
@@ -193,12 +193,12 @@ impl UpgradeClient {
             let code = if message.contains("UnknownIssuer") { Code::FailedPrecondition } else { Code::Unavailable };
             Status::new(code, message)
         })?;
-        *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = Some(channel.clone());
+        *self.channel.lock() = Some(channel.clone());
         Ok(channel)
     }
 
     fn fail_over(&self) {
-        if self.channel.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+        if self.channel.lock().take().is_some() {
             self.masters.fail_over();
         }
     }
