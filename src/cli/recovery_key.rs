@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{self, ADMIN_KUBECONFIG};
+use daemon::installation::ADMIN_KUBECONFIG;
 use master::snapshot::SnapshotRecoveryKey;
 use rpc::pb;
 
@@ -134,7 +134,7 @@ fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
         std::fs::hard_link(file, &previous)?;
         let owner = std::fs::metadata(file)?;
         chown(temp_file, Some(owner.uid()), Some(owner.gid()))?;
-        std::fs::rename(temp_file, file)
+        base::fs::rename(temp_file, file)
     };
     moved().with_context(|| {
         format!("the new recovery key is in {} and cannot take the place of {}", temp_file.display(), file.display())
@@ -183,7 +183,7 @@ pub fn write(file: &Path, key: &SnapshotRecoveryKey) -> Result<()> {
     if file.exists() {
         bail!("{} exists; a recovery key is not overwritten, give another file", file.display());
     }
-    Ok(installation::write_private(file, key.file().as_bytes())?)
+    base::fs::replace(file, key.file().as_bytes(), 0o600).with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// The `--recovery-key-file` flag of the commands that need the private recovery key.

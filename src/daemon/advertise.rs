@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::error::{DataDirError, ErrorContextExt, InvalidNetworkAddressError, Result};
-use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, write_private};
+use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
 use crate::settings::Settings;
 
 /// The file in the data dir that holds the [`AdvertisedAddressRecord`].
@@ -156,10 +156,9 @@ impl AdvertisedAddressRecord {
     }
 
     fn save(&self, data_dir: &Path) -> Result<()> {
-        write_private(
-            &data_dir.join(RECORD_FILE),
-            &serde_json::to_vec_pretty(self).context("cannot encode address.json")?,
-        )
+        let path = data_dir.join(RECORD_FILE);
+        let json = serde_json::to_vec_pretty(self).context("cannot encode address.json")?;
+        base::fs::replace(&path, json, 0o600).with_context(|| format!("cannot write {}", path.display()))
     }
 }
 
@@ -187,7 +186,8 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
     match std::fs::read_to_string(&kubeconfig) {
         Ok(text) => {
             let [previous, current] = [&previous, &api].map(|address| format!("\"https://{address}\""));
-            write_private(&kubeconfig, text.replace(&previous, &current).as_bytes())?;
+            base::fs::replace(&kubeconfig, text.replace(&previous, &current), 0o600)
+                .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("failed to read {}", kubeconfig.display())),

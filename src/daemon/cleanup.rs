@@ -8,6 +8,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use base::fs::TEMPORARY_PREFIX;
+
 use crate::error::{DataDirError, ErrorContextExt, Result};
 
 /// Directories that hold private keys. They are removed first, and also where they are symbolic links.
@@ -114,10 +116,10 @@ impl std::fmt::Display for PathsKeptByCleanup {
 
 /// Returns the position of a data directory entry in the removal order, or `None` if hactl does not create the entry.
 fn removal_order(name: &str) -> Option<usize> {
-    if name.starts_with("replaced-") || name.starts_with(".bench-") {
+    if name.starts_with("replaced-") || name.starts_with(".bench-") || name.starts_with(TEMPORARY_PREFIX) {
         return Some(0);
     }
-    // Files are written under a temporary name, which ends in `.new` in place of or after the extension.
+    // Older versions wrote files under a temporary name that ends in `.new` in place of or after the extension.
     let temporary = name.strip_suffix(".new");
     KEY_DIRECTORIES.iter().chain(&OTHER_ENTRIES).position(|known| {
         name == *known || temporary.is_some_and(|stem| stem == *known || known.split('.').next() == Some(stem))
@@ -179,6 +181,12 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
             let files = [data_dir.join(file), data_dir.join(format!("{file}.new"))];
             files.iter().filter(|file| !file.is_dir()).try_for_each(|file| remove(file))?;
         }
+        // A crash may have left a key under a temporary name.
+        for file in children(&path)? {
+            if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(TEMPORARY_PREFIX)) {
+                remove(&file)?;
+            }
+        }
         remove(&path)?;
         return Ok(Some(target));
     }
@@ -222,7 +230,7 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKept
     kept.others.extend(Some(data_dir.join(SECCOMP_PROFILES)).filter(|profiles| profiles.exists()));
     if !unknown.is_empty() {
         let marker = data_dir.join(FORMER_DATA_DIR_MARKER);
-        fs::write(&marker, "").with_context(|| format!("cannot write {}", marker.display()))?;
+        base::fs::replace(&marker, "", 0o644).with_context(|| format!("cannot write {}", marker.display()))?;
     }
     kept.others.extend(unknown.iter().map(|name| data_dir.join(name)));
     remove_if_empty(data_dir)?;
@@ -288,6 +296,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("dir");
         let [real, link, keys] = ["real", "link", "keys"].map(|name| temp_dir.path().join(name));
         write(&real, &["hactl.json", "hactl.new", "kubelet/key", "replaced-2/pki/seal.key", "admin.kubeconfig.new"]);
+        write(&real, &[".hactl-partial-abc123"]);
         write(&real, &["volumes/pvc-1/orders", "backups/all.snapshot", "lost+found/1"]);
         write(&keys, &["seal.key", "website.key"]);
         symlink(&real, &link).expect("link");

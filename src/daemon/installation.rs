@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::Flock;
@@ -112,7 +110,9 @@ impl InstalledMachineConfig {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<()> {
-        write_private(&data_dir.join(FILE), &serde_json::to_vec_pretty(self).context("cannot encode hactl.json")?)
+        let path = data_dir.join(FILE);
+        let json = serde_json::to_vec_pretty(self).context("cannot encode hactl.json")?;
+        base::fs::replace(&path, json, 0o600).with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Resolves this machine's settings for a command that has no flags for settings.
@@ -142,11 +142,7 @@ impl DataDirSetupGuard {
     pub fn begin(dir: &Path) -> Result<Self> {
         InstalledMachineConfig::reject_existing(dir)?;
         let created = !dir.exists();
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir)
-            .with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
+        base::fs::create_dirs(dir, 0o700).with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
         let lock = lock::lock_data_dir(dir)?;
         let (leftovers, unknown) = (leftovers(dir)?, cleanup::list_entries(dir)?.unknown);
         let unexpected = (unknown.first().filter(|_| !dir.join(cleanup::FORMER_DATA_DIR_MARKER).exists()))
@@ -158,7 +154,7 @@ impl DataDirSetupGuard {
             cleanup::remove_entry(dir, &name).context("cannot clean up after an interrupted command")?;
         }
         let started =
-            File::create(dir.join(DRAFT_MARKER)).and_then(|mark| mark.sync_all()).and_then(|()| sync_dir(dir));
+            File::create(dir.join(DRAFT_MARKER)).and_then(|mark| mark.sync_all()).and_then(|()| base::fs::sync(dir));
         started.with_context(|| format!("cannot write to {}; are you root?", dir.display()))?;
         Ok(Self { _lock: lock, dir: dir.to_owned(), created, committed: false })
     }
@@ -213,10 +209,6 @@ fn leftovers(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 /// Returns the join nonce stored in `dir`, and generates it first if there is none.
 ///
 /// # Errors
@@ -229,24 +221,8 @@ pub fn load_or_create_nonce(dir: &Path) -> Result<String> {
         return Ok(text);
     }
     let fresh = rpc::pki::encryption::FileEncryptionKey::generate().context("cannot generate a join nonce")?.to_hex();
-    write_private(&path, fresh.as_bytes())?;
+    base::fs::replace(&path, &fresh, 0o600).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(fresh)
-}
-
-/// Atomically writes a file that only its owner can read.
-///
-/// # Errors
-/// Fails if the file cannot be written.
-pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
-    let pending = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        let mut file =
-            std::fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&pending)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&pending, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -137,7 +137,9 @@ impl ApiBenchArgs {
         if let Some(path) = &self.json {
             bench.json_results.insert("aims".into(), json!(rows));
             let text = serde_json::to_string_pretty(&Value::Object(bench.json_results))?;
-            std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
+            #[expect(clippy::disallowed_methods, reason = "the path may be a link, a pipe or /dev/stdout")]
+            let written = std::fs::write(path, text + "\n");
+            written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         cleared
     }

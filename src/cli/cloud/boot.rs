@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use daemon::installation::{DEFAULT_DATA_DIR, InstalledMachineConfig};
 use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::{ResolvedSettings, SettingFlags};
@@ -66,7 +66,8 @@ impl CloudBootArgs {
                 pki::unix_now(),
             )?;
             let sealed = rpc::join::sign_founder_certificate(&self.token, &certificate, &issuers.bundles())?;
-            pki::files::write_private(&data_dir.join(rpc::join::FOUNDER_FILE), sealed.as_bytes())?;
+            let path = data_dir.join(rpc::join::FOUNDER_FILE);
+            base::fs::replace(&path, sealed, 0o600).with_context(|| format!("cannot write {}", path.display()))?;
         }
         init::serve(data_dir, &installation, false, &self.flags, async { Ok(()) }).await
     }

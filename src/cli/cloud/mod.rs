@@ -152,7 +152,7 @@ impl CloudDownArgs {
             // cluster.
             let (dir, kept) =
                 (self.cluster.dir()?, self.cluster.dir()?.with_file_name(format!("{}.removed", cloud.cluster)));
-            std::fs::rename(&dir, &kept).with_context(|| format!("cannot move {}", dir.display()))?;
+            base::fs::rename(&dir, &kept).with_context(|| format!("cannot move {}", dir.display()))?;
             note(format!("Its keys are kept in {}.", kept.display()));
         }
         Ok(())

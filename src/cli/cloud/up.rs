@@ -14,7 +14,7 @@ use control::cloud::model::{API_PORT, CloudAssignedAttributes, CloudErrorKind, C
 use control::cloud::spec::{CloudClusterSpec, CloudInitInstallFiles, MasterGroupSpec, NodeGroupSpec};
 use control::cloud::{CloudSettings, boot, masters};
 use ipnet::Ipv4Net;
-use rpc::pki::{CertifiedKeyPem, files, kubeconfig};
+use rpc::pki::{CertifiedKeyPem, kubeconfig};
 use serde::{Deserialize, Serialize};
 
 use super::target::{CloudClusterFlags, REQUEST_TIMEOUT, STEP_TIMEOUT, connect, print_inventory};
@@ -229,7 +229,9 @@ impl CloudUpArgs {
     pub async fn run(self) -> Result<()> {
         let (saved, dir) = (self.load_or_build().await?, self.cluster.dir()?);
         std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        files::write_private(&dir.join(FILE), &serde_json::to_vec_pretty(&saved)?)?;
+        let path = dir.join(FILE);
+        base::fs::replace(&path, serde_json::to_vec_pretty(&saved)?, 0o600)
+            .with_context(|| format!("cannot write {}", path.display()))?;
         let next_steps = || {
             format!(
                 "the cluster is incomplete (`hactl cloud up --name {0}` resumes, `hactl cloud down --name {0}` \

@@ -14,7 +14,9 @@ use crate::cli::local_dir::{self, SPEC_FILE};
 /// Whether hactl creates a file of this name in the directory of a local cluster, beside the machines' data dirs.
 pub fn is_cluster_file(name: &str) -> bool {
     let name = name.strip_suffix(".new").unwrap_or(name);
-    [SPEC_FILE, ".local.json", ".lock", "admin.kubeconfig"].contains(&name) || is_recovery_key(name)
+    [SPEC_FILE, ".local.json", ".lock", "admin.kubeconfig"].contains(&name)
+        || is_recovery_key(name)
+        || name.starts_with(base::fs::TEMPORARY_PREFIX)
 }
 
 /// Whether a file of this name in the directory of a local cluster holds its recovery key, or an earlier one.
@@ -130,10 +132,7 @@ impl LocalClusterLayout {
     fn save(&self) -> Result<()> {
         let text = serde_json::to_vec_pretty(&self.spec)?;
         let path = self.dir.join(SPEC_FILE);
-        let temp_path = self.dir.join(".local.json");
-        std::fs::write(&temp_path, text)
-            .and_then(|()| std::fs::rename(&temp_path, &path))
-            .with_context(|| format!("cannot write {}", path.display()))
+        base::fs::replace(&path, text, 0o644).with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Returns the data directory of the machine with this name.

@@ -48,6 +48,10 @@ impl BackgroundProcess {
 
     /// Starts the current executable with `arguments` in the background, unless the process already runs. Returns the
     /// PID.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the child outlives this program, and its record need not outlive a boot"
+    )]
     pub fn start(&self, arguments: &[&std::ffi::OsStr]) -> Result<i32> {
         if let Some(pid) = self.pid() {
             return Ok(pid);

@@ -157,7 +157,7 @@ fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
     if key.ends_with("recovery.key") {
         let now = master::snapshot::compact_time(pki::unix_now());
         let renamed = key.with_file_name(format!("recovery-until-{now}-deleted.key"));
-        std::fs::rename(&key, &renamed).with_context(|| format!("cannot move {}", key.display()))?;
+        base::fs::rename(&key, &renamed).with_context(|| format!("cannot move {}", key.display()))?;
         key = renamed;
     }
     println!("kept the recovery key {}: if a kept file is a snapshot, it needs this key", key.display());

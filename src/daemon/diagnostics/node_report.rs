@@ -54,8 +54,7 @@ fn observe(link: &KubeletKubeProxyChannels, previous: &NodeSelfReport) -> NodeSe
 
 async fn write(path: PathBuf, report: &NodeSelfReport) -> Result<()> {
     let json = serde_json::to_vec(report).context("cannot encode it")?;
-    let written = tokio::task::spawn_blocking(move || rpc::pki::files::write_private(&path, &json)).await;
-    written.context("the task failed")?.context("cannot write it")
+    base::task::blocking(move || base::fs::replace_private(&path, json)).await.context("cannot write it")
 }
 
 /// Writes the report whenever it changes. Never returns.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::error::{ErrorContextExt, Result, SystemdError};
-use crate::installation::{InstalledMachineConfig, write_private};
+use crate::installation::InstalledMachineConfig;
 use crate::settings::{SettingFlags, Settings};
 
 /// Path of the systemd unit's `EnvironmentFile`.
@@ -36,7 +36,8 @@ pub fn write(installation: &InstalledMachineConfig, flags: &SettingFlags) -> Res
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {FILE}"))?,
     };
-    write_private(Path::new(FILE), merge(&existing, &selected)?.as_bytes())?;
+    let text = merge(&existing, &selected)?;
+    base::fs::replace(Path::new(FILE), text, 0o600).with_context(|| format!("cannot write {FILE}"))?;
     Ok(selected.into_keys().collect())
 }
 

@@ -8,6 +8,8 @@ use std::process::Command;
 use crate::error::{ErrorContextExt, Result, SystemdError};
 
 const TEMPLATE: &str = include_str!("../../../deploy/hactl.service");
+pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
+const WANTS_DIR: &str = "/etc/systemd/system/multi-user.target.wants";
 const UNIT: &str = "/etc/systemd/system/hactl.service";
 /// The path to which `init` and `join` copy the binary, unless they run as [`PACKAGED_PROGRAM`].
 const PROGRAM: &str = "/usr/local/bin/hactl";
@@ -92,24 +94,36 @@ pub fn install(data_dir: &Path) -> Result<()> {
     let current = std::env::current_exe().context("cannot find the path of this program")?;
     let program = program_for(&current);
     if current != Path::new(program) {
-        // Copy and rename, because a running binary cannot be overwritten.
-        let temp_path = format!("{PROGRAM}.new");
-        std::fs::copy(&current, &temp_path)
-            .and_then(|_| std::fs::File::open(&temp_path)?.sync_all())
-            .and_then(|()| std::fs::rename(&temp_path, PROGRAM))
-            // The error of the copy is the one to report.
-            .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
+        copy_program(&current)
             .with_context(|| format!("cannot install {PROGRAM}; are you root? (--foreground needs no installation)"))?;
     }
+
     let unit = render(program, data_dir)?;
-    std::fs::write(UNIT, unit).with_context(|| format!("cannot write {UNIT}; are you root?"))?;
-    std::fs::create_dir_all(LOGIND_DIR)
-        .and_then(|()| std::fs::write(Path::new(LOGIND_DIR).join(LOGIND.0), LOGIND.1))
+    base::fs::replace(Path::new(UNIT), unit, 0o644).with_context(|| format!("cannot write {UNIT}; are you root?"))?;
+    base::fs::create_dirs(Path::new(LOGIND_DIR), 0o755)
+        .and_then(|()| base::fs::replace(&Path::new(LOGIND_DIR).join(LOGIND.0), LOGIND.1, 0o644))
         .with_context(|| format!("cannot write to {LOGIND_DIR}"))?;
+
     // Make logind reload its configuration. The error is ignored because logind may not be running.
     let _ = systemctl(&["kill", "--signal=HUP", "systemd-logind.service"]);
     systemctl(&["daemon-reload"])?;
-    systemctl(&["enable", "--now", "hactl.service"])
+    systemctl(&["enable", "--now", "hactl.service"])?;
+    sync_enabled_units()
+}
+
+/// Replaces [`PROGRAM`], which may be running, with a copy of `source`.
+fn copy_program(source: &Path) -> std::io::Result<()> {
+    let mut copy = base::fs::Replacement::create(Path::new(PROGRAM), 0o755)?;
+    std::io::copy(&mut std::fs::File::open(source)?, &mut copy)?;
+    copy.commit()
+}
+
+/// Makes the links that `systemctl enable` has created durable.
+pub(crate) fn sync_enabled_units() -> Result<()> {
+    for dir in [UNIT_DIR, WANTS_DIR] {
+        base::fs::sync(Path::new(dir)).with_context(|| format!("cannot sync {dir}"))?;
+    }
+    Ok(())
 }
 
 /// Returns the path of the binary that the unit of this data directory runs, or `None` if it has no unit.

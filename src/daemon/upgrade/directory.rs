@@ -18,7 +18,7 @@
 //! All functions block. **Invariant:** different versions of hactl share these files, so their format is append-only.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -33,7 +33,6 @@ pub(super) const CANDIDATE: &str = "candidate";
 pub(super) const PREVIOUS: &str = "previous";
 pub(super) const RESTORE: &str = "restore";
 pub(super) const STATE: &str = "state";
-const STATE_DRAFT: &str = "state.new";
 const STAGED_PREFIX: &str = "staged-";
 /// Size of one slot of the state file, in bytes. The limits on IDs and log lines keep a record below it.
 const SLOT_BYTES: usize = 32 << 10;
@@ -159,10 +158,13 @@ impl UpgradeDirectory {
 
     /// Renames the link `name` to the installed path, unless that has happened already.
     pub fn install(&self, name: &str, program: &Path) -> Result<()> {
-        let renamed = unless_missing(fs::rename(self.file(name), program));
-        renamed.with_context(|| format!("cannot replace {}", program.display()))?;
-        sync(self.parent())?;
-        sync(&self.0)
+        let renamed = unless_missing(base::fs::rename(&self.file(name), program));
+        if renamed.with_context(|| format!("cannot replace {}", program.display()))?.is_none() {
+            // The process that renamed the link may have ended before its syncs.
+            sync(self.parent())?;
+            sync(&self.0)?;
+        }
+        Ok(())
     }
 
     /// Takes the lock that every change of the record needs. Dropping the file releases it.
@@ -214,11 +216,7 @@ impl UpgradeDirectory {
                 file.write_all_at(&slot, next.sequence % 2 * SLOT_BYTES as u64)?;
                 return file.sync_data();
             }
-            let mut draft = File::create(self.file(STATE_DRAFT))?;
-            draft.write_all(&slot.repeat(2))?;
-            draft.sync_all()?;
-            fs::rename(self.file(STATE_DRAFT), &path)?;
-            File::open(&self.0)?.sync_all()
+            base::fs::replace(&path, slot.repeat(2), 0o600)
         };
         write().with_context(|| format!("cannot write {}", path.display()))?;
         *record = next;
@@ -245,5 +243,5 @@ pub(super) fn remove_file(path: &Path) -> Result<()> {
 
 /// Writes a file, or the entries of a directory, to disk.
 pub(super) fn sync(path: &Path) -> Result<()> {
-    File::open(path).and_then(|file| file.sync_all()).with_context(|| format!("cannot sync {}", path.display()))
+    base::fs::sync(path).with_context(|| format!("cannot sync {}", path.display()))
 }

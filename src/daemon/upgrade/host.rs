@@ -11,14 +11,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rpc::machine::{BinaryError, VersionInfo};
 
-use super::directory::{remove_file, sync};
+use super::directory::remove_file;
 use crate::error::{ErrorContextExt, Result, SystemdError};
+use crate::systemd::{self, UNIT_DIR};
 
 const SERVICE: &str = "hactl.service";
 const WATCHDOG: &str = "hactl-upgrade.service";
 const WATCHDOG_TEMPLATE: &str = include_str!("../../../deploy/hactl-upgrade.service");
-const UNIT_DIR: &str = "/etc/systemd/system";
-const WANTS_DIR: &str = "/etc/systemd/system/multi-user.target.wants";
 /// The watchdog's poll interval. It is below the unit's `RestartSec`, during which systemd reports how hactl exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for `systemctl`. It exceeds the unit's `TimeoutStopSec`.
@@ -106,15 +105,11 @@ impl UpgradeHost for SystemdHost {
     }
 
     fn install_watchdog(&self, directory: &Path) -> Result<()> {
-        let (unit, draft) = (Path::new(UNIT_DIR).join(WATCHDOG), Path::new(UNIT_DIR).join(".hactl-upgrade.new"));
-        std::fs::write(&draft, render_watchdog(directory))
-            .and_then(|()| std::fs::File::open(&draft)?.sync_all())
-            .and_then(|()| std::fs::rename(&draft, &unit))
-            .inspect_err(|_| drop(std::fs::remove_file(&draft)))
+        let unit = Path::new(UNIT_DIR).join(WATCHDOG);
+        base::fs::replace(&unit, render_watchdog(directory), 0o644)
             .with_context(|| format!("cannot write {}", unit.display()))?;
         systemctl(&["enable", WATCHDOG])?;
-        sync(Path::new(UNIT_DIR))?;
-        sync(Path::new(WANTS_DIR))
+        systemd::sync_enabled_units()
     }
 
     fn start_watchdog(&self, replace: bool) -> Result<()> {

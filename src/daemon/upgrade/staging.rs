@@ -83,8 +83,8 @@ impl Staging<'_> {
                     remove_file(&directory.staged_file(oldest))?;
                 }
                 directory.allocate_record()?;
-                fs::rename(&incoming, &staged).with_context(|| format!("cannot create {}", staged.display()))?;
-                Ok(sync(directory.path())?)
+                base::fs::rename(&incoming, &staged).with_context(|| format!("cannot create {}", staged.display()))?;
+                Ok(())
             })
             .await?;
             Ok::<_, MachineError>(verified)

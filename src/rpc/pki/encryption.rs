@@ -44,7 +44,8 @@ impl FileEncryptionKey {
             Ok(text) => Self::parse(&text).map_err(|cause| PkiError::malformed(path.display().to_string(), cause)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 let key = Self::generate()?;
-                super::files::write_private(path, key.to_hex().as_bytes())?;
+                base::fs::replace_private(path, key.to_hex())
+                    .map_err(|source| PkiError::File { path: path.to_owned(), source })?;
                 Ok(key)
             }
             Err(cause) => Err(PkiError::malformed(path.display().to_string(), cause)),

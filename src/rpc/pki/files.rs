@@ -12,8 +12,6 @@
 //! Every file is written atomically (new file, sync, rename) with mode 0600.
 
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::encryption::FileEncryptionKey;
@@ -232,7 +230,8 @@ impl PkiDir {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), PkiError> {
-        write_private(&self.0.join(name), bytes)
+        let path = self.0.join(name);
+        base::fs::replace_private(&path, bytes).map_err(|source| PkiError::File { path, source })
     }
 }
 
@@ -241,17 +240,5 @@ impl PkiDir {
 /// # Errors
 /// Fails if the directory or the file cannot be written.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
-    let file_error = |source| PkiError::File { path: path.to_owned(), source };
-    let dir = path.parent().unwrap_or(Path::new("."));
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error)?;
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
-    // A leftover of a crash may have another mode.
-    let _ = fs::remove_file(&temporary);
-    let mut file =
-        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary).map_err(file_error)?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(file_error)?;
-    fs::rename(&temporary, path).map_err(file_error)?;
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(file_error)
+    base::fs::replace_private(path, bytes).map_err(|source| PkiError::File { path: path.to_owned(), source })
 }

@@ -149,5 +149,6 @@ pub fn write(
     credential: &CertifiedKeyPem,
     bundles: &CaBundles,
 ) -> Result<(), PkiError> {
-    super::files::write_private(path, render(user, servers, credential, bundles).as_bytes())
+    base::fs::replace_private(path, render(user, servers, credential, bundles))
+        .map_err(|source| PkiError::File { path: path.to_owned(), source })
 }

@@ -389,7 +389,7 @@ pub(crate) fn move_aside(data_dir: &Path, aside_name: &str, entries: &[&str]) ->
                 .with_context(|| format!("cannot remove {}", from.display()))?;
             continue;
         }
-        std::fs::rename(&from, &to).with_context(|| format!("cannot move {} aside", from.display()))?;
+        base::fs::rename(&from, &to).with_context(|| format!("cannot move {} aside", from.display()))?;
         moved = true;
     }
     Ok((moved || aside.exists()).then_some(aside))

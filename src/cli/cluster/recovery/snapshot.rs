@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::{
-    self, ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
+    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
 };
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
@@ -105,9 +105,7 @@ impl SnapshotSaveArgs {
         if file.exists() {
             bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
         }
-        std::fs::rename(&pending.0, &file)
-            .and_then(|()| File::open(&dir)?.sync_all())
-            .with_context(|| format!("cannot write {}", file.display()))?;
+        base::fs::rename(&pending.0, &file).with_context(|| format!("cannot write {}", file.display()))?;
         if self.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&to_json(&file, &header, sums))?);
         } else {
@@ -558,8 +556,8 @@ impl InPlaceSnapshotRestore {
         lock::stop_daemon(data_dir).await?;
         let lock = lock::lock_data_dir(data_dir)?;
         progress.done("stopped");
-        installation::write_private(&data_dir.join(cleanup::RESTORE_MARKER), b"")?;
-        File::open(data_dir)?.sync_all()?;
+        let marker = data_dir.join(cleanup::RESTORE_MARKER);
+        base::fs::replace(&marker, "", 0o600).with_context(|| format!("cannot write {}", marker.display()))?;
         // The restore takes the place of an interrupted recovery too.
         let entries = [&replace::DATABASE_ENTRIES[..], &DATABASE_KEYS, &["recovery.json"]].concat();
         let aside = replace::move_aside(data_dir, &replace::aside_name(current), &entries)?;

@@ -252,7 +252,7 @@ async fn renew_by_masters(access: &KubeconfigFlags, only_user: bool) -> Result<p
     let credential = CertifiedKeyPem { certificate_pem: response.certificate_pem.clone(), key_pem };
     let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let renewed = kubeconfig::renewed(&text, &credential, &response.client_issuer_pem)?;
-    rpc::pki::files::write_private(&path, renewed.as_bytes())?;
+    base::fs::replace(&path, renewed, 0o600).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(response)
 }
 

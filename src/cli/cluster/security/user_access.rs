@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use base::fs::Replacement;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use daemon::installation::InstalledMachineConfig;
@@ -124,9 +125,9 @@ impl UserAccessFlags {
         let expires = jiff::Timestamp::from_second(expires)?;
         let text = wanted.render(&url, &credential, ca_pem)?;
         let cannot_write = || format!("cannot write {}", output.display());
-        file.write_all(text.as_bytes()).and_then(|()| file.as_file().sync_all()).with_context(cannot_write)?;
+        file.write_all(text.as_bytes()).and_then(|()| file.file().sync_all()).with_context(cannot_write)?;
         wanted.replace_binding(&client, wanted.binding(role_kind, &group, expires), cluster_time).await?;
-        file.persist(&output).with_context(cannot_write)?;
+        file.commit().with_context(cannot_write)?;
 
         let (user, role) = (wanted.user, wanted.role);
         let (scope, revoke) = match wanted.namespace {
@@ -267,15 +268,14 @@ fn bindings_path(namespace: Option<&str>) -> String {
 }
 
 /// Creates the file, with mode 0600, that will replace `output`. `in_use` is the administrator's own kubeconfig.
-fn create_pending_file(output: &Path, in_use: &Path) -> Result<tempfile::NamedTempFile> {
+fn create_pending_file(output: &Path, in_use: &Path) -> Result<Replacement> {
     if let Ok(existing) = output.canonicalize() {
         let is_own = in_use.canonicalize().is_ok_and(|in_use| in_use == existing);
         ensure!(!is_own, "--output {} is the kubeconfig in use; name another file", output.display());
         let is_file = output.symlink_metadata().is_ok_and(|metadata| metadata.is_file());
         ensure!(is_file, "--output {} is not a regular file; name another file", output.display());
     }
-    let dir = output.parent().context("--output must name a file")?;
-    tempfile::NamedTempFile::new_in(dir).with_context(|| format!("cannot write {}", output.display()))
+    Replacement::create(output, 0o600).with_context(|| format!("cannot write {}", output.display()))
 }
 
 /// Returns a URL of the API that other machines can use: the virtual IP if this machine's installation has one, or else
