@@ -17,6 +17,7 @@ fn main() {
     }
 
     // Without git or outside of a checkout the commit is simply not known.
+    #[expect(clippy::disallowed_methods, reason = "a build script does not depend on `base`")]
     let output = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
     let commit = output.ok().filter(|output| output.status.success());
     let commit = commit.and_then(|output| String::from_utf8(output.stdout).ok());

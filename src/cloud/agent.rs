@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::command::Command;
 use control::cloud::model::{CloudErrorKind, HEALTH_PORT};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -15,6 +16,7 @@ use crate::api_client::{self, unavailable};
 const METADATA_SERVER_URL: &str = "http://169.254.169.254";
 /// Interval between polls for a termination notice. The shortest notice period of any provider is 30 s.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const NFT_TIMEOUT: Duration = Duration::from_secs(60);
 /// nftables commands that block pods from reading user data and the instance identity. Port 53 stays open because
 /// Google's DNS resolver has the same address.
 const BLOCK_METADATA_RULES: &str = "add table ip hactl-metadata; \
@@ -106,9 +108,8 @@ pub(crate) async fn fetch_text(request: reqwest::RequestBuilder) -> Result<Strin
 
 /// Runs the agent until the future is dropped. Notifies `interrupted` repeatedly while a termination notice is present.
 pub async fn run(provider: String, interrupted: Arc<Notify>) {
-    let nft_output = tokio::process::Command::new("nft").arg(BLOCK_METADATA_RULES).output().await;
-    if !nft_output.as_ref().is_ok_and(|output| output.status.success()) {
-        tracing::error!(?nft_output, "failed to block pod access to the metadata server");
+    if let Err(error) = Command::new("nft", NFT_TIMEOUT).arg(BLOCK_METADATA_RULES).run().await {
+        tracing::error!(%error, "failed to block pod access to the metadata server");
     }
     let metadata = CloudMetadataClient::for_provider(&provider)
         .await

@@ -82,6 +82,7 @@ async fn open_browser(url: String, port: u16) {
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     // Under sudo, a browser would run as root, and leave root's files in the user's profile.
     if !nix::unistd::geteuid().is_root() && (is_set("DISPLAY") || is_set("WAYLAND_DISPLAY")) {
+        #[expect(clippy::disallowed_methods, reason = "xdg-open may run for as long as the browser does")]
         let mut command = tokio::process::Command::new("xdg-open");
         // In its own process group, the browser survives Ctrl-C.
         command.arg(&url).process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

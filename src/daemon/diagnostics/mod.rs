@@ -6,18 +6,16 @@
 pub(crate) mod node_report;
 mod redact;
 
-use std::collections::VecDeque;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
+use base::command::{Command, Output};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{self, StreamExt};
 use kubelet::runtime::docker::DockerRuntime;
 use rpc::machine::{CHUNK_BYTES, FileStream, MachineError};
 use rpc::pb;
-use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::installation::InstalledMachineConfig;
 use crate::preflight::doctor;
@@ -177,30 +175,14 @@ async fn docker(host: String) -> io::Result<String> {
 
 /// Runs a program and returns the ends of its standard output and its standard error.
 fn output(program: &'static str, arguments: &[&str]) -> BoxFuture<'static, io::Result<String>> {
-    let mut command = tokio::process::Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let command = Command::new(program, SOURCE_TIMEOUT).args(arguments);
     Box::pin(async move {
-        let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-        let (stdout, stderr) = tokio::try_join!(drain(child.stdout.take()), drain(child.stderr.take()))?;
-        let status = child.wait().await?;
+        let Output { status, stdout, stderr } = command.output().await.map_err(io::Error::other)?;
+        let stdout = tail(stdout.as_bytes());
+        let stderr = tail(stderr.as_bytes());
         let failure = if status.success() { String::new() } else { format!("{program} failed: {status}\n") };
         Ok(format!("{stdout}{stderr}{failure}"))
     })
-}
-
-/// Reads a pipe to its end, in bounded memory.
-async fn drain(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
-    let Some(mut pipe) = pipe else { return Ok(String::new()) };
-    let (mut kept, mut buffer) = (VecDeque::<u8>::new(), vec![0_u8; 64 << 10]);
-    loop {
-        let length = pipe.read(&mut buffer).await?;
-        if length == 0 {
-            return Ok(tail(kept.make_contiguous()));
-        }
-        kept.extend(&buffer[..length]);
-        // One more byte than the limit tells `tail` that something was left out.
-        kept.drain(..kept.len().saturating_sub(MAX_FILE_BYTES + 1));
-    }
 }
 
 /// Reads the end of a file. Blocks.
@@ -231,7 +213,7 @@ mod tests {
         std::fs::write(file.path(), &text).expect("written");
         let expected = format!("{TRUNCATED}last\n");
         assert_eq!(read_tail(file.path()).expect("read"), expected);
-        assert_eq!(drain(Some(text.as_bytes())).await.expect("read"), expected);
+        assert_eq!(output("cat", &[file.path().to_str().expect("UTF-8")]).await.expect("read"), expected);
     }
 
     #[test]

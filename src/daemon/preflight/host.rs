@@ -1,11 +1,10 @@
 //! The preflight checks that need only this machine. None of them changes it.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use base::command::Command;
 use kubelet::runtime::docker::{DockerPreflightReport, DockerRuntime};
 use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::http_proxy::HttpProxyRules;
@@ -16,7 +15,7 @@ use crate::settings::Settings;
 use crate::{prepare, routes};
 
 /// Timeout for one external program or one request to Docker. It is generous because the machine may still be booting.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The bit of `CAP_NET_ADMIN` in a capability set.
 const CAP_NET_ADMIN: u64 = 1 << 12;
 /// Rules that need the kernel's support for NAT and connection tracking. `nft --check` does not commit them.
@@ -133,14 +132,14 @@ pub(super) async fn docker(host: &str, findings: &mut PreflightFindings) -> Opti
 
 /// Checks that `nft` is installed and that the kernel accepts NAT rules.
 pub(super) async fn nftables(findings: &mut PreflightFindings) {
-    let message = match run("nft", &["--check", SAMPLE_RULES]).await {
+    let message = match Command::new("nft", TIMEOUT).args(["--check", SAMPLE_RULES]).output().await {
         Ok(output) if output.status.success() => return,
         Ok(output) => format!(
             "nft rejects a simple NAT rule ({}): the kernel needs the modules nf_tables, nft_chain_nat, nft_ct and \
              nft_masq; reboot if it was upgraded since it started",
-            String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("no message")
+            output.stderr.lines().next().unwrap_or("no message")
         ),
-        Err(error) => format!("nft cannot be run ({error}): install the package nftables, and have /usr/sbin in PATH"),
+        Err(error) => format!("{error}; install the package nftables, and have /usr/sbin in PATH"),
     };
     findings.error(PreflightCheck::Nftables, message);
 }
@@ -218,11 +217,5 @@ pub(super) fn firewall_advice(firewall: &HostFirewall, ports: &[PortAndProtocol]
 }
 
 async fn can_load(module: &str) -> bool {
-    run("modprobe", &["--dry-run", module]).await.is_ok_and(|output| output.status.success())
-}
-
-/// Runs a program with a timeout and without input.
-pub(super) async fn run(program: &str, arguments: &[&str]) -> io::Result<Output> {
-    let mut command = tokio::process::Command::new(program);
-    tokio::time::timeout(TIMEOUT, command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output()).await?
+    Command::new("modprobe", TIMEOUT).args(["--dry-run", module]).run().await.is_ok()
 }

@@ -3,7 +3,9 @@
 pub mod environment;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::time::Duration;
+
+use base::command::Command;
 
 use crate::error::{ErrorContextExt, Result, SystemdError};
 
@@ -19,6 +21,8 @@ const PACKAGED_PROGRAM: &str = "/usr/bin/hactl";
 /// sorts last, to override that of `unattended-upgrades`.
 const LOGIND_DIR: &str = "/etc/systemd/logind.conf.d";
 const LOGIND: (&str, &str) = ("zz-hactl.conf", "[Login]\nInhibitDelayMaxSec=300\n");
+/// Timeout for `systemctl`. On a machine that is still booting, the unit's start waits for the network and for Docker.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Returns whether this machine was booted with systemd.
 pub fn is_systemd_running() -> bool {
@@ -196,12 +200,18 @@ pub fn remove(data_dir: &Path) -> Result<()> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<()> {
-    let output = Command::new("systemctl").args(arguments).output().context("cannot run systemctl")?;
+    systemctl_within(COMMAND_TIMEOUT, arguments).map(drop)
+}
+
+/// Runs `systemctl` and returns its standard output. A job that it has queued continues after the timeout. Blocks.
+pub(crate) fn systemctl_within(timeout: Duration, arguments: &[&str]) -> Result<String> {
+    let output = Command::new("systemctl", timeout).args(arguments).output_blocking();
+    let arguments = arguments.join(" ");
+    let output = output.with_context(|| format!("cannot run `systemctl {arguments}`"))?;
     if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(SystemdError::Systemctl { arguments: arguments.join(" "), stderr }.into());
+        return Err(SystemdError::Systemctl { arguments, stderr: output.message() }.into());
     }
-    Ok(())
+    Ok(output.stdout)
 }
 
 #[cfg(test)]
@@ -250,7 +260,7 @@ mod tests {
         let unit = render("/bin/sh", Path::new("/srv/my data/100%")).expect("rendered");
         let path = dir.path().join("hactl.service");
         std::fs::write(&path, unit).expect("write");
-        let verified = Command::new("systemd-analyze").arg("--man=no").arg("verify").arg(&path).output();
+        let verified = std::process::Command::new("systemd-analyze").arg("--man=no").arg("verify").arg(&path).output();
         let output = verified.expect("systemd-analyze is installed; deploy/setup installs it");
         // Units it names, such as docker.service, need not be there either.
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

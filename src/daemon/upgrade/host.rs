@@ -2,18 +2,18 @@
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
+use base::command::Command;
 use futures::future::BoxFuture;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rpc::machine::{BinaryError, VersionInfo};
 
 use super::directory::remove_file;
-use crate::error::{ErrorContextExt, Result, SystemdError};
-use crate::systemd::{self, UNIT_DIR};
+use crate::error::{ErrorContextExt, Result};
+use crate::systemd::{self, UNIT_DIR, systemctl_within};
 
 const SERVICE: &str = "hactl.service";
 const WATCHDOG: &str = "hactl-upgrade.service";
@@ -69,7 +69,7 @@ pub(super) struct SystemdHost;
 impl UpgradeHost for SystemdHost {
     fn status(&self) -> Result<ServiceStatus> {
         let properties = "--property=MainPID,ExecStart,NRestarts,ActiveState,SubState,ExecMainCode,ExecMainStatus";
-        Ok(parse_status(&run("systemctl", &["show", properties, SERVICE], QUERY_TIMEOUT)?))
+        Ok(parse_status(&systemctl_within(QUERY_TIMEOUT, &["show", properties, SERVICE])?))
     }
 
     fn restart(&self, stop_timeout: Duration) -> Result<()> {
@@ -96,10 +96,14 @@ impl UpgradeHost for SystemdHost {
 
     fn last_log_lines(&self) -> Vec<String> {
         // `--unit` would add the lines of the previous binary, and end with systemd's own messages.
-        let log = run("systemctl", &["show", "--property=InvocationID", "--value", SERVICE], QUERY_TIMEOUT);
+        let log = systemctl_within(QUERY_TIMEOUT, &["show", "--property=InvocationID", "--value", SERVICE]);
         let log = log.and_then(|id| {
-            let (filter, lines) = (format!("_SYSTEMD_INVOCATION_ID={}", id.trim()), format!("--lines={MAX_LOG_LINES}"));
-            run("journalctl", &[&filter, &lines, "--output=cat", "--quiet", "--no-pager"], QUERY_TIMEOUT)
+            Command::new("journalctl", QUERY_TIMEOUT)
+                .arg(format!("_SYSTEMD_INVOCATION_ID={}", id.trim()))
+                .arg(format!("--lines={MAX_LOG_LINES}"))
+                .args(["--output=cat", "--quiet", "--no-pager"])
+                .run_blocking()
+                .context("cannot read the journal")
         });
         log_excerpt(&log.unwrap_or_else(|error| base::error::chain(&error)))
     }
@@ -143,27 +147,7 @@ fn render_watchdog(directory: &Path) -> String {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<()> {
-    run("systemctl", arguments, COMMAND_TIMEOUT).map(drop)
-}
-
-/// Runs a program and returns its output. After `timeout` it is left to end by itself.
-fn run(program: &str, arguments: &[&str], timeout: Duration) -> Result<String> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null());
-    let (finished, result) = mpsc::channel();
-    // The receiver is gone after a timeout.
-    let output = std::thread::Builder::new()
-        .spawn(move || drop(finished.send(command.output())))
-        .and_then(|_| result.recv_timeout(timeout).unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())))
-        .with_context(|| format!("cannot run `{program} {}`", arguments.join(" ")))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    match program {
-        "systemctl" => Err(SystemdError::Systemctl { arguments: arguments.join(" "), stderr }.into()),
-        _ => Err(stderr).with_context(|| format!("{program} failed")),
-    }
+    systemctl_within(COMMAND_TIMEOUT, arguments).map(drop)
 }
 
 /// Parses the output of `systemctl show`.
@@ -231,7 +215,7 @@ mod tests {
         std::os::unix::fs::symlink("/bin/sh", dir.path().join("previous")).expect("link");
         let unit = dir.path().join(WATCHDOG);
         std::fs::write(&unit, render_watchdog(dir.path())).expect("write");
-        let verified = Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&unit).output();
+        let verified = std::process::Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&unit).output();
         let output = verified.expect("systemd-analyze is installed; deploy/setup installs it");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(!stderr.contains(WATCHDOG), "{stderr}");

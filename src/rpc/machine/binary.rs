@@ -1,11 +1,11 @@
 //! Identifies a hactl binary: its architecture from the ELF header, and its build from `hactl version -o json`.
 
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
+use base::command::{Command, ErrorKind, Output};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::time::Instant;
 
 use crate::pb;
 
@@ -13,9 +13,7 @@ use crate::pb;
 pub const ELF_HEADER_BYTES: usize = 20;
 /// Timeout for `version -o json`, which may have to read the binary from a slow disk.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum size of each output of `version -o json` that is read, in bytes.
-const MAX_OUTPUT_BYTES: u64 = 16 << 10;
-/// Maximum number of characters of that output that an error quotes.
+/// Maximum number of characters of its output that an error quotes.
 const MAX_QUOTED_CHARS: usize = 300;
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -117,40 +115,36 @@ pub fn elf_architecture(header: &[u8]) -> Result<&'static str, BinaryError> {
 /// # Errors
 /// Fails if the program cannot be executed, fails, hangs or prints something else.
 pub async fn query_version(program: &Path) -> Result<VersionInfo, BinaryError> {
-    let mut command = tokio::process::Command::new(program);
-    command.args(["version", "-o", "json"]).env_clear().kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let run = async {
-        let mut child = loop {
-            match command.spawn() {
-                // A process that was forked while the file was being written holds it open until it calls exec.
-                Err(error) if error.kind() == std::io::ErrorKind::ExecutableFileBusy => {
-                    tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
-                }
-                spawned => break spawned?,
-            }
-        };
-        let (stdout, stderr) = futures::try_join!(read_output(child.stdout.take()), read_output(child.stderr.take()))?;
-        Ok::<_, std::io::Error>((child.wait().await?, stdout, stderr))
-    };
-    let ran = tokio::time::timeout(VERSION_TIMEOUT, run).await.map_err(|_| BinaryError::Timeout)?;
-    let (status, stdout, stderr) = ran.map_err(BinaryError::Execute)?;
+    let Output { status, stdout, stderr } = run_version(program).await?;
     if !status.success() {
         return Err(BinaryError::Exited { status, stderr: first_line(&stderr) });
     }
-    serde_json::from_slice(&stdout).map_err(|_| BinaryError::InvalidOutput(first_line(&stdout)))
+    serde_json::from_str(&stdout).map_err(|_| BinaryError::InvalidOutput(first_line(&stdout)))
 }
 
-async fn read_output(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>> {
-    let mut output = Vec::new();
-    if let Some(pipe) = pipe {
-        pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut output).await?;
+async fn run_version(program: &Path) -> Result<Output, BinaryError> {
+    let started = Instant::now();
+    loop {
+        let remaining = VERSION_TIMEOUT.checked_sub(started.elapsed()).ok_or(BinaryError::Timeout)?;
+        let command = Command::new(program, remaining).args(["version", "-o", "json"]).configure(|process| {
+            process.env_clear();
+        });
+
+        match command.output().await.map_err(|error| error.kind) {
+            Ok(output) => return Ok(output),
+            // A process that was forked while the file was being written holds it open until it calls exec.
+            Err(ErrorKind::Io(error)) if error.kind() == std::io::ErrorKind::ExecutableFileBusy => {
+                tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
+            }
+            Err(ErrorKind::Io(error)) => return Err(BinaryError::Execute(error)),
+            Err(ErrorKind::Failed(message)) => return Err(BinaryError::Execute(std::io::Error::other(message))),
+            Err(ErrorKind::Timeout(_)) => return Err(BinaryError::Timeout),
+        }
     }
-    Ok(output)
 }
 
-fn first_line(output: &[u8]) -> String {
-    String::from_utf8_lossy(output).trim().chars().take_while(|c| !c.is_control()).take(MAX_QUOTED_CHARS).collect()
+fn first_line(output: &str) -> String {
+    output.trim().chars().take_while(|c| !c.is_control()).take(MAX_QUOTED_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::command::Command;
 use futures::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
 
 use super::findings::{FindingStatus, PreflightCheck, PreflightFindings};
@@ -278,7 +279,7 @@ async fn service(machine: Arc<ExaminedMachine>) -> PreflightFindings {
     if matches!(program, Ok(Ok(Some(_)))) {
         match observe::unit().await {
             Ok(unit) => evaluate::unit(&unit, &mut findings),
-            Err(error) => findings.skipped(PreflightCheck::Service, format!("systemctl cannot be run: {error}")),
+            Err(error) => findings.skipped(PreflightCheck::Service, error.to_string()),
         }
     } else if let Some(process) = &machine.process {
         findings.passed(PreflightCheck::Service, format!("hactl runs as process {}, without a unit", process.pid));
@@ -409,8 +410,8 @@ async fn netfilter(machine: Arc<ExaminedMachine>) -> PreflightFindings {
     } else if machine.is_node {
         host::nftables(&mut findings).await;
         // A missing program has just been reported.
-        if let Ok(version) = host::run("nft", &["--version"]).await {
-            evaluate::nft_version(&String::from_utf8_lossy(&version.stdout), &mut findings);
+        if let Ok(version) = Command::new("nft", host::TIMEOUT).arg("--version").output().await {
+            evaluate::nft_version(&version.stdout, &mut findings);
         }
         host::kernel_parameters(&mut findings).await;
         host::tunnel_module(&machine.settings.pod_network, &mut findings).await;

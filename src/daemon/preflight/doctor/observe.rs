@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::command::Command;
 use rpc::client::MasterFailoverClient;
 use rpc::join::JoinConnectError;
 use rpc::pb::{self, network_client::NetworkClient};
@@ -81,11 +82,9 @@ pub(super) struct UnitState {
 
 pub(super) async fn unit() -> io::Result<UnitState> {
     let properties = "--property=SubState,UnitFileState,NRestarts,ActiveEnterTimestampMonotonic";
-    let output = host::run("systemctl", &["show", properties, "hactl.service"]).await?;
-    if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
-    }
-    let text = String::from_utf8_lossy(&output.stdout);
+    let show = Command::new("systemctl", host::TIMEOUT).args(["show", properties, "hactl.service"]);
+    let text = show.run().await.map_err(io::Error::other)?;
+
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().to_owned();
     let started = Duration::from_micros(value("ActiveEnterTimestampMonotonic=").parse().unwrap_or(0));
     let now = Duration::from(nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC)?);
