@@ -113,7 +113,7 @@ impl HollowNodeFleet {
         let (since, mut progress) = (Instant::now(), ProgressLine::start(format!("{} hollow nodes join", self.count)));
         let masters = ApiServerEndpoints::all_masters(&self.access).await?;
         let watching = watch_nodes(masters, self.id.clone(), self.readiness.clone());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(watching));
+        base::task::spawn("bench-node-watch", self.stop.clone().run_until_cancelled_owned(watching));
         let api = api::untyped_api::<Node>(self.access.kube_client().await?);
         let address = admin::reachable_master(&self.access).await?;
         let (prefix, dir, token, id) = (self.name_prefix(), self.dir.path(), &self.token, &self.id);

@@ -127,7 +127,7 @@ impl ApiServerEndpoints {
             .handshake(TokioIo::new(stream))
             .await?;
         // If the connection fails, its requests report the error.
-        tokio::spawn(async move { drop(connection.await) });
+        base::task::spawn("bench-connection", async move { drop(connection.await) });
         Ok(ApiServerConnection {
             requests,
             address: address.as_str().into(),

@@ -25,8 +25,8 @@ impl ProxyBenchArgs {
     pub async fn run(self) -> Result<()> {
         let Self { services, duration } = self;
         let progress = ProgressLine::start("measuring");
-        let all = tokio::task::spawn_blocking(move || proxy::bench::run(services, duration))
-            .await?
+        let all = base::task::blocking(move || proxy::bench::run(services, duration))
+            .await
             .map_err(|error| anyhow!(error))?;
         progress.done("done");
         let mut rows = Vec::new();

@@ -91,7 +91,7 @@ impl SchedulerBenchArgs {
     pub async fn run(self) -> Result<()> {
         let (nodes, pods) = (self.nodes as usize, self.pods as usize);
         ensure!(pods <= nodes * 100, "--pods: {nodes} nodes take at most {}", nodes * 100);
-        tokio::task::spawn_blocking(move || in_memory(nodes, pods)).await??;
+        base::task::blocking(move || in_memory(nodes, pods)).await?;
         if self.in_memory {
             return Ok(());
         }

@@ -169,7 +169,7 @@ impl WatchBenchArgs {
                 let (recorder, ended, whole) = (recorder.clone(), ended.clone(), self.whole);
                 async move {
                     let response = connection.request(Method::GET, &path, None).await?;
-                    anyhow::Ok(tokio::spawn(follow(response.into_body(), recorder, ended, whole)))
+                    anyhow::Ok(base::task::spawn("bench-watch", follow(response.into_body(), recorder, ended, whole)))
                 }
             })
             .buffer_unordered(OPEN_CONCURRENCY);

@@ -258,11 +258,11 @@ impl EtcdBenchFlags {
         let mut report = BenchReport::new(name, measured?, store.endpoints);
         report.extra.insert("keys".into(), self.keys.keys.into());
         if let Some(dir) = self.disk {
-            let measured = tokio::task::spawn_blocking(move || {
+            let measured = base::task::blocking(move || {
                 master::measure_fsync_latency(&dir, SYNCS, SYNC_BYTES)
                     .with_context(|| format!("cannot sync in {}", dir.display()))
             });
-            report.disks.push(disk_latency("etcd's", &measured.await??, 0.0));
+            report.disks.push(disk_latency("etcd's", &measured.await?, 0.0));
         }
         report.print(&self.load)?;
         cleared

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use base::health::Registry;
+use base::task::{self, Tasks};
 use parking_lot::RwLock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -49,8 +51,11 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
         .await
         .with_context(|| format!("port {port} is taken; stop what uses it (`ss -ltnp 'sport = :{port}'`)"))?;
     let masters = Arc::new(LocalApiForwarderBackends::new(ports(&layout)));
-    let _looks =
-        tokio_util::task::AbortOnDropHandle::new(tokio::spawn(probe_readiness(layout.clone(), masters.clone())));
+
+    let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
+    let probed = masters.clone();
+    tasks.restarting("probe-readiness", move || probe_readiness(layout.clone(), probed.clone()));
+
     let mut reservations = ReservedPortSockets::default();
     let mut reload = tokio::time::interval(RELOAD_INTERVAL);
     loop {
@@ -58,7 +63,7 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
             () = shutdown.cancelled() => return Ok(()),
             _ = reload.tick() => refresh(&dir, &masters, &mut reservations),
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => { tokio::spawn(serve(client, masters.clone())); }
+                Ok((client, _)) => { task::spawn("forward-connection", serve(client, masters.clone())); }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ROUND_PAUSE).await;

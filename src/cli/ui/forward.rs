@@ -106,7 +106,7 @@ pub async fn forward(
     let body = match (is_upgraded, browser, parts.extensions.remove::<OnUpgrade>()) {
         (false, ..) => stream_until(body, replaced),
         (true, Some(browser), Some(master)) => {
-            tokio::spawn(async move {
+            base::task::spawn("console-tunnel", async move {
                 if let Some(Err(error)) = replaced.run_until_cancelled(relay(browser, master)).await {
                     tracing::debug!(%error, "a WebSocket of the console broke");
                 }

@@ -71,7 +71,7 @@ impl UiArgs {
         print_all(format!("{url}\n").as_bytes())?;
         note("The console is served until you press Ctrl-C.");
         if !self.no_open {
-            tokio::spawn(open_browser(url, port));
+            base::task::spawn("open-browser", open_browser(url, port));
         }
         ConsoleProxy::new(masters, page_config.to_string(), self.assets).serve(listener).await
     }

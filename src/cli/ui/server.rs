@@ -70,7 +70,7 @@ impl ConsoleProxy {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let (proxy, permit) = (self.clone(), permits.clone().acquire_owned().await?);
-                    tokio::spawn(async move {
+                    base::task::spawn("console-connection", async move {
                         // Browsers and replaced masters break connections all the time.
                         if let Err(error) = proxy.serve_connection(stream, Arc::new(permit)).await {
                             tracing::debug!(%error, "a connection of the console broke");
@@ -91,7 +91,7 @@ impl ConsoleProxy {
         permit: Arc<OwnedSemaphorePermit>,
     ) -> io::Result<()> {
         let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
-        let owner = tokio::task::spawn_blocking(move || peer::socket_owner(client, server)).await?;
+        let owner = base::task::blocking(move || peer::socket_owner(client, server)).await;
         let owner = owner.inspect_err(|error| print_warning(format!("cannot read /proc/net/tcp: {error}")))?;
         if !owner.is_some_and(peer::is_trusted) {
             stream.write_all(REFUSAL).await?;

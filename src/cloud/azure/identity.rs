@@ -133,7 +133,7 @@ impl AzureProvider {
             }
             Ok(roots)
         };
-        self.roots.get_or_try_init(|| async { tokio::task::spawn_blocking(load).await.map_err(unavailable)? }).await
+        self.roots.get_or_try_init(|| base::task::blocking(load)).await
     }
 
     /// Downloads the issuers of `certificate` until they lead to a root of this machine.

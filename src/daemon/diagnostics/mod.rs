@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::command::{Command, Output};
+use base::task;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{self, StreamExt};
 use kubelet::runtime::docker::DockerRuntime;
@@ -59,8 +60,9 @@ pub fn collect(
     stream::once(files.boxed()).flat_map(chunks).boxed()
 }
 
+/// Runs blocking work. A panic becomes an error, so that the other sources are still collected.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    Ok(tokio::task::spawn_blocking(work).await?)
+    task::catch_panic("machine_agent", "diagnostics", task::blocking(work)).await.map_err(io::Error::other)
 }
 
 async fn read_source((name, text): DiagnosticSource) -> (&'static str, String) {

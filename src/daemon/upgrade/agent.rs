@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use base::task;
 use futures::StreamExt;
 use kubelet::KubeletPlannedRestartNotifier;
 use parking_lot::Mutex;
@@ -44,7 +45,7 @@ impl From<Error> for MachineError {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, MachineError> + Send + 'static,
 ) -> Result<T, MachineError> {
-    tokio::task::spawn_blocking(work).await.context("a task of the agent failed")?
+    task::catch_panic("machine_agent", "upgrade", task::blocking(work)).await.context("a task of the agent failed")?
 }
 
 /// The binary that the systemd unit runs, as it was when this process started.
@@ -305,7 +306,7 @@ impl MachineAgent for LocalMachineAgent {
         let (state, cancelled) = (self.0.clone(), tokio_util::sync::CancellationToken::new());
         let _cancel_on_drop = cancelled.clone().drop_guard();
         let content = content.take_until(cancelled.cancelled_owned()).boxed();
-        let task = tokio::spawn(async move {
+        let task = task::spawn("stage-binary", async move {
             let _turn = state.staging.lock().await;
             let (directory, reserve) = (state.directory.clone(), state.context.settings.disk_reserve);
             Staging { directory, host: &*state.context.host, request, reserve, may_execute }.run(content).await

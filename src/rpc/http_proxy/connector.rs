@@ -77,7 +77,7 @@ async fn dial(proxy: &HttpProxyServer) -> io::Result<BoxedConnection> {
     if proxy.scheme != HttpProxyScheme::Https {
         return Ok(stream);
     }
-    let tls = tokio::task::spawn_blocking(crate::tls::web_client).await?.map_err(io::Error::other)?;
+    let tls = base::task::blocking(crate::tls::web_client).await.map_err(io::Error::other)?;
     Ok(Box::pin(tls_handshake(stream, proxy.host.trim_matches(['[', ']']), Arc::new(tls)).await?))
 }
 

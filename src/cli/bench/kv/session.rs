@@ -37,7 +37,7 @@ impl BenchGrpcStream {
         let responses =
             BenchClient::new(channel).session(ReceiverStream::new(queue)).await.map_err(admin::rpc_error)?;
         let waiting = PendingResponses::default();
-        tokio::spawn(receive(responses.into_inner(), waiting.clone()));
+        base::task::spawn("bench-responses", receive(responses.into_inner(), waiting.clone()));
         Ok(Self { requests, waiting, next: Arc::default() })
     }
 

@@ -97,8 +97,7 @@ impl ClusterRecoverArgs {
 
         let progress = ProgressLine::start("reading this member's data");
         let (dir, cluster_id, member_id) = (data_dir.to_owned(), installation.cluster_id.clone(), role.member_id);
-        let survey =
-            tokio::task::spawn_blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await??;
+        let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await?;
         progress.done("intact");
         let progress = ProgressLine::start("probing the other members");
         let me = RaftPeerCertSubject {
@@ -278,9 +277,8 @@ async fn recover(
         api_address: role.advertise_api.clone(),
     };
     let (dir, cluster_id, epoch) = (data_dir.to_owned(), installation.cluster_id.clone(), installation.epoch);
-    let recovered =
-        tokio::task::spawn_blocking(move || epoch::recover(&dir, epoch, member, survey, &cluster_id, &lifetimes));
-    let new_epoch = recovered.await?.context("the recovery did not complete; run this again")?;
+    let recovered = base::task::blocking(move || epoch::recover(&dir, epoch, member, survey, &cluster_id, &lifetimes));
+    let new_epoch = recovered.await.context("the recovery did not complete; run this again")?;
     installation.epoch = new_epoch.epoch;
     installation.save(data_dir)?;
     epoch::complete_recovery(data_dir)?;

@@ -299,7 +299,7 @@ async fn known_masters(data_dir: &Path, current: &InstalledMachineConfig) -> Res
         }
         all
     };
-    let also = tokio::task::spawn_blocking(noted).await?;
+    let also = base::task::blocking(noted).await;
     Ok(KubeconfigFlags { extra_masters: also, ..KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)) })
 }
 

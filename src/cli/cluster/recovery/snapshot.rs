@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use base::task::blocking;
 use daemon::installation::{
     ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
 };
@@ -224,7 +225,7 @@ impl SnapshotVerifyArgs {
         let key = self.key.find()?;
         let file = self.file.clone();
         let has_key = key.is_some();
-        let (header, sums, is_authenticated) = blocking(move || {
+        let (header, sums, is_authenticated) = blocking(move || -> Result<_> {
             let (header, sums) = check(&file)?;
             let Some(key) = key else { return Ok((header, sums, false)) };
             // The file may have been replaced since it was checked, so report the header that was authenticated.
@@ -263,10 +264,6 @@ impl SnapshotVerifyArgs {
         }
         Ok(())
     }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.context("the background task failed")?
 }
 
 /// Restore the cluster from a snapshot, with this machine as its only master
@@ -321,7 +318,7 @@ impl SnapshotRestoreArgs {
         let key = self.key.require()?;
         let progress = ProgressLine::start("reading and checking the snapshot");
         let file = self.file.clone();
-        let opened = blocking(move || {
+        let opened = blocking(move || -> Result<_> {
             check(&file)?;
             decrypt(&file, &key, self.trust)
         })
@@ -378,7 +375,7 @@ impl SnapshotRestoreArgs {
             None => None,
         };
         let progress = ProgressLine::start(format!("restoring into {}", data_dir.display()));
-        let new_epoch = blocking(move || Ok(epoch::restore(&options, opened)?)).await?;
+        let new_epoch = blocking(move || epoch::restore(&options, opened)).await?;
         let node = node_name.zip(new_epoch.node_uid.clone()).map(|(name, uid)| InstalledNodeConfig {
             name,
             uid,

@@ -221,7 +221,7 @@ impl CertsRenewArgs {
         let path = self.output.unwrap_or_else(|| data_dir.join(ADMIN_KUBECONFIG));
         let offline = master::OfflineCertificateRenewalOptions { config, node };
         let written = path.clone();
-        let all = tokio::task::spawn_blocking(move || master::renew_offline(&offline, &written)).await??;
+        let all = base::task::blocking(move || master::renew_offline(&offline, &written)).await?;
         print!("{}", render(&all, unix_now()));
         println!("\nkubeconfig: {}", path.display());
         let is_expired = |info: &&pb::CertificateInfo| info.holder == "cluster" && info.not_after <= unix_now();

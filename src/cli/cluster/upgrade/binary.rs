@@ -123,7 +123,7 @@ pub async fn local_version(path: &Path, name: &str, architecture: &str) -> Resul
     if matches!(&result, Err(BinaryError::Execute(error)) if error.kind() == std::io::ErrorKind::PermissionDenied) {
         // A file that was downloaded with a browser or curl is not executable.
         let original = path.to_owned();
-        result = match tokio::task::spawn_blocking(move || executable_copy(&original)).await? {
+        result = match base::task::blocking(move || executable_copy(&original)).await {
             Ok(copy) => query_version(&copy).await,
             Err(error) => Err(BinaryError::Execute(std::io::Error::other(format!("{error:#}")))),
         };

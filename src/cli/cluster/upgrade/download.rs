@@ -41,7 +41,7 @@ impl Download {
         let proxy = reqwest::Proxy::custom(move |url| {
             Some(rules.proxy_for(&display(url).parse().ok()?).ok()??.url_with_credentials())
         });
-        let tls = tokio::task::spawn_blocking(rpc::tls::web_client).await?.with_context(failed)?;
+        let tls = base::task::blocking(rpc::tls::web_client).await.with_context(failed)?;
         let client = reqwest::Client::builder()
             .proxy(proxy)
             .tls_backend_preconfigured(tls)

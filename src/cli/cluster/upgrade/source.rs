@@ -208,7 +208,7 @@ impl BinarySelection<'_> {
             let architecture = binary::check_executable(&inspected_path, &inspected_name, size_bytes)?.to_owned();
             anyhow::Ok((pb::UpgradeBinary { sha256, size_bytes, architecture, ..Default::default() }, verdict))
         };
-        let (mut build, verdict) = tokio::task::spawn_blocking(inspect).await??;
+        let (mut build, verdict) = base::task::blocking(inspect).await?;
         let mut description = build.architecture.clone();
         if let Some(info) = binary::local_version(&path, &name, &build.architecture).await? {
             description = format!("hactl {} (commit {}) for {description}", info.version, info.commit);
@@ -247,7 +247,7 @@ impl BinarySelection<'_> {
 
 /// Writes a download to a temporary file, and closes that so that it can be executed.
 async fn store(download: Download, name: &str) -> Result<TempPath> {
-    let (file, path) = tokio::task::spawn_blocking(binary::temporary_executable).await??.into_parts();
+    let (file, path) = base::task::blocking(binary::temporary_executable).await?.into_parts();
     let (mut file, mut line) = (tokio::fs::File::from_std(file), ProgressLine::start(format!("Downloading {name}")));
     download.write_to(&mut file, MAX_BINARY_BYTES, &mut |bytes| line.update_on_terminal(&mebibytes(bytes))).await?;
     line.done("complete");

@@ -111,14 +111,14 @@ impl ExecAndAttachFlags {
 async fn relay_stdio(mut process: AttachedProcess) -> Result<Option<Status>> {
     let status = process.take_status();
     if let Some(mut to) = process.stdin() {
-        tokio::spawn(async move {
+        base::task::spawn("exec-input", async move {
             // Errors are ignored, because the remote process may close its stdin.
             let _ = tokio::io::copy(&mut tokio::io::stdin(), &mut to).await;
             let _ = to.shutdown().await;
         });
     }
     if let Some(sizes) = process.terminal_size() {
-        tokio::spawn(terminal::forward_resizes(sizes));
+        base::task::spawn("exec-resize", terminal::forward_resizes(sizes));
     }
     let (out, err) = (process.stdout(), process.stderr());
     tokio::try_join!(copy_output(out, std::io::stdout()), copy_output(err, std::io::stderr()))?;

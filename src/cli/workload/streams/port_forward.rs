@@ -62,7 +62,7 @@ async fn accept(listener: TcpListener, api: Api<Pod>, pod: String, port: u16) ->
     loop {
         let (connection, _) = listener.accept().await.context("cannot accept connections")?;
         let (api, pod) = (api.clone(), pod.clone());
-        tokio::spawn(async move {
+        base::task::spawn("port-forward", async move {
             if let Err(error) = forward_connection(connection, &api, &pod, port).await {
                 print_error(&error.context(format!("a connection to port {port} of {pod} ended")));
             }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::command::Command;
+use base::task;
 use futures::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
 
 use super::findings::{FindingStatus, PreflightCheck, PreflightFindings};
@@ -99,7 +100,7 @@ struct ExaminedMachine {
 /// machine's `hactl run`.
 pub fn check_machine(options: DoctorOptions, running: Option<ResolvedSettings>) -> BoxFuture<'static, DoctorReport> {
     Box::pin(async move {
-        let examined = tokio::task::spawn_blocking(move || examine(options, running));
+        let examined = task::catch_panic("doctor", "examine", task::blocking(move || examine(options, running)));
         let mut report = DoctorReport { is_installed: None, roles: Vec::new(), findings: Default::default() };
         let Ok(Ok((machine, findings))) = tokio::time::timeout(CHECK_TIMEOUT, examined).await else {
             report.findings.error(PreflightCheck::Disk, "the data dir cannot be read in time: see `dmesg` for errors");
@@ -255,12 +256,12 @@ async fn blocking(
     machine: Arc<ExaminedMachine>,
     checks: impl FnOnce(&ExaminedMachine, &mut PreflightFindings) + Send + 'static,
 ) -> PreflightFindings {
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = task::blocking(move || {
         let mut findings = PreflightFindings::default();
         checks(&machine, &mut findings);
         findings
     });
-    checked.await.unwrap_or_else(|error| {
+    task::catch_panic("doctor", "check", checked).await.unwrap_or_else(|error| {
         let mut findings = PreflightFindings::default();
         findings
             .error(PreflightCheck::All, format!("a check failed ({error}); this is a bug in hactl, please report it"));
@@ -275,7 +276,8 @@ async fn service(machine: Arc<ExaminedMachine>) -> PreflightFindings {
         return blocking(machine, future_service).await;
     }
     let owned = data_dir.clone();
-    let program = tokio::task::spawn_blocking(move || systemd::installed_program(&owned)).await;
+    let program = task::blocking(move || systemd::installed_program(&owned));
+    let program = task::catch_panic("doctor", "service", program).await;
     if matches!(program, Ok(Ok(Some(_)))) {
         match observe::unit().await {
             Ok(unit) => evaluate::unit(&unit, &mut findings),

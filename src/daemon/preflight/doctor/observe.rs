@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::command::Command;
+use base::task;
 use rpc::client::MasterFailoverClient;
 use rpc::join::JoinConnectError;
 use rpc::pb::{self, network_client::NetworkClient};
@@ -204,7 +205,8 @@ pub(super) async fn authenticate_node(data_dir: PathBuf, masters: Vec<String>) -
         let certificate = rpc::tls::ReloadableCertificate::new(&pki.credential(files::NODE)?, files::NODE)?;
         rpc::tls::api_client(&pki.bundles()?.client, Some(&certificate))
     };
-    let tls = tokio::task::spawn_blocking(load).await.context(FAILED)?.context(FAILED)?;
+    let tls =
+        task::catch_panic("doctor", "credentials", task::blocking(load)).await.context(FAILED)?.context(FAILED)?;
     let (_, channel) = MasterFailoverClient::new(masters, tls).connect().await.context("cannot connect")?;
     let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await;
     response.map(drop).map_err(|status| io::Error::other(status.message().to_owned())).context("the call failed")
