@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::command::Command;
-use control::cloud::model::{CloudErrorKind, HEALTH_PORT};
+use control::cloud::model::HEALTH_PORT;
+use rpc::http_proxy::HttpProxyRules;
+use rpc::web;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
@@ -44,7 +46,7 @@ pub struct CloudMetadataClient {
     service: &'static dyn CloudMetadataService,
     /// The base URL of the metadata server.
     server: String,
-    client: reqwest::Client,
+    client: web::Client,
 }
 
 /// Converts the name of an instance to a Node name, which can contain neither capitals nor `_`.
@@ -54,32 +56,36 @@ pub(crate) fn node_name(name: &str) -> String {
 
 impl CloudMetadataClient {
     /// Creates a client for the provider's metadata server, or returns `None` if hactl knows of none.
-    ///
-    /// # Errors
-    /// Fails if the root certificates cannot be loaded.
-    pub async fn for_provider(provider: &str) -> Result<Option<Self>> {
+    pub fn for_provider(provider: &str) -> Option<Self> {
         let descriptor = crate::providers::ALL.iter().find(|descriptor| descriptor.name == provider);
-        let Some(service) = descriptor.and_then(|descriptor| descriptor.metadata) else { return Ok(None) };
-        let client = api_client::client(reqwest::Client::builder().no_proxy().timeout(POLL_INTERVAL), None).await?;
+        let service = descriptor?.metadata?;
+        let client =
+            web::Client::new(web::Config { proxies: HttpProxyRules::default(), ..web::Config::new(POLL_INTERVAL) });
         let server = service.server_override().unwrap_or_else(|| METADATA_SERVER_URL.to_owned());
-        Ok(Some(Self { service, server, client }))
+        Some(Self { service, server, client })
     }
 
     /// Returns a client of the metadata server at the base URL `server`.
     #[cfg(test)]
-    pub(crate) fn with_server(provider: &str, server: String, client: reqwest::Client) -> Self {
+    pub(crate) fn with_server(provider: &str, server: String) -> Self {
+        let client = web::Client::new(web::Config::new(api_client::OPERATION_TIMEOUT));
         Self { service: crate::providers::find(provider).unwrap().metadata.unwrap(), server, client }
     }
 
     /// Starts a request to the metadata server, without the header that authorizes it.
-    pub(crate) fn request(&self, method: http::Method, path: &str) -> reqwest::RequestBuilder {
-        self.client.request(method, format!("{}/{path}", self.server))
+    pub(crate) fn request(&self, method: http::Method, path: &str) -> http::request::Builder {
+        http::Request::builder().method(method).uri(format!("{}/{path}", self.server))
+    }
+
+    /// Sends a request to the metadata server and returns the body of the response.
+    pub(crate) async fn fetch_text(&self, request: http::request::Builder) -> Result<String> {
+        String::from_utf8(api_client::fetch(&self.client, request).await?).map_err(unavailable)
     }
 
     /// Returns the text that the metadata server has at `path`.
     pub(crate) async fn get(&self, path: &str) -> Result<String> {
         let (header, value) = self.service.header(self).await?;
-        fetch_text(self.request(http::Method::GET, path).header(header, value)).await
+        self.fetch_text(self.request(http::Method::GET, path).header(header, value)).await
     }
 
     /// Returns the name of this machine as it appears in `CloudInstance::name`.
@@ -96,26 +102,12 @@ impl CloudMetadataClient {
     }
 }
 
-/// Sends a request to the metadata server and returns the body of the response.
-pub(crate) async fn fetch_text(request: reqwest::RequestBuilder) -> Result<String> {
-    match request.send().await.map_err(unavailable)? {
-        response if response.status() == 404 => {
-            Err(CloudErrorKind::NotFound.with_message(format!("there is no {}", response.url())))
-        }
-        response => response.error_for_status().map_err(unavailable)?.text().await.map_err(unavailable),
-    }
-}
-
 /// Runs the agent until the future is dropped. Notifies `interrupted` repeatedly while a termination notice is present.
 pub async fn run(provider: String, interrupted: Arc<Notify>) {
     if let Err(error) = Command::new("nft", NFT_TIMEOUT).arg(BLOCK_METADATA_RULES).run().await {
         tracing::error!(%error, "failed to block pod access to the metadata server");
     }
-    let metadata = CloudMetadataClient::for_provider(&provider)
-        .await
-        .inspect_err(|error| tracing::error!(%error, "failed to read termination notices from instance metadata"))
-        .ok()
-        .flatten();
+    let metadata = CloudMetadataClient::for_provider(&provider);
     let wait_for_notice = async || {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

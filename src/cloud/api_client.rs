@@ -11,15 +11,13 @@ use std::time::Duration;
 
 use control::cloud::model::{CloudError, CloudErrorKind};
 use parking_lot::Mutex;
-use rpc::http_proxy::HttpProxyRules;
+use rpc::web;
 use serde_json::Value;
-use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::Result;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delays before each retry of a throttled request, in milliseconds. After the last retry the error goes to the caller.
 const THROTTLE_BACKOFF_MS: [u64; 3] = [100, 400, 1600];
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
@@ -31,8 +29,7 @@ pub struct CloudApiClient {
     lease: Box<dyn Fn() -> bool + Send + Sync>,
     count: AtomicU64,
     not_before: Mutex<Instant>,
-    ca_bundle: OnceLock<PathBuf>,
-    client: OnceCell<reqwest::Client>,
+    client: OnceLock<web::Client>,
 }
 
 impl CloudApiClient {
@@ -43,14 +40,14 @@ impl CloudApiClient {
             lease: Box::new(lease),
             count: 0.into(),
             not_before: Instant::now().into(),
-            ca_bundle: OnceLock::new(),
-            client: OnceCell::new(),
+            client: OnceLock::new(),
         })
     }
 
     /// Replaces the machine's root certificates by those of a PEM file. It must be called before the first request.
     pub(crate) fn trust_only(&self, ca_bundle: PathBuf) {
-        self.ca_bundle.get_or_init(|| ca_bundle);
+        let config = web::Config { trust: web::Trust::File(ca_bundle), ..web::Config::new(RESPONSE_TIMEOUT) };
+        self.client.get_or_init(|| web::Client::new(config));
     }
 
     /// Returns the number of cloud API requests made so far.
@@ -76,19 +73,13 @@ impl CloudApiClient {
         request: http::Request<String>,
         parse_error: impl Fn(u16, &str) -> CloudError,
     ) -> Result<(http::HeaderMap, String)> {
-        // reqwest would connect directly if the proxy's URL were malformed.
-        HttpProxyRules::from_env()
-            .proxy_for(request.uri())
-            .map_err(|error| CloudErrorKind::Invalid.with_message(error))?;
-        let builder = || with_proxy_from_env(reqwest::Client::builder().timeout(RESPONSE_TIMEOUT));
-        let client = self.client.get_or_try_init(|| client(builder(), self.ca_bundle.get().cloned())).await?;
+        let client = self.client.get_or_init(|| web::Client::new(web::Config::new(RESPONSE_TIMEOUT)));
         let mut pauses = THROTTLE_BACKOFF_MS.into_iter().map(Duration::from_millis);
         loop {
             self.before_request().await?;
-            let response =
-                client.execute(request.clone().try_into().map_err(unavailable)?).await.map_err(unavailable)?;
-            let (status, headers) = (response.status(), response.headers().clone());
-            let body = response.text().await.map_err(unavailable)?;
+            let response = client.fetch(request.clone().map(web::body)).await.map_err(unavailable)?;
+            let (http::response::Parts { status, headers, .. }, body) = response.into_parts();
+            let body = String::from_utf8_lossy(&body).into_owned();
             if status.is_success() {
                 return Ok((headers, body));
             }
@@ -140,27 +131,17 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-/// Replaces reqwest's own reading of the proxy variables, which proxies loopback and metadata services too.
-pub(crate) fn with_proxy_from_env(builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
-    let rules = HttpProxyRules::from_env();
-    builder.proxy(reqwest::Proxy::custom(move |url| {
-        Some(rules.proxy_for(&url.as_str().parse().ok()?).ok()??.url_with_credentials())
-    }))
-}
+/// Sends a request without a body, and returns the body of a successful response. The status 404 is `NotFound`.
+pub(crate) async fn fetch(client: &web::Client, request: http::request::Builder) -> Result<Vec<u8>> {
+    let request = request.body(web::Body::default()).map_err(unavailable)?;
+    let url = request.uri().clone();
+    let response = client.fetch(request).await.map_err(unavailable)?;
 
-/// Trusts the certificates in `ca_bundle`, or else the machine's roots.
-pub(crate) async fn tls_config(ca_bundle: Option<PathBuf>) -> Result<rustls::ClientConfig> {
-    let load = move || rpc::tls::web_client_trusting(ca_bundle.as_deref());
-    tokio::task::spawn_blocking(load).await.map_err(unavailable)?.map_err(unavailable)
-}
-
-pub(crate) async fn client(builder: reqwest::ClientBuilder, ca_bundle: Option<PathBuf>) -> Result<reqwest::Client> {
-    let tls = tls_config(ca_bundle).await?;
-    let builder = builder
-        .tls_backend_preconfigured(tls)
-        .connect_timeout(CONNECT_TIMEOUT)
-        .redirect(reqwest::redirect::Policy::none());
-    builder.user_agent(concat!("hactl/", env!("CARGO_PKG_VERSION"))).build().map_err(unavailable)
+    match response.status() {
+        status if status.is_success() => Ok(response.into_body()),
+        http::StatusCode::NOT_FOUND => Err(CloudErrorKind::NotFound.with_message(format!("there is no {url}"))),
+        status => Err(CloudErrorKind::Unavailable.with_message(format!("{url} responded with {status}"))),
+    }
 }
 
 pub(crate) fn unavailable(error: impl std::error::Error) -> CloudError {

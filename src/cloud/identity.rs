@@ -99,7 +99,7 @@ pub fn challenge(pin: &str, nonce: &str) -> String {
 /// # Errors
 /// Fails if the provider has no instance identity, or if the request to the metadata server fails.
 pub async fn prove(settings: &CloudSettings, challenge: &str) -> Result<String> {
-    match scheme_for_provider(settings).zip(CloudMetadataClient::for_provider(&settings.provider).await?) {
+    match scheme_for_provider(settings).zip(CloudMetadataClient::for_provider(&settings.provider)) {
         Some((identity, metadata)) => identity.prove(&metadata, challenge).await,
         None => Err(CloudErrorKind::Invalid
             .with_message(format!("cloud provider {:?} has no instance identity", settings.provider))),

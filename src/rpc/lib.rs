@@ -55,6 +55,7 @@ pub mod token;
 pub mod transport;
 pub mod trusted_path;
 pub mod version;
+pub mod web;
 
 pub use identity::AuthenticatedCertIdentity;
 

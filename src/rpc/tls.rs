@@ -351,7 +351,7 @@ pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, PkiError> {
 ///
 /// # Errors
 /// When this machine has no root certificates.
-pub fn web_client() -> Result<ClientConfig, PkiError> {
+pub(crate) fn web_client() -> Result<ClientConfig, PkiError> {
     let mut store = RootCertStore::empty();
     // `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's locations.
     // Unreadable certificates are ignored as long as there are others.
@@ -365,12 +365,11 @@ pub fn web_client() -> Result<ClientConfig, PkiError> {
     web_client_with(store)
 }
 
-/// As [`web_client`], but trusts only the certificates in the PEM file `ca_bundle`, if one is given. Blocks.
+/// As [`web_client`], but trusts only the certificates in the PEM file `path`. Blocks.
 ///
 /// # Errors
 /// When the file cannot be read, is malformed or holds no certificate.
-pub fn web_client_trusting(ca_bundle: Option<&std::path::Path>) -> Result<ClientConfig, PkiError> {
-    let Some(path) = ca_bundle else { return web_client() };
+pub(crate) fn web_client_trusting(path: &std::path::Path) -> Result<ClientConfig, PkiError> {
     let unusable = |cause: &dyn std::fmt::Display| {
         PkiError::malformed(format!("the CA bundle {}", path.display()), cause.to_string())
     };

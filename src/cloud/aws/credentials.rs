@@ -97,7 +97,8 @@ fn proxy_config() -> Result<ProxyConfig> {
 async fn tls_context(ca_bundle: Option<&Path>) -> Result<tls::TlsContext> {
     let Some(path) = ca_bundle else { return Ok(tls::TlsContext::default()) };
     // The SDK panics on a malformed bundle, so it is validated first.
-    crate::api_client::tls_config(Some(path.to_owned())).await?;
+    let trust = rpc::web::Trust::File(path.to_owned());
+    base::task::blocking(move || trust.load()).await.map_err(unavailable)?;
     let pem = tokio::fs::read(path).await.map_err(unavailable)?;
     tls::TlsContext::builder()
         .with_trust_store(tls::TrustStore::empty().with_pem_certificate(pem))

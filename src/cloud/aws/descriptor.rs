@@ -8,7 +8,7 @@ use control::cloud::annotations::LoadBalancerAnnotationKind::{
 use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
 
 use super::AwsProvider;
-use crate::agent::{CloudMetadataClient, CloudMetadataService, fetch_text};
+use crate::agent::{CloudMetadataClient, CloudMetadataService};
 use crate::environment::CloudEnvironmentVariables;
 use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::{Result, ignore_not_found};
@@ -72,7 +72,7 @@ impl CloudMetadataService for AwsMetadataService {
 
     async fn header(&self, metadata: &CloudMetadataClient) -> Result<(&'static str, String)> {
         let session = metadata.request(http::Method::PUT, "latest/api/token");
-        let token = fetch_text(session.header("x-aws-ec2-metadata-token-ttl-seconds", "60")).await?;
+        let token = metadata.fetch_text(session.header("x-aws-ec2-metadata-token-ttl-seconds", "60")).await?;
         Ok(("x-aws-ec2-metadata-token", token))
     }
 

@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use control::cloud::model::CloudErrorKind;
 use control::object::json::text;
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
+use rpc::web;
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
@@ -138,8 +139,8 @@ impl AzureProvider {
 
     /// Downloads the issuers of `certificate` until they lead to a root of this machine.
     async fn download_intermediates(&self, certificate: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-        let builder = api_client::with_proxy_from_env(reqwest::Client::builder().timeout(DOWNLOAD_TIMEOUT));
-        let (client, roots) = (api_client::client(builder, None).await?, self.roots().await?);
+        let client = web::Client::new(web::Config::new(DOWNLOAD_TIMEOUT));
+        let roots = self.roots().await?;
         let mut chain: Vec<CertificateDer<'static>> = Vec::new();
         while !is_trusted(certificate, &chain, roots) {
             let url = issuer_url(chain.last().map_or(certificate, |issuer| &issuer[..]));
@@ -147,8 +148,8 @@ impl AzureProvider {
                 return Err(CloudErrorKind::Invalid
                     .with_message("this machine does not trust the signer of its attested document"));
             };
-            let response = client.get(url).send().await.and_then(reqwest::Response::error_for_status);
-            chain.push(response.map_err(unavailable)?.bytes().await.map_err(unavailable)?.to_vec().into());
+            let issuer = api_client::fetch(&client, http::Request::get(url)).await?;
+            chain.push(issuer.into());
         }
         Ok(chain)
     }

@@ -6,6 +6,7 @@ mod identity;
 mod load_balancers;
 mod machines;
 mod rest;
+mod transport;
 
 use std::sync::Arc;
 

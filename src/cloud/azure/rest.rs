@@ -12,10 +12,12 @@ use azure_identity::{
 };
 use control::cloud::model::{CloudError, CloudErrorKind};
 use control::object::json::{items, text};
+use rpc::web;
 use serde_json::Value;
 
 use super::AzureProvider;
-use crate::api_client::{self, OPERATION_TIMEOUT, classify_status};
+use super::transport::WebTransport;
+use crate::api_client::{OPERATION_TIMEOUT, classify_status};
 use crate::{
     CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
     retry_transient,
@@ -74,7 +76,8 @@ fn parse_error(status: u16, error: &Value) -> CloudError {
 
 /// Returns the Azure credential sources to try: a client secret or workload identity if the environment configures one,
 /// otherwise the `az` login and then the managed identity.
-fn credential_sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
+fn credential_sources() -> azure_core::Result<Vec<Arc<dyn TokenCredential>>> {
+    let client = WebTransport(web::Client::new(web::Config::new(TOKEN_TIMEOUT)));
     let client_options = ClientOptions { transport: Some(Transport::new(Arc::new(client))), ..Default::default() };
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let managed = Some(ManagedIdentityCredentialOptions {
@@ -105,9 +108,7 @@ fn credential_sources(client: reqwest::Client) -> azure_core::Result<Vec<Arc<dyn
 
 async fn fetch_token() -> Result<AccessToken> {
     let mut failures = Vec::new();
-    // The library's own client would send requests for the machine's identity to `HTTP_PROXY`.
-    let client = api_client::client(api_client::with_proxy_from_env(reqwest::Client::builder()), None).await?;
-    for source in credential_sources(client)
+    for source in credential_sources()
         .map_err(|error| CloudErrorKind::Unauthenticated.with_message(base::error::chain(&error).replace('\n', " ")))?
     {
         match tokio::time::timeout(TOKEN_TIMEOUT, source.get_token(&[&format!("{PUBLIC_ENDPOINT}/.default")], None))

@@ -89,16 +89,18 @@ pub struct CloudProviderTestFixture {
     /// Notified when the deposed leader attempts another API call.
     deposed: Arc<Notify>,
     controller: Option<CloudController>,
-    client: reqwest::Client,
+}
+
+async fn get(url: String) -> String {
+    let client = rpc::web::Client::new(rpc::web::Config::new(crate::api_client::OPERATION_TIMEOUT));
+    let request = http::Request::get(url).body(Default::default()).unwrap();
+    String::from_utf8(client.fetch(request).await.unwrap().into_body()).unwrap()
 }
 
 impl CloudProviderTestFixture {
     pub async fn new(provider: &str, region: &str, machine_type: &'static str) -> Self {
-        let (new, client) = (
-            format!("http://{}/new/{provider}", SERVER.1),
-            crate::api_client::client(reqwest::Client::builder(), None).await.unwrap(),
-        );
-        let endpoint = format!("http://127.0.0.1:{}", client.get(new).send().await.unwrap().text().await.unwrap());
+        let port = get(format!("http://{}/new/{provider}", SERVER.1)).await;
+        let endpoint = format!("http://127.0.0.1:{port}");
         let settings = CloudSettings {
             provider: provider.into(),
             cluster: "test".into(),
@@ -136,29 +138,17 @@ impl CloudProviderTestFixture {
             calls_left,
             deposed: dead,
             controller: None,
-            client,
         }
     }
 
     pub async fn control_server(&self, path: &str) -> Value {
-        serde_json::from_str(
-            &self
-                .client
-                .get(format!("{}/_/{path}", self.settings.endpoint))
-                .send()
-                .await
-                .unwrap()
-                .text()
-                .await
-                .unwrap(),
-        )
-        .unwrap()
+        serde_json::from_str(&get(format!("{}/_/{path}", self.settings.endpoint)).await).unwrap()
     }
 
     /// Returns the metadata server of a machine. `flaw` names what it gets wrong in the machine's identity.
     pub fn metadata(&self, machine: &str, flaw: &str) -> CloudMetadataClient {
         let server = format!("{}/metadata-of/{machine}/{flaw}", self.settings.endpoint);
-        CloudMetadataClient::with_server(&self.settings.provider, server, self.client.clone())
+        CloudMetadataClient::with_server(&self.settings.provider, server)
     }
 
     /// Returns the fake cloud's own view of its resources.

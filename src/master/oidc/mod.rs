@@ -81,7 +81,7 @@ impl LoadedConfiguration {
         for (index, authenticator) in parse_authentication_config(&text)?.into_iter().enumerate() {
             let issuer = &authenticator.issuer;
             if !issuer.certificate_authority.is_empty()
-                && let Err(error) = provider::tls_config(&issuer.certificate_authority)
+                && let Err(error) = rpc::web::Trust::Bundle(issuer.certificate_authority.clone()).load()
             {
                 let field = format!("jwt[{index}].issuer.certificateAuthority");
                 let error = FieldError::new(field, FieldErrorType::Invalid, error.to_string());

@@ -10,14 +10,9 @@ use axum::body::Body;
 use control::auth::oidc::JwtIssuer;
 use control::backend::BackendError;
 use http::{HeaderValue, Request, header};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
-use object_store::client::HttpRequestBody;
-use rpc::http_proxy::{HttpProxyConnector, HttpProxyRules};
-use rpc::tls::BackendTrust;
+use rpc::web;
 use serde_json::Value;
-use tokio::sync::{Notify, OnceCell, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::jwt::{self, JwtVerificationError, VerificationKey, VerifiedToken};
 
@@ -35,9 +30,6 @@ const MAX_WAITING_TOKENS: usize = 64;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response of the provider, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-
-/// The type of the client for S3, so that the binary contains its code only once.
-type ProviderHttpClient = Client<HttpsConnector<HttpProxyConnector>, HttpRequestBody>;
 
 /// The reason why a provider's keys could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +67,7 @@ struct ProviderState {
 pub(super) struct OidcProvider {
     /// Its `audiences` may be outdated, because a provider is kept when only they change.
     issuer: JwtIssuer,
-    client: OnceCell<ProviderHttpClient>,
+    client: web::Client,
     state: watch::Sender<ProviderState>,
     fetch_requested: Notify,
     waiting_tokens: Semaphore,
@@ -84,9 +76,16 @@ pub(super) struct OidcProvider {
 impl OidcProvider {
     /// Creates a provider that has no keys until [`Self::run`] has fetched them.
     pub fn new(issuer: JwtIssuer) -> Self {
+        let client = web::Client::new(web::Config {
+            trust: web::Trust::Bundle(issuer.certificate_authority.clone()),
+            https_only: true,
+            // Requests are minutes apart.
+            keep_alive: false,
+            ..web::Config::new(REQUEST_TIMEOUT)
+        });
         Self {
             issuer,
-            client: OnceCell::new(),
+            client,
             state: watch::Sender::default(),
             fetch_requested: Notify::new(),
             waiting_tokens: Semaphore::new(MAX_WAITING_TOKENS),
@@ -190,12 +189,13 @@ impl OidcProvider {
     pub async fn send(&self, request: http::request::Builder, body: String) -> Result<Value, BackendError> {
         let request = request
             .header(header::ACCEPT, HeaderValue::from_static("application/json"))
-            .header(header::USER_AGENT, HeaderValue::from_static("hactl"))
-            .body(HttpRequestBody::from(body))
+            .body(web::body(body))
             .map_err(|error| BackendError::InvalidUrl(error.to_string()))?;
         let exchange = async {
-            let client = self.client.get_or_try_init(|| new_client(self.issuer.certificate_authority.clone())).await?;
-            let response = client.request(request).await.map_err(|error| failed(&error))?;
+            let response = self.client.send(request).await.map_err(|error| match error {
+                web::Error::Timeout(_) => BackendError::Timeout,
+                other => BackendError::Connection(other.to_string()),
+            })?;
             apiserver::read_response(response.map(Body::new), MAX_RESPONSE_BYTES).await
         };
         let body = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(BackendError::Timeout))?;
@@ -204,36 +204,10 @@ impl OidcProvider {
     }
 }
 
-/// Returns the TLS configuration that trusts the PEM certificates, or the machine's roots if there are none. Blocks.
-pub(super) fn tls_config(certificate_authority: &str) -> Result<Arc<rustls::ClientConfig>, BackendError> {
-    let trust = match certificate_authority {
-        "" => BackendTrust::system().map_err(|error| failed(&error))?,
-        pem => BackendTrust::from_pem(pem.as_bytes()).ok_or(BackendError::InvalidCaBundle)?,
-    };
-    rpc::tls::backend_client(trust, None).map_err(|error| failed(&error))
-}
-
-async fn new_client(certificate_authority: String) -> Result<ProviderHttpClient, BackendError> {
-    let tls = tokio::task::spawn_blocking(move || tls_config(&certificate_authority));
-    let tls = tls.await.map_err(|error| failed(&error))??;
-    let mut connector = HttpsConnector::from((HttpProxyConnector::new(HttpProxyRules::from_env()), tls));
-    connector.enforce_https();
-    // Requests are minutes apart, so no connection is kept.
-    Ok(Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector))
-}
-
 /// Removes the body from the error of an HTTP status, because it may be a whole page or repeat a credential.
 pub(super) fn without_body(error: BackendError) -> BackendError {
     match error {
         BackendError::Status { code, .. } => BackendError::Status { code, body: String::new() },
         other => other,
     }
-}
-
-/// Converts an error to its innermost cause, because the outer layers of the HTTP client only say that it failed.
-fn failed(mut error: &(dyn std::error::Error + 'static)) -> BackendError {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    BackendError::Connection(error.to_string())
 }

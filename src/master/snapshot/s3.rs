@@ -7,16 +7,14 @@ use std::time::Duration;
 
 use cloud::environment::CloudEnvironmentVariables;
 use http_body_util::BodyExt;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
-    ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
-    HttpResponseBody, HttpService,
+    ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
 };
 use object_store::{BackoffConfig, RetryConfig};
-use rpc::http_proxy::{self, HttpProxyRules};
+use rpc::http_proxy::HttpProxyRules;
+use rpc::web;
 
 use crate::Error;
 
@@ -104,36 +102,31 @@ pub(super) struct S3HttpConnector {
 
 impl HttpConnector for S3HttpConnector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let tls = rpc::tls::web_client_trusting(self.ca_bundle.as_deref())
-            .map_err(|error| object_store::Error::Generic { store: "S3", source: Box::new(error) })?;
-        let connector = http_proxy::HttpProxyConnector::new(self.proxies.clone());
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(connector.clone());
-        Ok(HttpClient::new(S3HttpService(Client::builder(TokioExecutor::new()).build(https), connector)))
+        let client = web::Client::new(web::Config {
+            trust: self.ca_bundle.clone().map_or(web::Trust::System, web::Trust::File),
+            proxies: self.proxies.clone(),
+            ..web::Config::new(REQUEST_TIMEOUT)
+        });
+        Ok(HttpClient::new(S3HttpService(client)))
     }
 }
 
 #[derive(Debug)]
-struct S3HttpService(
-    Client<HttpsConnector<http_proxy::HttpProxyConnector>, HttpRequestBody>,
-    http_proxy::HttpProxyConnector,
-);
+struct S3HttpService(web::Client);
 
 #[async_trait::async_trait]
 impl HttpService for S3HttpService {
-    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if let Some(authorization) = self.1.request_authorization(request.uri()) {
-            request.headers_mut().insert(http::header::PROXY_AUTHORIZATION, authorization);
-        }
-        let failed = |error: hyper_util::client::legacy::Error| {
-            let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let request = request.map(|body| body.map_err(std::io::Error::other).boxed());
+        let response = self.0.send(request).await.map_err(|error| {
+            let kind = match error {
+                web::Error::Invalid(_) => HttpErrorKind::Unknown,
+                web::Error::Connect { .. } => HttpErrorKind::Connect,
+                web::Error::Interrupted(_) => HttpErrorKind::Request,
+                web::Error::Timeout(_) => HttpErrorKind::Timeout,
+            };
             HttpError::new(kind, error)
-        };
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.request(request)).await;
-        let response = response.map_err(|late| HttpError::new(HttpErrorKind::Timeout, late))?.map_err(failed)?;
+        })?;
         Ok(response
             .map(|body| HttpResponseBody::new(body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)))))
     }

@@ -5,13 +5,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use reqwest::{StatusCode, Url};
-use rpc::http_proxy::HttpProxyRules;
+use futures::TryStreamExt;
+use http::{StatusCode, header};
+use http_body_util::BodyExt;
+use rpc::web;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
+use url::Url;
 
 use super::binary::mebibytes;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time without any data after which a download fails.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for one whole download.
@@ -25,7 +28,7 @@ pub fn display(url: &Url) -> String {
 /// A response with the status 200 whose body has not been read yet.
 pub struct Download {
     name: String,
-    response: reqwest::Response,
+    response: http::Response<web::Body>,
 }
 
 impl Download {
@@ -36,23 +39,9 @@ impl Download {
     pub async fn open(url: &Url) -> Result<Option<Self>> {
         let name = display(url);
         let failed = || format!("cannot download {name}");
-        let rules = HttpProxyRules::from_env();
-        rules.proxy_for(&name.parse().with_context(failed)?).with_context(failed)?;
-        let proxy = reqwest::Proxy::custom(move |url| {
-            Some(rules.proxy_for(&display(url).parse().ok()?).ok()??.url_with_credentials())
-        });
-        let tls = base::task::blocking(rpc::tls::web_client).await.with_context(failed)?;
-        let client = reqwest::Client::builder()
-            .proxy(proxy)
-            .tls_backend_preconfigured(tls)
-            .https_only(url.scheme() == "https")
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            .timeout(DOWNLOAD_TIMEOUT)
-            .user_agent(concat!("hactl/", env!("CARGO_PKG_VERSION")))
-            .build()?;
-        let response =
-            client.get(url.clone()).send().await.map_err(reqwest::Error::without_url).with_context(failed)?;
+        let client =
+            web::Client::new(web::Config { https_only: url.scheme() == "https", ..web::Config::new(READ_TIMEOUT) });
+        let response = client.download(url).await.with_context(failed)?;
         match response.status() {
             StatusCode::OK => Ok(Some(Self { name, response })),
             StatusCode::NOT_FOUND => Ok(None),
@@ -65,7 +54,7 @@ impl Download {
     /// # Errors
     /// Fails if the body is incomplete or larger than `max_bytes`, or cannot be written.
     pub async fn write_to(
-        mut self,
+        self,
         output: &mut (dyn AsyncWrite + Send + Unpin),
         max_bytes: u64,
         show: &mut (dyn FnMut(u64) + Send),
@@ -76,10 +65,19 @@ impl Download {
             let directory = std::env::temp_dir();
             anyhow!("cannot store {name} in {}: {error}; free some space there, or set TMPDIR", directory.display())
         };
-        ensure!(self.response.content_length().is_none_or(|length| length <= max_bytes), too_large());
+
+        if let Some(length) = self.response.headers().get(header::CONTENT_LENGTH)
+            && let Ok(length) = String::from_utf8_lossy(length.as_bytes()).parse::<u64>()
+        {
+            ensure!(length <= max_bytes, too_large());
+        }
+
+        let deadline = Instant::now() + DOWNLOAD_TIMEOUT;
+        let mut chunks = self.response.into_body().into_data_stream();
         let mut received = 0;
         loop {
-            let chunk = self.response.chunk().await.map_err(reqwest::Error::without_url);
+            let chunk =
+                tokio::time::timeout_at(deadline, chunks.try_next()).await.unwrap_or_else(|late| Err(late.into()));
             let truncated = || format!("the download of {name} is truncated after {received} bytes; try again");
             let Some(chunk) = chunk.with_context(truncated)? else { return output.flush().await.map_err(unwritable) };
             received += chunk.len() as u64;

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use reqwest::Url;
 use rpc::machine::{MAX_BINARY_BYTES, local_architecture};
 use rpc::pb;
 use tempfile::TempPath;
 use tokio::io::AsyncReadExt;
+use url::Url;
 
 use super::binary::{self, VerifiedBinary, mebibytes};
 use super::download::{self, Download};
