@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use control::cloud::model::{CloudError, CloudErrorKind};
 use parking_lot::Mutex;
 use rpc::web;
@@ -170,7 +171,10 @@ pub async fn retry_transient<T, F: Future<Output = Result<T>>>(
     limit: Duration,
     mut call: impl FnMut() -> F,
 ) -> Result<T> {
-    let (until, mut pause, mut unavailable_count) = (Instant::now() + limit, Duration::from_millis(50), 0);
+    let until = Instant::now() + limit;
+    let mut backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(10));
+    let mut unavailable_count = 0;
+
     loop {
         let error = match call().await {
             Err(error)
@@ -187,7 +191,6 @@ pub async fn retry_transient<T, F: Future<Output = Result<T>>>(
         if unavailable_count == 8 || Instant::now() >= until {
             return Err(error);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 3 / 2).min(Duration::from_secs(10));
+        backoff.wait().await;
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff;
 use control::ReconcileContext;
 use control::admission::AdmittedCommandsAndRejections;
 use control::cloud::boot::{self, JoinTokenAllowedMachines};
@@ -109,13 +110,17 @@ struct CloudApiRetryBackoff {
 
 impl CloudApiRetryBackoff {
     fn fail(&mut self, cause: CloudErrorKind, cx: &mut ReconcileContext) {
-        let (first_ms, most_ms) =
-            if cause == CloudErrorKind::Pending && self.failures < 30 { (1_000, 15_000) } else { (2_000, 300_000) };
-        let pause_ms = i64::min(first_ms << self.failures.min(10), most_ms);
-        *self = Self {
-            failures: self.failures + 1,
-            until_ms: cx.now_ms() + pause_ms - pause_ms * (cx.next_random() % 20) as i64 / 100,
+        let is_pending = cause == CloudErrorKind::Pending && self.failures < 30;
+        self.failures += 1;
+        let delay = if is_pending {
+            backoff::delay_after(self.failures, Duration::from_secs(1), Duration::from_secs(15))
+        } else {
+            backoff::delay_after(self.failures, Duration::from_secs(2), Duration::from_secs(300))
         };
+
+        let delay_ms = delay.as_millis() as i64;
+        let jitter_ms = delay_ms * (cx.next_random() % 20) as i64 / 100;
+        self.until_ms = cx.now_ms() + delay_ms - jitter_ms;
     }
 }
 
