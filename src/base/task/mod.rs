@@ -13,6 +13,7 @@
 //! Work for one request, connection or object has no policy, because its client or owner sees it end. It uses
 //! [`spawn`], [`blocking`] or [`catch_panic`].
 
+pub mod planted;
 mod supervisor;
 #[cfg(test)]
 mod tests;

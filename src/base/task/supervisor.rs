@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::catch_panic;
+use super::{catch_panic, planted};
 use crate::backoff::Backoff;
 use crate::error::{self, BoxError};
 use crate::health::{Kind, Registry};
@@ -255,6 +255,8 @@ impl Supervisor {
 /// Runs `task` until it returns or panics.
 fn contain<'a>(name: &'static str, task: impl Future<Output: Outcome> + Send + 'a) -> BoxFuture<'a, Failure> {
     let task = task.map(Outcome::into_cause).boxed();
+    let task =
+        async move { if cfg!(debug_assertions) && planted::trigger(name) { Cause::Returned } else { task.await } };
     let end = catch_panic("task", name, task);
     end.map(move |end| Failure { task: name, cause: end.unwrap_or(Cause::Panicked) }).boxed()
 }
