@@ -234,6 +234,7 @@ fn address_presence(
 }
 
 /// Polls for address changes and publishes them to the master and the kubelet of the running process.
+#[derive(Clone)]
 pub(crate) struct HostAddressWatcher {
     data_dir: PathBuf,
     local_api: Option<String>,
@@ -268,10 +269,7 @@ impl HostAddressWatcher {
     pub async fn run(mut self) {
         let mut last_error = None;
         loop {
-            let polled = tokio::task::spawn_blocking(move || (self.poll(), self)).await;
-            let Ok((result, watcher)) = polled else {
-                return tracing::error!("failed to watch this machine's address; restart hactl");
-            };
+            let (result, watcher) = base::task::blocking(move || (self.poll(), self)).await;
             self = watcher;
             let error = result.err().map(|error| base::error::chain(&error));
             if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {

@@ -1,12 +1,16 @@
 //! Runs the roles recorded in a data directory until a signal arrives. This is the process that systemd, Docker
 //! Compose, tests and `hactl local` start as `hactl run`.
 
-use std::path::Path;
+use std::net::{SocketAddr, SocketAddrV4};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::health::Registry;
+use base::task::{Supervisor, Tasks};
 use futures::future::LocalBoxFuture;
 use objects::quarantine::planted;
+use rpc::link::KubeletKubeProxyChannels;
 use rpc::trusted_path;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -18,12 +22,12 @@ use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, init_logging, raise_open_file_limit};
-use crate::settings::SettingFlags;
+use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host, systemd};
 
-/// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`). Used to
-/// verify that the chaos checkers detect the bug.
+/// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`,
+/// `base::task::planted`). Tests use it to verify that the bug is detected.
 const MUTANT_ENV: &str = "HACTL_MUTANT";
 
 /// Runs every role of the installation until a signal arrives. If one role exits, all others are stopped.
@@ -50,68 +54,84 @@ async fn run_roles(
 ) -> Result<()> {
     let settings = flags.resolve(&installation.settings)?;
     init_logging(&settings)?;
-    if let Some(warning) = installation.node.as_ref().and_then(|_| docker_host::mismatch_warning(&settings)) {
+    if installation.node.is_some()
+        && let Some(warning) = docker_host::mismatch_warning(&settings)
+    {
         tracing::warn!("{warning}");
     }
-    if state::mutants::ARE_PLANTED
-        && let Ok(name) = std::env::var(MUTANT_ENV)
-    {
-        state::mutants::choose(&name);
-        if name == planted::MUTANT {
-            planted::enable();
-        }
-        tracing::warn!(name, "a deliberate bug is enabled for testing");
-    }
+    enable_mutant();
     warn_of_untrusted_paths(data_dir, flags);
     raise_open_file_limit()?;
+
     let _lock = lock_data_dir(data_dir)?;
     crash_log::start(data_dir)?;
     reject_interrupted_restore(data_dir)?;
     if master::membership::epoch::is_recovery_interrupted(data_dir) {
         return Err(DataDirError::RecoveryInterrupted(data_dir.to_owned()).into());
     }
-    let [signalled, shutdown, stop_kubelet] = std::array::from_fn(|_| CancellationToken::new());
+
+    let signalled = CancellationToken::new();
     cancel_on_signal(signalled.clone())?;
-    let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
+    master::install_metrics();
+
+    // The node reports the problems of the process, because it may outlive the master. Without one, the master does.
+    let link = Arc::<KubeletKubeProxyChannels>::default();
+    let master_health = Registry::<master::Problem>::default();
+    let tasks = match installation.node {
+        Some(_) => Tasks::new(&CancellationToken::new(), &link.problems),
+        None => Tasks::new(&CancellationToken::new(), &master_health),
+    };
+
     let restart = kubelet::KubeletPlannedRestartNotifier::default();
-    let link = Arc::<rpc::link::KubeletKubeProxyChannels>::default();
-    let agent: Arc<dyn rpc::machine::MachineAgent> =
-        Arc::new(LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart));
+    let agent =
+        LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart, &tasks);
+    let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
+
+    let shutdown = CancellationToken::new();
+    let mut roles = JoinSet::new();
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
         config.commit = commit.to_owned();
         config.agent = Some(agent.clone());
         config.address = addresses.master.clone();
-        let virtual_ip = virtual_api(&settings).map(|address| (address, settings.listen_api));
+        config.health = master_health;
+        let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api: settings.listen_api });
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
+
+    let stop_kubelet = CancellationToken::new();
+    let mut kubelet = JoinSet::new();
     if let Some(role) = &installation.node {
-        let config =
-            kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
-        if let Some(cloud) = cloud_settings(&settings)? {
-            tokio::spawn(cloud::agent::run(cloud.provider, config.interrupted.clone()));
-        }
-        let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), agent: Some(agent), ..config };
-        // Install the metrics recorder, so that metrics are recorded from here on.
-        tokio::spawn(master::start_node_metrics(shutdown.clone()));
-        let report = node_report::keep_writing(data_dir.to_owned(), link.clone());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(report));
+        let config = kubelet::Config {
+            proxy: Some(link.clone()),
+            pinned_masters: addresses.pinned_masters.clone(),
+            agent: Some(agent),
+            restart: restart.clone(),
+            ..node_config(data_dir, installation, role, &settings)
+        };
+        spawn_cloud_agent(&tasks, &settings, &config)?;
+        spawn_node_monitoring(&tasks, data_dir.to_owned(), link.clone());
+
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
-        let (config, stop) = (kubelet::Config { restart: restart.clone(), ..config }, stop_kubelet.clone());
+        let stop = stop_kubelet.clone();
         kubelet.spawn(async move { kubelet::run(config, stop).await.context("the node stopped") });
     }
+
     if roles.is_empty() {
         return Err(DataDirError::NoRole(data_dir.to_owned()).into());
     }
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
-    tokio::spawn(signalled.clone().run_until_cancelled_owned(addresses.run()));
+
+    // The address must not change during the shutdown, so its watcher ends here.
     let result = tokio::select! {
-        () = signalled.cancelled() => Ok(()),
-        Some(ended) = roles.join_next() => ended_early(ended),
-        Some(ended) = kubelet.join_next() => ended_early(ended),
+    () = signalled.cancelled() => Ok(()),
+    () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
+    Some(ended) = roles.join_next() => ended_early(ended),
+    Some(ended) = kubelet.join_next() => ended_early(ended),
     };
+
     if !kubelet.is_empty() {
         match restart.announce().await {
             true => tracing::info!("announced a restart to the masters; pods keep running"),
@@ -124,6 +144,37 @@ async fn run_roles(
     let result = result.and(drain(roles, DRAIN_TIMEOUT).await);
     stop_kubelet.cancel();
     result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await)
+}
+
+fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kubelet::Config) -> Result<()> {
+    if let Some(cloud) = cloud_settings(settings)? {
+        let interrupted = node.interrupted.clone();
+        tasks.restarting("cloud-agent", move || cloud::agent::run(cloud.provider.clone(), interrupted.clone()));
+    }
+    Ok(())
+}
+
+fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, link: Arc<KubeletKubeProxyChannels>) {
+    tasks.restarting("doctor-report", move || node_report::keep_writing(data_dir.clone(), link.clone()));
+
+    // The upkeep limits the recorder's memory while nobody scrapes it.
+    if let Some(recorder) = master::install_metrics() {
+        let stop = tasks.stop_token();
+        tasks.restarting("node-metrics-upkeep", move || master::run_metrics_upkeep(recorder.clone(), stop.clone()));
+    }
+}
+
+fn enable_mutant() {
+    if state::mutants::ARE_PLANTED
+        && let Ok(name) = std::env::var(MUTANT_ENV)
+    {
+        state::mutants::choose(&name);
+        base::task::planted::enable(&name);
+        if name == planted::MUTANT {
+            planted::enable();
+        }
+        tracing::warn!(name, "a deliberate bug is enabled for testing");
+    }
 }
 
 /// Logs the paths of the installation that another user can change. hactl cannot run without them, so rejecting them
@@ -158,20 +209,29 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
     result
 }
 
-/// Runs the master, and holds `virtual_ip` (the address, and where the API listens) for as long as it runs.
+/// The address of the API that floats between the masters.
+struct VirtualIp {
+    address: SocketAddrV4,
+    /// The address on which this master's API listens.
+    api: SocketAddr,
+}
+
+/// Runs the master, and holds `virtual_ip` for as long as it runs.
 ///
 /// If the master needs to be replaced and the machine `has_node`, the process keeps running: pods must not depend on
 /// the local master.
 async fn run_master(
     config: master::Config,
-    virtual_ip: Option<(std::net::SocketAddrV4, std::net::SocketAddr)>,
+    virtual_ip: Option<VirtualIp>,
     has_node: bool,
     shutdown: CancellationToken,
 ) -> Result<()> {
     let stop = shutdown.child_token();
-    let (cluster, ready) = (config.cluster_id.clone(), config.ready.subscribe());
+    let cluster = config.cluster_id.clone();
+    let ready = config.ready.subscribe();
+
     let virtual_ip_holder = async {
-        let Some((address, api)) = virtual_ip else { return Ok(()) };
+        let Some(VirtualIp { address, api }) = virtual_ip else { return Ok(()) };
         let _stop_master = stop.clone().drop_guard();
         proxy::hold_virtual_ip(&cluster, address, api, ready, stop.clone()).await
     };
@@ -180,6 +240,7 @@ async fn run_master(
         master::run(config, stop.clone()).await
     };
     let (virtual_ip_holder, ran) = tokio::join!(virtual_ip_holder, ran);
+
     virtual_ip_holder.context("failed to assign virtual-ip")?;
     match ran {
         Err(error) if has_node && error.needs_replacement() => {

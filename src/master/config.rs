@@ -109,6 +109,8 @@ pub struct Config {
     pub commit: String,
     /// The agent of this machine, which other masters may call; `None` in a simulation.
     pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
+    /// The conditions that this master shows in the status. The process that runs it may add its own.
+    pub health: base::health::Registry<crate::Problem>,
 }
 
 impl Config {
@@ -145,6 +147,7 @@ impl Config {
             version: env!("CARGO_PKG_VERSION").into(),
             commit: String::new(),
             agent: None,
+            health: Default::default(),
         }
     }
 

@@ -51,9 +51,12 @@ pub use membership::port_probe::connect as probe_tcp;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use oidc::{ConsoleOidcClientConfig, OidcConfig};
 pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
+pub use problem::Problem;
 pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
-pub use server::metrics::{render as render_process_metrics, render_node_metrics, start_node_metrics};
+pub use server::metrics::{
+    install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,
+};
 pub use status::json as status_json;
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::ClusterStoreSizeLimits;

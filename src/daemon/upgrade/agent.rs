@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use base::task;
+use base::task::{self, Supervisor};
 use futures::StreamExt;
 use kubelet::KubeletPlannedRestartNotifier;
 use parking_lot::Mutex;
@@ -137,6 +137,7 @@ impl LocalMachineAgent {
         commit: &str,
         link: &KubeletKubeProxyChannels,
         restart: &KubeletPlannedRestartNotifier,
+        tasks: &Supervisor,
     ) -> Self {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
         let agent = Self::new(AgentContext {
@@ -155,7 +156,7 @@ impl LocalMachineAgent {
         if agent.0.step().is_ok_and(|step| step.is_some_and(Step::is_in_progress)) {
             restart.keep_extended_leases(true);
             let (agent, restart) = (agent.clone(), restart.clone());
-            tokio::spawn(async move {
+            tasks.once("follow-upgrade", async move {
                 agent.follow_trial().await;
                 restart.keep_extended_leases(false);
             });

@@ -73,16 +73,6 @@ pub fn render_node_metrics() -> String {
     apiserver::kubelet_metrics(&render())
 }
 
-/// Installs the recorder for a node, and returns the task that keeps its memory bounded while nobody scrapes it.
-pub fn start_node_metrics(shutdown: CancellationToken) -> impl Future<Output = ()> + Send {
-    let handle = install();
-    async move {
-        if let Some(handle) = handle {
-            run_upkeep(handle, shutdown).await;
-        }
-    }
-}
-
 /// Periodically drains recorded samples into histogram buckets, until `shutdown`.
 pub async fn run_upkeep(handle: PrometheusHandle, shutdown: CancellationToken) {
     let mut every = tokio::time::interval(UPKEEP_INTERVAL);
