@@ -43,10 +43,11 @@ const KEY_FILES: [&str; 22] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 23] = [
+const OTHER_ENTRIES: [&str; 24] = [
     "address.json",
     "admin.kubeconfig",
     objects::quarantine::CRASH_LOG,
+    crate::process::crash_log::LAST_FAILURE,
     "founder",
     "join.nonce",
     "log",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::health::Registry;
+use base::health::{Kind, Registry};
 use base::task::{Supervisor, Tasks};
 use futures::future::LocalBoxFuture;
 use objects::quarantine::planted;
@@ -78,8 +78,8 @@ async fn run_roles(
     let link = Arc::<KubeletKubeProxyChannels>::default();
     let master_health = Registry::<master::Problem>::default();
     let tasks = match installation.node {
-        Some(_) => Tasks::new(&CancellationToken::new(), &link.problems),
-        None => Tasks::new(&CancellationToken::new(), &master_health),
+        Some(_) => start_tasks(data_dir, &link.problems),
+        None => start_tasks(data_dir, &master_health),
     };
 
     let restart = kubelet::KubeletPlannedRestartNotifier::default();
@@ -143,7 +143,21 @@ async fn run_roles(
     shutdown.cancel();
     let result = result.and(drain(roles, DRAIN_TIMEOUT).await);
     stop_kubelet.cancel();
-    result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await)
+    let result = result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await);
+
+    if let Err(error) = &result
+        && is_task_failure(error)
+    {
+        crash_log::record_failure(data_dir, error).await;
+    }
+    result
+}
+
+/// Creates the group for the tasks that belong to no role. They run until the roles have stopped.
+fn start_tasks(data_dir: &Path, health: &Registry<impl Kind>) -> Tasks {
+    let tasks = Tasks::new(&CancellationToken::new(), health);
+    tasks.once("report-restart", crash_log::report_restart(data_dir.to_owned(), health.clone()));
+    tasks
 }
 
 fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kubelet::Config) -> Result<()> {
@@ -198,6 +212,12 @@ fn warn_of_untrusted_paths(data_dir: &Path, flags: &SettingFlags) {
 fn ended_early(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
     flatten_join_result(ended)?;
     Err(Error::RoleExited)
+}
+
+/// Returns whether a role has ended because of a bug, as opposed to a cause that its user has to correct.
+fn is_task_failure(error: &Error) -> bool {
+    let Error::Failed { source, .. } = error else { return matches!(error, Error::RoleExited) };
+    source.is::<tokio::task::JoinError>()
 }
 
 /// Waits for the tasks and returns their first error. Tasks that still run after `timeout` are aborted.

@@ -1,17 +1,28 @@
-//! Records which object a thread was processing when it crashed the process; see [`objects::quarantine`].
+//! Records for the next process why this one has ended: the task that failed, or the object that a thread was
+//! processing when it crashed; see [`objects::quarantine`].
 //!
 //! **Invariant:** only the crashing thread writes to the log, and only for a signal that it has caused itself. A power
 //! cut, `kill` with any signal and the OOM killer therefore blame no object.
 
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
+use base::health::{Kind, Registry};
+use base::task;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use objects::quarantine::{self, Suspect};
 
-use crate::error::{ErrorContextExt, Result};
+use crate::error::{Error, ErrorContextExt, Result};
+
+/// The file in the data dir with the error that ended the last process. Unlike the log, masters do not exchange it.
+pub(crate) const LAST_FAILURE: &str = "last-failure";
+/// The time for which the status mentions a restart.
+const REPORT_TIME: Duration = Duration::from_secs(10 * 60);
+/// A hung disk must not prevent the restart.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A stack overflow raises SIGSEGV. A failed allocation and a panic that cannot unwind raise SIGABRT.
 const FATAL_SIGNALS: [Signal; 3] = [Signal::SIGSEGV, Signal::SIGILL, Signal::SIGABRT];
@@ -51,6 +62,39 @@ pub(crate) fn start(data_dir: &Path) -> Result<()> {
         previous.push((signal, replaced));
     }
     HANDLER.get_or_init(|| Handler { log_path, previous });
+    Ok(())
+}
+
+/// Saves the error that ends this process, for [`report_restart`].
+pub(crate) async fn record_failure(data_dir: &Path, error: &Error) {
+    let path = data_dir.join(LAST_FAILURE);
+    let cause = base::error::chain(error);
+    let write = task::blocking(move || base::fs::replace(&path, cause, 0o600));
+
+    if let Err(error) = tokio::time::timeout(RECORD_TIMEOUT, write).await.unwrap_or_else(|late| Err(late.into())) {
+        tracing::warn!(%error, "failed to record why hactl ends");
+    }
+}
+
+/// Raises a condition for ten minutes if the last process has recorded a failure. Another restart ends it early.
+///
+/// # Errors
+/// Fails if the record exists but cannot be read or removed.
+pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<K>) -> Result<()> {
+    let path = data_dir.join(LAST_FAILURE);
+    let cause = match tokio::fs::read_to_string(&path).await {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    tokio::fs::remove_file(&path).await.with_context(|| format!("cannot remove {}", path.display()))?;
+
+    // The last process ended before its own count could be scraped.
+    metrics::counter!("hactl_task_failures_total", "task" => "previous-process").increment(1);
+    let health = health.about(LAST_FAILURE);
+    health.raise(K::TASK, "Restarted", format!("hactl restarted because {cause}"));
+
+    tokio::time::sleep(REPORT_TIME).await;
+    health.clear(K::TASK);
     Ok(())
 }
 
@@ -118,6 +162,23 @@ mod tests {
                 Command::new("sh").args(["-c", &script]).status().expect("a shell");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_is_reported_once_and_for_a_limited_time() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let health = Registry::<()>::default();
+        let mut changes = health.subscribe();
+        record_failure(dir.path(), &Error::RoleExited).await;
+
+        let report = tokio::spawn(report_restart(dir.path().to_owned(), health.clone()));
+        changes.changed().await.expect("a condition");
+        let message = health.current().get(()).expect("raised").message;
+        assert!(message.starts_with("hactl restarted because a role exited"), "{message}");
+
+        report.await.expect("no panic").expect("reported");
+        assert!(health.current().is_empty());
+        assert!(!dir.path().join(LAST_FAILURE).exists());
     }
 
     #[test]
