@@ -411,6 +411,32 @@ tests:
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: HactlTaskFailed
+    interval: 1m
+    input_series:
+      - series: 'hactl_task_failures_total{job="apiserver",instance="a",task="ping-suspects"}'
+        values: 1+0x99 2+0x19
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlTaskFailed",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlTaskFailed",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]
+
+  - name: HactlTaskFailed
+    interval: 1m
+    input_series:
+      - series: 'hactl_task_failures_total{job="apiserver",instance="a",task="ping-suspects"}'
+        values: _x100 1+0x19
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlTaskFailed",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlTaskFailed",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: HactlUpgradeFailed
     interval: 1m
     input_series:

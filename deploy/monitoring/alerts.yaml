@@ -235,6 +235,16 @@ groups:
           description: The component {{ $labels.component }} of {{ $labels.instance }} panicked. The process continues.
           runbook_url: docs/troubleshooting.md#hactlpanics
 
+      - alert: HactlTaskFailed
+        expr: |
+          increase(hactl_task_failures_total[30m]) > 0
+            or hactl_task_failures_total unless last_over_time(hactl_task_failures_total[1h] offset 30m)
+        labels: {severity: warning}
+        annotations:
+          summary: A background task of hactl has failed.
+          description: The task {{ $labels.task }} of {{ $labels.instance }} ended unexpectedly.
+          runbook_url: docs/troubleshooting.md#hactltaskfailed
+
       - alert: HactlUpgradeFailed
         expr: |
           max(hactl_upgrade_state{job="apiserver"}) >= 2
