@@ -7,3 +7,4 @@ pub(crate) mod preflight;
 pub(crate) mod recovery;
 pub(crate) mod replication;
 pub(crate) mod start;
+pub(crate) mod task_failures;
