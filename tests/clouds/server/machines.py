@@ -82,11 +82,9 @@ class Lab:
     def boot(self, name, machine):
         (self.dir / name).mkdir()
         (self.dir / name / "user-data").write_text(machine["script"])
-        # All machines share the host's cores.
-        calm = {"HACTL_RAFT_ELECTION_TIMEOUT_MIN": "1s", "HACTL_RAFT_ELECTION_TIMEOUT_MAX": "1500ms", "HACTL_RAFT_HEARTBEAT_INTERVAL": "200ms", "HACTL_EVICTION_HARD_DISK": "0%"}
-        # A pod then moves only because the cloud reports its machine as gone.
-        environment = {**os.environ, **calm, "HACTL_NODE_MONITOR_GRACE_PERIOD": "1h", "HACTL_NODE_CPU": "2", "ADDRESS": machine["address"],
-                       "SSL_CERT_FILE": str(signing.ROOT_FILE)}
+        # With this grace period, a pod moves only because the cloud reports its machine as gone.
+        environment = {**os.environ, "HACTL_EVICTION_HARD_DISK": "0%", "HACTL_NODE_MONITOR_GRACE_PERIOD": "1h", "HACTL_NODE_CPU": "2",
+                       "ADDRESS": machine["address"], "SSL_CERT_FILE": str(signing.ROOT_FILE)}
         process = self.running[name] = subprocess.Popen(
             ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", BOOT],
             cwd=self.dir / name, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
