@@ -10,8 +10,6 @@ const MEDIAN_LIMIT_MS = 2000;
 /** A split vote costs another election. */
 const WORST_LIMIT_MS = 4000;
 const KILLS = 3;
-/** Load can cause an election while the pages open, and then they are opened again. */
-const MAX_ROUNDS = 2 * KILLS;
 
 /** Runs in the page, so that a slow test process is not measured. A reload would lose the record. */
 function recordLeaders() {
@@ -47,7 +45,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
   ]);
 
   const delays = new Map([...ways.keys()].map((way) => [way, []]));
-  for (let round = 0, kills = 0; round < MAX_ROUNDS && kills < KILLS; round++) {
+  for (let kills = 1; kills <= KILLS; kills++) {
     const leader = await cluster.currentLeader();
     const pages = new Map();
     for (const [way, openPage] of ways) {
@@ -59,11 +57,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
       pages.set(way, page);
     }
 
-    if ((await cluster.currentLeader()).name !== leader.name) {
-      for (const page of pages.values()) await page.close();
-      continue;
-    }
-    kills++;
+    assert.equal((await cluster.currentLeader()).name, leader.name, "the leader changed without a fault");
     const survivors = cluster.MASTERS.filter((name) => name !== leader.name);
     const killedAt = Date.now();
     process.kill(leader.pid, "SIGKILL");
@@ -98,7 +92,6 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
   }
 
   for (const [way, measured] of delays) {
-    assert.equal(measured.length, KILLS, "the leader kept changing by itself");
     measured.sort((a, b) => a - b);
     const median = measured[Math.floor(KILLS / 2)];
     assert(median <= MEDIAN_LIMIT_MS, `${way}: the median of ${measured} ms exceeds ${MEDIAN_LIMIT_MS} ms`);
