@@ -33,6 +33,9 @@ pub enum Fault {
     /// The file system turns read-only after an error. As on a real machine, healing takes a power cycle with a file
     /// system check. Needs [`Disk::Loop`].
     ReadOnlyDisk,
+    /// Only this many KiB of the disk are free. It can be injected again with less; healing either frees all the space.
+    /// Needs [`Disk::Small`].
+    FullDisk(u64),
     /// Each sync of hactl takes this many milliseconds longer. Needs [`crate::Spec::shim`].
     SlowDisk(u64),
     /// hactl's wall clock is ahead by this many milliseconds, within 50 ms. The monotonic clock and other programs are
@@ -68,6 +71,7 @@ impl Machine {
             Fault::Crash => self.host.backend != Backend::Systemd,
             Fault::PowerOff | Fault::Freeze => true,
             Fault::StallDisk | Fault::ReadOnlyDisk => self.spec.disk == Disk::Loop,
+            Fault::FullDisk(_) => matches!(self.spec.disk, Disk::Small(_)),
             Fault::SlowDisk(_) | Fault::ShiftClock(_) => self.spec.shim,
         }
     }
@@ -97,6 +101,8 @@ impl Machine {
                 self.host.call(&["repair_disk", name])?;
                 self.power_on()
             }
+            Fault::FullDisk(left_kib) if is_active => self.fill_disk(left_kib),
+            Fault::FullDisk(_) => self.remove_filler(),
             Fault::SlowDisk(ms) => self.set_shim("sync-ms", if is_active { ms.try_into()? } else { 0 }),
             Fault::ShiftClock(ms) => self.set_shim("clock-ms", if is_active { ms } else { 0 }),
         }

@@ -16,6 +16,7 @@
 
 mod cluster;
 mod command;
+mod disk;
 mod docker;
 mod fault;
 mod host;

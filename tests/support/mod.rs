@@ -73,12 +73,15 @@ impl LocalTestCluster {
         further: &[&str],
         environment: Vec<(String, String)>,
     ) -> Self {
-        let mut topology = Topology::separate(masters, nodes);
-        topology.settings = ["--timeout", "300"].iter().chain(further).map(ToString::to_string).collect();
-        topology.environment.clone_from(&environment);
+        Self::up_on(dir, Topology { environment, ..Topology::separate(masters, nodes) }, further)
+    }
+
+    /// Starts a cluster on machines that the test has described. `further` has the flags of `hactl local up`.
+    pub fn up_on(dir: tempfile::TempDir, mut topology: Topology, further: &[&str]) -> Self {
+        topology.settings.extend(["--timeout", "300"].iter().chain(further).map(ToString::to_string));
 
         let lab = Lab::in_dir(Backend::Processes, HACTL, &dir.keep()).expect("a lab");
-        let local = Self { lab, environment };
+        let local = Self { lab, environment: topology.environment.clone() };
         local.lab.start(&topology).expect("the cluster starts");
         local
     }

@@ -1,63 +1,32 @@
 //! Tests full disks, slow disks and power loss, using a small file system, a preloaded fsync delay, and `kill -9` of
 //! all masters followed by the loss of unsynced data.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use lab::{Disk, Fault, Topology};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{LocalTestCluster, eventually, eventually_async};
 
-/// A tmpfs of a few MiB. It is unmounted on drop, which must happen before the cluster on it is removed.
-struct SmallTmpfs(PathBuf);
+/// Leaves less space than a disk reserve of 16 MiB.
+const NEARLY_FULL: Fault = Fault::FullDisk(4 << 10);
+const FULL: Fault = Fault::FullDisk(0);
 
-impl SmallTmpfs {
-    /// Mounts a tmpfs of `mib` MiB at `dir`.
-    fn at(dir: PathBuf, mib: u64) -> Self {
-        std::fs::create_dir_all(&dir).expect("dir");
-        let size = format!("size={mib}m");
-        mount(Some("tmpfs"), &dir, Some("tmpfs"), MsFlags::empty(), Some(size.as_str()))
-            .expect("mounting a tmpfs needs root; `make test` uses sudo");
-        Self(dir)
-    }
-
-    fn filler(&self) -> PathBuf {
-        self.0.join("filler")
-    }
-
-    /// Fills the file system until only `leave_kib` KiB are free.
-    fn fill(&self, leave_kib: u64) {
-        let stat = nix::sys::statvfs::statvfs(&self.0).expect("statvfs");
-        let free = stat.blocks_available() as u64 * stat.fragment_size() as u64;
-        let file = std::fs::OpenOptions::new().create(true).append(true).open(self.filler()).expect("open");
-        let len = file.metadata().expect("metadata").len();
-        let more = free.saturating_sub(leave_kib << 10);
-        if more > 0 {
-            nix::fcntl::posix_fallocate(&file, len as i64, more as i64).expect("fallocate");
+/// Starts masters, of which those named in `small` have a disk of `mib` MiB.
+fn up_with_small_disks(masters: usize, small: &[&str], mib: u64, reserve: &str) -> LocalTestCluster {
+    let mut topology = Topology::separate(masters, 0);
+    for machine in &mut topology.machines {
+        if small.contains(&machine.name.as_str()) {
+            machine.disk = Disk::Small(mib);
         }
     }
-
-    fn clear(&self) {
-        std::fs::remove_file(self.filler()).expect("remove");
-    }
-}
-
-impl Drop for SmallTmpfs {
-    fn drop(&mut self) {
-        // Kill the master now, because its PID file disappears with the mount.
-        let text = std::fs::read(self.0.join("process.json")).unwrap_or_default();
-        let pid = serde_json::from_slice::<serde_json::Value>(&text).ok().and_then(|file| file["pid"].as_i64());
-        if let Some(pid) = pid {
-            let _ = kill(Pid::from_raw(pid as i32), Signal::SIGKILL);
-        }
-        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
-    }
+    LocalTestCluster::up_on(LocalTestCluster::fresh(), topology, &["--disk-reserve", reserve])
 }
 
 fn pid(local: &LocalTestCluster, master: &str) -> i64 {
@@ -93,14 +62,12 @@ async fn create(local: &LocalTestCluster, master: &str, name: &str, value: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space() {
-    let dir = LocalTestCluster::fresh();
-    let small = SmallTmpfs::at(dir.path().join("master-1"), 96);
-    let local = LocalTestCluster::up_in(dir, 3, 0, &["--disk-reserve", "16MiB"]);
-    let small = small;
+    let local = up_with_small_disks(3, &["master-1"], 96, "16MiB");
+    let small = local.lab.machine("master-1").expect("a machine");
     let before = pid(&local, "master-1");
     create(&local, "master-2", "before", "1").await.expect("create");
 
-    small.fill(4 << 10);
+    small.inject(NEARLY_FULL).expect("injected");
     eventually("it says so", || {
         let status = local.ok(&["cluster", "status"]);
         if status.contains("master master-1 has a full disk") { Ok(()) } else { Err(status) }
@@ -118,14 +85,14 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
     let rejected = create(&local, "master-1", "refused", "1").await.expect_err("no room");
     assert!(rejected.to_string().contains("full disk"), "{rejected}");
     // Fill the disk completely.
-    small.fill(0);
+    small.inject(FULL).expect("injected");
     for number in 20..30 {
         create(&local, "master-3", &format!("meanwhile-{number}"), &"x".repeat(10_000)).await.expect("two of three");
     }
     let behind = get(&local, "master-1", "/api/v1/configmaps").await.expect_err("what was written it does not have");
     assert!(behind.contains("full disk"), "{behind}");
 
-    small.clear();
+    small.heal(FULL).expect("healed");
     local.serves("master-1").await;
     eventually("nothing is wrong with it", || {
         let member = member(&local, "master-1");
@@ -143,23 +110,21 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
 
     // A master that starts on a completely full disk uses its reserve file.
     local.ok(&["local", "kill", "master-1"]);
-    small.fill(0);
+    small.inject(FULL).expect("injected");
     local.ok(&["local", "start", "master-1"]);
     eventually("it says so again", || {
         let status = local.ok(&["cluster", "status"]);
         if status.contains("master master-1 has a full disk") { Ok(()) } else { Err(status) }
     });
-    small.clear();
+    small.heal(FULL).expect("healed");
     local.serves("master-1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full() {
-    let dir = LocalTestCluster::fresh();
     let full = ["master-2", "master-3"];
-    let mounted: Vec<SmallTmpfs> = full.iter().map(|name| SmallTmpfs::at(dir.path().join(name), 96)).collect();
-    let local = LocalTestCluster::up_in(dir, 3, 0, &["--disk-reserve", "16MiB"]);
-    let mounted = mounted;
+    let local = up_with_small_disks(3, &full, 96, "16MiB");
+    let small = full.map(|name| local.lab.machine(name).expect("a machine"));
     local.ok(&["cluster", "transfer-leadership", "master-1"]);
     let says = |name: &str, wanted: bool| {
         eventually(&format!("the status says that {name} is full: {wanted}"), || {
@@ -172,7 +137,7 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
     let before: Vec<i64> = full.iter().map(|name| pid(&local, name)).collect();
 
     // One full follower: the leader stays, and commits writes with the third master.
-    mounted[0].fill(4 << 10);
+    small[0].inject(NEARLY_FULL).expect("injected");
     says("master-2", true);
     for number in 0..20 {
         create(&local, "master-3", &format!("one-full-{number}"), &"x".repeat(10_000)).await.expect("two of three");
@@ -181,7 +146,7 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
     assert_eq!(member(&local, "master-1")["term"].as_u64(), term, "nobody was elected");
 
     // A full majority: every master rejects writes at once and names the cause, even the leader, which has free space.
-    mounted[1].fill(4 << 10);
+    small[1].inject(NEARLY_FULL).expect("injected");
     says("master-3", true);
     for master in local.masters() {
         let rejected = eventually_async(&format!("{master} refuses"), async || {
@@ -199,8 +164,8 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
     let written = list_all_objects(&local.client("master-1").await).await;
     assert!(written.contains_key("/api/v1/configmaps default/one-full-19"), "reads go on");
 
-    for small in &mounted {
-        small.clear();
+    for machine in &small {
+        machine.heal(NEARLY_FULL).expect("healed");
     }
     for name in full {
         says(name, false);
@@ -238,16 +203,15 @@ fn noise(len: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledged() {
-    let dir = LocalTestCluster::fresh();
-    let small = SmallTmpfs::at(dir.path().join("master-1"), 128);
     // The reserve is too small to stop writes before the disk is full.
-    let local = LocalTestCluster::up_in(dir, 1, 0, &["--disk-reserve", "1MiB"]);
-    let small = small;
+    let local = up_with_small_disks(1, &["master-1"], 128, "1MiB");
+    let small = local.lab.machine("master-1").expect("a machine");
+    let fault = Fault::FullDisk(8 << 10);
     let before = pid(&local, "master-1");
     let mut acknowledged = Vec::new();
     let mut refusals = 0;
     for round in 0..2 {
-        small.fill(8 << 10);
+        small.inject(fault).expect("injected");
         for number in 0..60 {
             let name = format!("thing-{round}-{number}");
             match create(&local, "master-1", &name, &noise(400_000)).await {
@@ -259,7 +223,7 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
             }
         }
         assert_eq!(pid(&local, "master-1"), before, "the process stays up");
-        small.clear();
+        small.heal(fault).expect("healed");
         local.serves("master-1").await;
         eventually_async("it takes writes again", async || {
             create(&local, "master-1", &format!("again-{round}"), "1").await

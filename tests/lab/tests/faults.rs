@@ -158,6 +158,22 @@ fn faults_affect_a_systemd_machine_until_they_are_healed() {
     });
 }
 
+#[test]
+fn a_full_disk_has_only_the_given_space_until_it_is_healed() {
+    with_lab(Backend::Processes, |lab| {
+        let machine = lab.add(Spec { disk: Disk::Small(4), ..Spec::new("a", 2, Role::Master) })?;
+        let fits = |name: &str, kib: usize| std::fs::write(machine.data_dir().join(name), vec![1; kib << 10]).is_ok();
+
+        machine.inject(Fault::FullDisk(1024))?;
+        assert!(fits("first", 512));
+        machine.inject(Fault::FullDisk(0))?;
+        assert!(!fits("second", 1));
+        machine.heal(Fault::FullDisk(0))?;
+        assert!(fits("second", 2048));
+        Ok(())
+    });
+}
+
 /// Starts a container that appends to the file `ticks` in the data directory, and returns its process ID.
 fn start_ticker(machine: &Machine) -> Result<String> {
     let pid = machine.sh(&format!(
