@@ -2,15 +2,61 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 
-use crate::Machine;
+use crate::{Backend, Lab, Machine};
 
 /// The file in the data directory that takes up the free space.
 const FILLER: &str = "filler";
 
+impl Lab {
+    /// Makes a command of the host exit with code 137 before its `step`-th sync, rename or removal of a file, from 1.
+    ///
+    /// # Errors
+    /// When hactl is linked statically, or `shim.c` does not compile.
+    pub fn kill_at_step(&self, command: &mut Command, step: usize) -> Result<()> {
+        command.env("LD_PRELOAD", self.host.shim()?).env("LAB_KILL_AT_STEP", step.to_string());
+        Ok(())
+    }
+}
+
 impl Machine {
+    /// Starts to record hactl's syncs for [`Self::lose_unsynced_data`].
+    ///
+    /// # Errors
+    /// Without [`crate::Spec::shim`], on a systemd machine, and the second time.
+    pub fn record_syncs(&self) -> Result<()> {
+        ensure!(self.spec.shim && self.host.backend != Backend::Systemd, "{} cannot record syncs", self.name());
+        Ok(std::fs::create_dir(self.sync_records())?)
+    }
+
+    /// Truncates each append-only file to its length at its last recorded sync, as a power failure may. hactl must
+    /// not run.
+    ///
+    /// # Errors
+    /// When no sync was recorded.
+    pub fn lose_unsynced_data(&self) -> Result<()> {
+        let records = std::fs::read_dir(self.sync_records()).context("syncs are not recorded")?;
+        let records = records.collect::<Result<Vec<_>, _>>()?;
+        ensure!(!records.is_empty(), "{} has synced nothing", self.name());
+
+        for record in records {
+            let path = self.data_dir().join(record.file_name().to_string_lossy().replace(':', "/"));
+            let synced: u64 = std::fs::read_to_string(record.path())?.parse()?;
+            if path.exists() && path.metadata()?.len() > synced {
+                File::options().write(true).open(path)?.set_len(synced)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_records(&self) -> PathBuf {
+        self.data_dir().with_extension("synced")
+    }
+
     /// Grows the filler until at most `left_kib` KiB are free.
     pub(crate) fn fill_disk(&self, left_kib: u64) -> Result<()> {
         let filler = File::options().create(true).append(true).open(self.data_dir().join(FILLER))?;

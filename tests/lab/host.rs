@@ -63,7 +63,7 @@ impl Host {
         Ok(root.join(&self.id).join(machine))
     }
 
-    /// Returns the library that shifts the clock and slows syncs, and compiles it on first use.
+    /// Returns the library of `shim.c`, and compiles it on first use.
     pub fn shim(&self) -> Result<PathBuf> {
         let mut compiled = lock(&self.shim);
         if let Some(library) = &*compiled {

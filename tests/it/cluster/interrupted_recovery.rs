@@ -5,9 +5,9 @@ use std::process::{Command, Stdio};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
+use lab::Lab;
 
 use crate::cluster::replication::config_map;
-use crate::storage::disks::with_shim;
 use crate::support::{HACTL, LocalTestCluster, text};
 
 const CONFIG_MAP_COUNT: usize = 12;
@@ -37,7 +37,7 @@ fn assert_recovered(data_dir: &Path) {
 
 /// Repeatedly resets the data directory, kills the command one step later than before, and runs it again to completion.
 /// Returns the number of steps once the command finishes without being killed.
-fn kill_at_each_step(shim: &[(String, String)], data_dir: &Path, fresh: impl Fn(), command: &[&str]) -> usize {
+fn kill_at_each_step(lab: &Lab, data_dir: &Path, fresh: impl Fn(), command: &[&str]) -> usize {
     // There are about a hundred steps. Test a third of them per run, or all with HACTL_EVERY_STEP=1.
     let every = if std::env::var_os("HACTL_EVERY_STEP").is_some() { 1 } else { 3 };
     let first = 1 + usize::try_from(std::process::id()).expect("a pid") % every;
@@ -47,7 +47,7 @@ fn kill_at_each_step(shim: &[(String, String)], data_dir: &Path, fresh: impl Fn(
             let mut process = Command::new(HACTL);
             process.args(command).stdin(Stdio::null()).env_remove("KUBECONFIG");
             if let Some(step) = die_at {
-                process.envs(shim.iter().cloned()).env("DISK_SHIM_DIE_AT", step.to_string());
+                lab.kill_at_step(&mut process, step).expect("the preloaded library");
             }
             process.output().expect("run hactl")
         };
@@ -94,10 +94,9 @@ async fn a_recovery_killed_at_any_step_is_completed() {
     }
     let (before, data_dir): (PathBuf, PathBuf) = (local.dir().join("before"), local.dir().join("master-2"));
     copy(&data_dir, &before);
-    let shim = with_shim(local.dir());
     let dir = path(&data_dir);
     let command = ["cluster", "recover", "--from-this-member", "--yes", "--data-dir", &dir];
-    let steps = kill_at_each_step(&shim, &data_dir, || copy(&before, &data_dir), &command);
+    let steps = kill_at_each_step(&local.lab, &data_dir, || copy(&before, &data_dir), &command);
     assert!(steps > 10, "{steps}");
     // The last run was not killed.
     assert_recovered(&data_dir);
@@ -124,7 +123,7 @@ async fn a_restore_over_a_database_killed_at_any_step_keeps_that_database_and_th
         assert_eq!(std::fs::read(data_dir.join("replaced-1/pki/seal.key")).expect("the previous key"), keys);
         copy(&before, &data_dir);
     };
-    let steps = kill_at_each_step(&with_shim(local.dir()), &data_dir, check_and_reset, &command);
+    let steps = kill_at_each_step(&local.lab, &data_dir, check_and_reset, &command);
     assert!(steps > 10, "{steps}");
     local.ok(&["local", "start", "master-1"]);
     local.serves("master-1").await;
@@ -183,13 +182,12 @@ async fn a_restore_killed_at_any_step_can_be_repeated() {
     local.ok(&["cluster", "snapshot", "save", &file]);
     local.ok(&["local", "kill", "master-1"]);
     let data_dir = local.dir().join("master-1");
-    let shim = with_shim(local.dir());
     let command = local.restore_command(&file, &key, "master-1");
     let command: Vec<&str> = command.iter().map(String::as_str).collect();
     let fresh = || {
         let _ = std::fs::remove_dir_all(&data_dir);
     };
-    let steps = kill_at_each_step(&shim, &data_dir, fresh, &command);
+    let steps = kill_at_each_step(&local.lab, &data_dir, fresh, &command);
     assert!(steps > 10, "{steps}");
     assert_recovered(&data_dir);
     local.ok(&["local", "start", "master-1"]);

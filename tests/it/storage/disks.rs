@@ -1,8 +1,6 @@
 //! Tests full disks, slow disks and power loss, using a small file system, a preloaded fsync delay, and `kill -9` of
 //! all masters followed by the loss of unsynced data.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -244,27 +242,23 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
     assert!(list_all_objects(&client).await.len() >= all.len());
 }
 
-/// Compiles the `LD_PRELOAD` disk shim, and returns the environment that applies it to the data directories under
-/// `dir`.
-pub fn with_shim(dir: &Path) -> Vec<(String, String)> {
-    let library = dir.join("slowsync.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/slowsync.c");
-    let compiled =
-        Command::new("cc").args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).args([source, "-ldl"]).status();
-    assert!(compiled.expect("a C compiler").success());
-    vec![("LD_PRELOAD".to_owned(), library.display().to_string()), ("DISK_SHIM".to_owned(), dir.display().to_string())]
+/// Starts three masters whose syncs the lab can delay and record.
+fn up_with_shim(further: &[&str]) -> LocalTestCluster {
+    let mut topology = Topology::separate(3, 0);
+    for machine in &mut topology.machines {
+        machine.shim = true;
+    }
+    LocalTestCluster::up_on(LocalTestCluster::fresh(), topology, further)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_is_reported_and_causes_no_election() {
-    let dir = LocalTestCluster::fresh();
-    let environment = with_shim(dir.path());
-    let local = LocalTestCluster::up_with_environment(dir, 3, 0, &["--disk-slow-threshold", "200ms"], environment);
+    let local = up_with_shim(&["--disk-slow-threshold", "200ms"]);
     let leader = local.leader();
     let term = member(&local, &leader)["term"].as_u64().expect("a term");
     let slow = |names: &[String]| {
         for name in names {
-            std::fs::write(local.dir().join(name).join("sync-ms"), "500").expect("write");
+            local.lab.machine(name).expect("a machine").inject(Fault::SlowDisk(500)).expect("injected");
         }
     };
     // First slow down only the leader's disk, then all disks.
@@ -304,31 +298,12 @@ async fn a_slow_disk_is_reported_and_causes_no_election() {
     assert_eq!(member(&local, &leader)["term"].as_u64(), Some(term));
 }
 
-/// Simulates a power loss by truncating every append-only file to its last synced length. Returns the number of bytes
-/// lost.
-fn lose_power(data_dir: &Path) -> u64 {
-    let mut lost = 0;
-    for entry in std::fs::read_dir(data_dir.join("synced")).expect("synced").flatten() {
-        let path = data_dir.join(entry.file_name().to_string_lossy().replace(':', "/"));
-        let synced: u64 = std::fs::read_to_string(entry.path()).expect("a length").parse().expect("a number");
-        let Ok(file) = std::fs::OpenOptions::new().write(true).open(&path) else { continue };
-        let len = file.metadata().expect("metadata").len();
-        if len > synced {
-            lost += len - synced;
-            file.set_len(synced).expect("truncate");
-        }
-    }
-    lost
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_loss_on_all_masters_loses_no_acknowledged_write() {
-    let dir = LocalTestCluster::fresh();
-    let environment = with_shim(dir.path());
-    let local = LocalTestCluster::up_with_environment(dir, 3, 0, &[], environment);
+    let local = up_with_shim(&[]);
     let masters = local.masters();
     for name in &masters {
-        std::fs::create_dir(local.dir().join(name).join("synced")).expect("dir");
+        local.lab.machine(name).expect("a machine").record_syncs().expect("recording");
     }
     let pids: Vec<i64> = masters.iter().map(|name| pid(&local, name)).collect();
     let mut writers = Vec::new();
@@ -366,7 +341,7 @@ async fn a_power_loss_on_all_masters_loses_no_acknowledged_write() {
         if alive { Err(status.to_string()) } else { Ok(()) }
     });
     for name in &masters {
-        lose_power(&local.dir().join(name));
+        local.lab.machine(name).expect("a machine").lose_unsynced_data().expect("truncated");
     }
     for name in &masters {
         local.ok(&["local", "start", name]);

@@ -1,7 +1,7 @@
 //! Tests of disk failures, damaged databases and snapshot files.
 
 pub(crate) mod automatic_snapshots;
-pub(crate) mod disks;
+mod disks;
 pub(crate) mod durability;
 pub(crate) mod snapshots;
 pub(crate) mod state_repair;

@@ -174,6 +174,27 @@ fn a_full_disk_has_only_the_given_space_until_it_is_healed() {
     });
 }
 
+#[test]
+fn a_command_that_is_killed_before_a_sync_loses_its_unsynced_data() {
+    with_lab(Backend::Processes, |lab| {
+        let machine = lab.add(Spec { shim: true, ..Spec::new("a", 2, Role::Master) })?;
+        std::fs::create_dir_all(machine.data_dir().join("log"))?;
+        let log = machine.data_dir().join("log/1.log");
+        machine.record_syncs()?;
+
+        let script = r#"open my $log, ">", $ARGV[0]; for (1 .. 5) { syswrite $log, $_; $log->sync }"#;
+        let mut command = machine.command("perl")?;
+        command.args(["-e", script]).arg(&log).arg("--data-dir").arg(machine.data_dir());
+        lab.kill_at_step(&mut command, 3)?;
+        assert_eq!(command.status()?.code(), Some(137));
+        assert_eq!(std::fs::read_to_string(&log)?, "123");
+
+        machine.lose_unsynced_data()?;
+        assert_eq!(std::fs::read_to_string(&log)?, "12");
+        Ok(())
+    });
+}
+
 /// Starts a container that appends to the file `ticks` in the data directory, and returns its process ID.
 fn start_ticker(machine: &Machine) -> Result<String> {
     let pid = machine.sh(&format!(
