@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use objects::UpdateTargetSubresource;
 use serde_json::{Value, json};
-use state::{Command, Key, RaftEntryId, Record, State, StateMachineCommandOutcome, StoreTransactionOp};
+use state::{Command, Key, RaftEntryId, Record, Revision, State, StateMachineCommandOutcome, StoreTransactionOp};
 
 use crate::admission::{
     self, AdmissionRequest, ReconcilePlanAdmissionResult, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
@@ -50,6 +50,8 @@ pub struct ControllerTestHarness {
     /// Pods with these images never become ready.
     pub broken_images: BTreeSet<String>,
     next_ip: u32,
+    /// The last applied entry and the revision of the state whose invariants were last checked.
+    checked: Option<(u64, Revision)>,
 }
 
 impl ControllerTestHarness {
@@ -72,6 +74,7 @@ impl ControllerTestHarness {
             dead_nodes: BTreeSet::new(),
             broken_images: BTreeSet::new(),
             next_ip: 1,
+            checked: None,
         };
         let version = state::RaiseStateVersionOp { version: state::VERSION };
         world.apply(&Command {
@@ -311,7 +314,7 @@ impl ControllerTestHarness {
                 |pod: &Value| self.broken_images.contains(read::text(&pod["spec"]["containers"][0], "image"));
             let starts = known
                 && PodHeader::new(pod).pod_ip().is_empty()
-                && record::parse(pod).is_ok_and(|pod| !is_broken(&pod));
+                && (self.broken_images.is_empty() || record::parse(pod).is_ok_and(|pod| !is_broken(&pod)));
             let stops = pod.header.deletion_ms != 0
                 && record::parse(pod).is_ok_and(|pod| pod["metadata"]["deletionGracePeriodSeconds"] != 0);
             known
@@ -449,13 +452,21 @@ impl ControllerTestHarness {
             } else if self.schedule() == 0 && !self.scheduler.has_backlog() {
                 let work = self.kubelet_work();
                 if work.is_empty() {
-                    assert_eq!(invariants::check(&self.state), []);
-                    return;
+                    return self.check_invariants();
                 }
                 work.iter().for_each(|key| self.run_kubelet(key));
             }
         }
         panic!("not settled after {MAX_RECONCILES} plans; waiting: {:?}", self.queue);
+    }
+
+    /// Checks the invariants of the state unless it is unchanged, as it is after most periodic reconciliations.
+    fn check_invariants(&mut self) {
+        let current = Some((self.index, self.state.revision()));
+        if self.checked != current {
+            assert_eq!(invariants::check(&self.state), []);
+            self.checked = current;
+        }
     }
 
     /// Settles the cluster, checks the quiescent invariants, and asserts that a new leader would have nothing to do.

@@ -4,6 +4,7 @@ use super::*;
 use crate::harness::{ControllerTestHarness, job_spec, named, pick};
 use crate::object::json;
 
+/// Longer than any back-off of a Job.
 const LONG: Duration = Duration::from_secs(700);
 
 fn started(spec: Value) -> (ControllerTestHarness, Key) {
@@ -19,14 +20,19 @@ fn index(pod: &Record) -> &str {
 
 /// Repeatedly terminates pods with the exit code for their index, and returns how many were terminated.
 fn run_pods(world: &mut ControllerTestHarness, code: impl Fn(&str) -> Option<i32>) -> usize {
-    let mut round = |_| {
+    let mut terminated = 0;
+    for _ in 0..10 {
         let ending = Vec::from_iter(world.pods().into_iter().filter_map(|(key, pod)| Some((key, code(index(&pod))?))));
         ending.iter().for_each(|(key, code)| world.exit(key, *code));
         world.settle();
         world.advance(LONG);
-        ending.len()
-    };
-    (0..10).map(&mut round).sum()
+
+        terminated += ending.len();
+        if ending.is_empty() && world.pods().is_empty() {
+            break;
+        }
+    }
+    terminated
 }
 
 #[test]
