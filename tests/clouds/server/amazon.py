@@ -13,6 +13,7 @@ from xml.sax.saxutils import escape
 
 os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"
 import botocore.session
+import moto.core.responses
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
@@ -24,9 +25,12 @@ from moto.moto_server.werkzeug_app import create_backend_app
 from common import TOKEN, Base, Refused, demand
 
 REGION = "eu-central-1"
+READS = ("Describe", "Get")
 ACCOUNTS = itertools.count(100000000000)
 model = functools.cache(botocore.session.get_session().get_service_model)
 server = functools.cache(lambda service: create_backend_app(service).test_client())
+# moto would inspect several hundred methods for every request.
+moto.core.responses.method_names_from_class = functools.cache(moto.core.responses.method_names_from_class)
 
 
 def check(shape, value, is_ec2, path):
@@ -57,6 +61,8 @@ class Cloud(Base):
         self.account, self.tokens = str(next(ACCOUNTS)), {}
         # The ARNs of the keys that instances got from their metadata servers.
         self.sessions = {}
+        # EC2's responses to reads since the last change, by request body. moto takes long to serialize them.
+        self.reads = {}
         self.ec2, self.elb, self.scaling = (get_backend(one)[self.account][REGION] for one in ("ec2", "elbv2", "autoscaling"))
         self.iam = get_backend("iam")[self.account]["global"]
         for id, name in ("ami-12", "debian-12-amd64-20260101-1"), ("ami-13", "another"):
@@ -94,7 +100,7 @@ class Cloud(Base):
             statements = [one for role in self.iam.roles.values() for one in json.loads(role.policies["hactl"])["Statement"]]
             demand(any(fnmatch.fnmatch(f"{service}:{action}", may) for one in statements for may in one["Action"]), f"masters may not {action}")
         request.action, request.key = action, key
-        return action, "list" if action.startswith(("Describe", "Get")) else "write"
+        return action, "list" if action.startswith(READS) else "write"
 
     def identity(self, name, request, flaw):
         id = next(one.id for one in self.living() if name in (one.id, self.tag(one.id, "hactl-master")))
@@ -110,12 +116,21 @@ class Cloud(Base):
             return 200, f"<GetCallerIdentityResponse>{result}</GetCallerIdentityResponse>"
         if request.action == "AttachVolume" and self.ec2.get_volume(request.form["VolumeId"]).attachment:
             raise Refused(400, "VolumeInUse", "It is already attached to an instance.")
+        if not request.action.startswith(READS):
+            self.reads.clear()
+        elif request.service == "ec2":
+            if request.body not in self.reads:
+                self.reads[request.body] = self.forward(request)
+            return self.reads[request.body]
         token = request.form.get("ClientToken")
         if token is None or self.tokens.get(token, (0,))[0] != 200:
-            answer = server(request.service).post("/", data=request.body, headers={**request.headers, "x-moto-account-id": self.account})
-            demand(answer.status_code != 500, request.body)
-            self.tokens[token] = answer.status_code, answer.text
+            self.tokens[token] = self.forward(request)
         return self.tokens[token]
+
+    def forward(self, request):
+        answer = server(request.service).post("/", data=request.body, headers={**request.headers, "x-moto-account-id": self.account})
+        demand(answer.status_code != 500, request.body)
+        return answer.status_code, answer.text
 
     def living(self):
         return [one for one in self.ec2.all_instances() if one.state != "terminated"]
@@ -156,16 +171,19 @@ class Cloud(Base):
                 "targets": [one.private_ip for one in self.living() if any(target["Id"] == one.id for target in group.targets.values())]}
 
     def kill(self, name):
+        self.reads.clear()
         ids = [one.id for one in self.living() if name in (one.id, self.tag(one.id, "hactl-master"))]
         self.ec2.terminate_instances(ids)
         self.scaling.notify_terminate_instances(ids)
 
     def disown(self):
+        self.reads.clear()
         for tags in [*self.ec2.tags.values(), *self.elb.tagging_service.tags.values()]:
             tags.pop("hactl-cluster", None)
         for one in [*self.iam.roles.values(), *self.iam.instance_profiles.values()]:
             one.tags.clear()
 
     def drop_balancers(self):
+        self.reads.clear()
         for arn in [*self.elb.load_balancers]:
             self.elb.delete_load_balancer(arn)
