@@ -130,7 +130,7 @@ test-wireguard: rocksdb
 # Only a debug build contains the planted bugs.
 test-simulation: test-programs
 	$(CHAOS) sim --seeds 100 --duration 60s --jobs 2
-	$(CARGO_TEST) --test systemd -- --ignored
+	$(CARGO_TEST) --lib --test systemd -- --ignored
 
 TARGET ?= json
 MINUTES ?= 10

@@ -20,17 +20,20 @@ use fixture::CloudProviderTestFixture;
 use identity::only_a_live_instance_of_the_cluster_proves_its_identity;
 
 macro_rules! for_each_provider {
-    ($($test:ident),*) => {$(
+    ($($(#[$attribute:meta])* $test:ident),*) => {$(
         mod $test {
             #[tokio::test]
+            $(#[$attribute])*
             async fn aws() {
                 super::$test(super::CloudProviderTestFixture::new("aws", "eu-central-1", "m6i.large").await).await;
             }
             #[tokio::test]
+            $(#[$attribute])*
             async fn azure() {
                 super::$test(super::CloudProviderTestFixture::new("azure", "westeurope", "Standard_D2s_v5").await).await;
             }
             #[tokio::test]
+            $(#[$attribute])*
             async fn gcp() {
                 super::$test(super::CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await).await;
             }
@@ -41,8 +44,11 @@ macro_rules! for_each_provider {
 for_each_provider!(
     the_contract_holds_with_a_flaky_api,
     a_leader_may_die_at_any_call,
+    #[ignore = "run by `make test-simulation`"]
     a_leader_may_die_at_any_call_with_a_flaky_api,
     an_idle_cluster_makes_few_api_calls,
+    #[ignore = "run by `make test-simulation`"]
+    a_large_idle_cluster_makes_few_api_calls,
     resources_of_other_owners_are_not_modified,
     api_errors_are_reported_with_advice,
     only_a_live_instance_of_the_cluster_proves_its_identity
@@ -166,10 +172,18 @@ fn outline(shown: Value) -> Value {
     json!([kinds, ports, Vec::from_iter(holders.map(|(name, _)| name))])
 }
 
-/// Counts the API calls of an idle cluster with 100 nodes, their routes and a load balancer. Then checks that the load
-/// balancer is restored after an external deletion.
-async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudProviderTestFixture) {
-    let (_, nodes) = rig.provision(100).await;
+async fn an_idle_cluster_makes_few_api_calls(rig: CloudProviderTestFixture) {
+    check_idle_hour(rig, 10).await;
+}
+
+async fn a_large_idle_cluster_makes_few_api_calls(rig: CloudProviderTestFixture) {
+    check_idle_hour(rig, 100).await;
+}
+
+/// Counts the API calls of an idle cluster with `size` nodes, their routes and a load balancer. Then checks that the
+/// load balancer is restored after an external deletion.
+async fn check_idle_hour(mut rig: CloudProviderTestFixture, size: u32) {
+    let (_, nodes) = rig.provision(size).await;
     for (number, node) in nodes.iter().enumerate() {
         rig.create(
             "nodes",
@@ -182,7 +196,7 @@ async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudProviderTestFixture) 
     let before = rig.server_state().await;
     assert_eq!(
         (items(&before["ports"][0], "targets").len(), journal::all(&rig.replica.local_state(), "route").len()),
-        (100, 100)
+        (nodes.len(), nodes.len())
     );
     let calls = rig.run_minutes(60).await;
     println!("{}: {calls} calls in an idle hour", rig.settings.provider);
@@ -190,7 +204,7 @@ async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudProviderTestFixture) 
     assert_eq!(rig.server_state().await["writes"], before["writes"]);
     rig.control_server("drop_balancers").await;
     rig.run_minutes(15).await;
-    assert_eq!(items(&rig.server_state().await["ports"][0], "targets").len(), 100);
+    assert_eq!(items(&rig.server_state().await["ports"][0], "targets").len(), nodes.len());
 }
 
 async fn resources_of_other_owners_are_not_modified(rig: CloudProviderTestFixture) {
