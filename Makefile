@@ -131,6 +131,7 @@ test-wireguard: rocksdb
 test-simulation: test-programs
 	$(CHAOS) sim --seeds 100 --duration 60s --jobs 2
 	$(CARGO_TEST) --lib --test systemd -- --ignored
+	HACTL_EVERY_STEP=1 $(CARGO_TEST) --test it killed_at_any_step
 
 TARGET ?= json
 MINUTES ?= 10
