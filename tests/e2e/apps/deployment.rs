@@ -105,9 +105,8 @@ fn check_deployment_lifecycle(kubectl: &KubectlBinaryRunner<'_>) {
     });
     assert!(kubectl.ok("rollout history deployment/web").contains('3'));
 
-    // On a loaded machine a node may count as dead and lose the pod, so retry with another one.
-    let pod = eventually("a pod says how it started, answers and logs it", || {
-        let pod = kubectl.pods(".metadata.name").into_iter().next().ok_or("no pod")?;
+    let pod = kubectl.pods(".metadata.name").remove(0);
+    eventually("the pod says how it started, answers and logs it", || {
         let described = kubectl.try_run(&format!("describe pod {pod}"))?;
         if !described.contains("Container started") || !described.contains("hactl.local/sample:1") {
             return Err(described);
@@ -115,7 +114,7 @@ fn check_deployment_lifecycle(kubectl: &KubectlBinaryRunner<'_>) {
         let address = kubectl.try_run(&format!("get pod {pod} -o jsonpath={{.status.podIP}}"))?;
         let page = get(&format!("{address}:8080")).map_err(|error| error.to_string())?;
         let logs = kubectl.try_run(&format!("logs {pod}"))?;
-        if page.contains("version 1") && !logs.is_empty() { Ok(pod) } else { Err(format!("{page}\n{logs}")) }
+        if page.contains("version 1") && !logs.is_empty() { Ok(()) } else { Err(format!("{page}\n{logs}")) }
     });
 
     kubectl.ok(&format!("delete pod {pod}"));
