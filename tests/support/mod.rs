@@ -236,6 +236,12 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+/// Returns the pause before the next check of a wait. It grows, because many checks start a program, which takes CPU
+/// time from the cluster.
+fn poll_interval(since: Instant) -> Duration {
+    (since.elapsed() / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
+}
+
 /// Polls `check` until it succeeds, and returns its value. Panics with the last error after the timeout.
 pub fn eventually<T, E: std::fmt::Display>(what: &str, mut check: impl FnMut() -> Result<T, E>) -> T {
     let since = Instant::now();
@@ -243,7 +249,7 @@ pub fn eventually<T, E: std::fmt::Display>(what: &str, mut check: impl FnMut() -
         match check() {
             Ok(value) => return value,
             Err(reason) if since.elapsed() > WAIT_TIMEOUT => panic!("not within {WAIT_TIMEOUT:?}: {what}: {reason}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(_) => std::thread::sleep(poll_interval(since)),
         }
     }
 }
@@ -254,7 +260,7 @@ pub async fn eventually_async<T, E: std::fmt::Display>(what: &str, mut check: im
         match check().await {
             Ok(value) => return value,
             Err(reason) if since.elapsed() > WAIT_TIMEOUT => panic!("not within {WAIT_TIMEOUT:?}: {what}: {reason}"),
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            Err(_) => tokio::time::sleep(poll_interval(since)).await,
         }
     }
 }
