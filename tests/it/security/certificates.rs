@@ -200,6 +200,11 @@ async fn certificates_renew_while_masters_and_nodes_run() {
         if unix_now() <= since + TTL_SECONDS { Err("those of before may still hold".to_owned()) } else { Ok(()) }
     })
     .await;
+    // The master closes the node's first session shortly after the certificate of that connection has expired.
+    eventually("the node has opened another session", || {
+        let logs = String::from_iter(local.masters().iter().map(|master| local.log(master)));
+        if logs.matches("session opened").count() >= 2 { Ok(()) } else { Err(logs) }
+    });
     wait_for_session(&local, "late-1");
     // Renewal can also be requested manually, which renews the kubeconfig too.
     let before = serials(&local);
