@@ -5,9 +5,9 @@
 //! operation without a definite response stays unknown.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::stability::record::{PowerOffTestObservations, StabilityTestWorkloadResults};
@@ -327,7 +327,7 @@ impl ChaosHistoryRecorder {
 
     /// Locks and returns the recorded data.
     pub fn record(&self) -> MutexGuard<'_, ChaosRunHistory> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     /// Records the start of an operation and returns its index, which is passed to `end`.

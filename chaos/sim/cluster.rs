@@ -10,13 +10,14 @@
 //! **Invariant:** at most one living process per machine.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensus::storage::RaftStorageBackend as _;
 use consensus::storage::sim::SimulatedDisk;
 use consensus::{Config, Error, RaftMember, RaftMemberHandle};
+use parking_lot::{Mutex, MutexGuard};
 use replica::ReplicatedStoreHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -171,7 +172,7 @@ impl SimCluster {
     }
 
     fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, SimMasterMachine>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machines.lock()
     }
 
     /// Returns the current time on a master's wall clock.
@@ -185,7 +186,7 @@ impl SimCluster {
     }
 
     fn clocks(&self) -> MutexGuard<'_, BTreeMap<u64, ClockSkew>> {
-        self.clocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clocks.lock()
     }
 
     fn clock(&self, id: u64) -> ClockSkew {
@@ -249,7 +250,7 @@ impl SimCluster {
 
     /// Returns a new generator forked from the cluster's generator.
     pub fn random(&self) -> SeededRng {
-        self.random.lock().unwrap_or_else(PoisonError::into_inner).fork()
+        self.random.lock().fork()
     }
 
     fn add_machine(&self, id: u64, version: u32) {

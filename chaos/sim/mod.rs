@@ -27,9 +27,10 @@ mod stability;
 mod trace;
 pub mod workloads;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use state::{Command, StoreTransactionOp};
 use tokio::task::JoinSet;
@@ -171,11 +172,11 @@ pub fn run(options: &SimulationOptions) -> SimulationReport {
         let panics: Arc<Mutex<Vec<String>>> = Arc::default();
         let recorded = panics.clone();
         std::panic::set_hook(Box::new(move |panic| {
-            recorded.lock().unwrap_or_else(PoisonError::into_inner).push(panic.to_string());
+            recorded.lock().push(panic.to_string());
         }));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let mut report = runtime.expect("a runtime").block_on(simulate(&options));
-        let panics = panics.lock().unwrap_or_else(PoisonError::into_inner);
+        let panics = panics.lock();
         let more = panics.len().saturating_sub(MAX_REPORTED_PANICS);
         report
             .violations

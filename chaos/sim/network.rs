@@ -9,7 +9,7 @@
 //! be reordered or duplicated. TLS and HTTP/2 are not simulated.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use consensus::raft::transport::{ForwardedProposalOutcomes, MembershipChange};
 use consensus::{RaftMember, RaftPeerService, RaftPeerTransport, RaftSnapshotChunk};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -88,7 +89,7 @@ impl SimNetwork {
     }
 
     fn lock(&self) -> MutexGuard<'_, SimNetworkState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Makes a master process reachable under its member id.
@@ -390,7 +391,7 @@ impl RaftPeerTransport for SimRaftPeerTransport {
         // A stream can be consumed only once, so this call is never duplicated.
         let chunks = Mutex::new(Some(chunks));
         self.call(to, "snapshot", 0, move |peers| {
-            let chunks = chunks.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let chunks = chunks.lock().take();
             async move {
                 match chunks {
                     Some(chunks) => peers.snapshot(chunks).await,

@@ -6,13 +6,14 @@
 //! every other fault must be harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::node::fencing_lease;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
 use kubelet::runtime::{RuntimeContainer, label};
+use parking_lot::{Mutex, MutexGuard};
 use state::{Key, ObjectChangeEvent, Record, State};
 use tokio::time::Instant;
 
@@ -88,7 +89,7 @@ impl Drop for StabilityCheckExemptionGuard<'_> {
 
 impl StaticStabilityChecker {
     fn lock(&self) -> MutexGuard<'_, StaticStabilityCheckerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Declares a fault that may harm pods. Call it before the fault takes effect.

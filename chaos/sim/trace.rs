@@ -2,9 +2,9 @@
 //! seed must give the same bytes.
 
 use std::fmt::{Display, Write as _};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Records the events and messages of a simulation, to show that it is deterministic and to debug it.
@@ -44,7 +44,7 @@ impl SimulationTrace {
     /// Adds a line to the trace, with the current virtual time.
     pub fn log(&self, what: impl Display) {
         let line = format!("{:>9.3} {what}\n", self.now().as_secs_f64());
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.mix(line.as_bytes());
         if inner.keep {
             inner.text.push_str(&line);
@@ -54,7 +54,7 @@ impl SimulationTrace {
     /// Adds a sent message to the digest.
     pub fn message(&self, from: u64, to: u64, kind: &str, bytes: usize) {
         let now = self.now().as_micros() as u64;
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.messages += 1;
         for number in [now, from, to, bytes as u64] {
             inner.mix(&number.to_le_bytes());
@@ -64,7 +64,7 @@ impl SimulationTrace {
 
     /// Finishes the trace and returns its text, its digest and the number of messages.
     pub fn end(&self) -> (String, u64, u64) {
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         let last = format!("{} messages, digest {:016x}\n", inner.messages, inner.digest);
         let mut text = std::mem::take(&mut inner.text);
         let _ = text.write_str(&last);

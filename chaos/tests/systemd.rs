@@ -2,14 +2,15 @@
 //! and the stability scenarios on it. `make test-stability` runs the full-length scenario.
 
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Two labs at once would starve each other on a small machine.
 static ONE_LAB: Mutex<()> = Mutex::new(());
 
 /// Runs `chaos run` on the target `systemd`. Returns its exit code and everything that it printed.
 fn run(configure: impl FnOnce(&mut Command) -> &mut Command) -> (Option<i32>, String) {
-    let _alone = ONE_LAB.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ONE_LAB.lock();
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
     let output = configure(command.args(["run", "--target", "systemd"])).output().expect("chaos runs");
     (output.status.code(), String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned())

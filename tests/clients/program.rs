@@ -2,7 +2,9 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::support::eventually;
 
@@ -12,11 +14,11 @@ pub struct CapturedProcessOutput(Arc<Mutex<Vec<String>>>);
 
 impl CapturedProcessOutput {
     pub fn add(&self, line: String) {
-        self.0.lock().expect("no panic").push(line);
+        self.0.lock().push(line);
     }
 
     pub fn lines(&self) -> Vec<String> {
-        self.0.lock().expect("no panic").clone()
+        self.0.lock().clone()
     }
 
     /// Waits until a line contains `words`.

@@ -6,9 +6,9 @@ mod support;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
 use control::object::json::{items, text};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use support::{HACTL, eventually};
 
@@ -162,7 +162,7 @@ impl Drop for EmulatedCloud {
 
 fn run_cluster_lifecycle(provider: &str, region: &str, id_prefix: &str) {
     static ALONE: Mutex<()> = Mutex::new(());
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let cloud = EmulatedCloud::start(provider);
     let flags = format!(
         "--provider {provider} --project p --endpoint {ENDPOINT} --nodes 1 --max-nodes 2 --download http://169.254.169.254/hactl --sha256 {}",

@@ -4,12 +4,12 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 use crate::command::{COMMAND_TIMEOUT, run_within};
-use crate::{Backend, lock, run};
+use crate::{Backend, run};
 
 pub(crate) struct Host {
     pub backend: Backend,
@@ -65,7 +65,7 @@ impl Host {
 
     /// Returns the library of `shim.c`, and compiles it on first use.
     pub fn shim(&self) -> Result<PathBuf> {
-        let mut compiled = lock(&self.shim);
+        let mut compiled = self.shim.lock();
         if let Some(library) = &*compiled {
             return Ok(library.clone());
         }

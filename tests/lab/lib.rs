@@ -27,9 +27,10 @@ mod systemd;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 pub use cluster::{Role, Topology};
 pub use command::{run, shell_quote, wait_for};
@@ -100,7 +101,7 @@ impl Lab {
     pub fn add(&self, spec: Spec) -> Result<Arc<Machine>> {
         ensure!(self.machine(&spec.name).is_err(), "the lab already has a machine {}", spec.name);
         let machine = Arc::new(Machine::new(self.host.clone(), spec));
-        lock(&self.machines).push(machine.clone());
+        self.machines.lock().push(machine.clone());
         machine.create().with_context(|| format!("failed to create machine {}", machine.name()))?;
         Ok(machine)
     }
@@ -121,7 +122,7 @@ impl Lab {
     /// # Errors
     /// When there is no such machine.
     pub fn machine(&self, name: &str) -> Result<Arc<Machine>> {
-        let found = lock(&self.machines).iter().find(|machine| machine.name() == name).cloned();
+        let found = self.machines.lock().iter().find(|machine| machine.name() == name).cloned();
         found.with_context(|| format!("the lab has no machine {name}"))
     }
 
@@ -131,8 +132,8 @@ impl Lab {
     /// # Errors
     /// When something could not be removed. The directory is then kept.
     pub fn stop(&self, keep: bool) -> Result<()> {
-        let Some(mut watchdog) = lock(&self.watchdog).take() else { return Ok(()) };
-        let machines = lock(&self.machines).clone();
+        let Some(mut watchdog) = self.watchdog.lock().take() else { return Ok(()) };
+        let machines = self.machines.lock().clone();
         if keep && self.host.backend == Backend::Systemd {
             for machine in &machines {
                 if let Err(error) = machine.save_journal() {
@@ -162,7 +163,7 @@ impl Drop for Lab {
     fn drop(&mut self) {
         let has_failed = std::thread::panicking();
         if has_failed && self.host.backend != Backend::Systemd {
-            for machine in lock(&self.machines).iter() {
+            for machine in self.machines.lock().iter() {
                 eprintln!("--- {}\n{}", machine.name(), machine.log_tail("hactl"));
             }
         }
@@ -170,9 +171,4 @@ impl Drop for Lab {
             eprintln!("failed to clean up the lab: {error:#}");
         }
     }
-}
-
-/// Locks a mutex even if it is poisoned, because the lab of a test that panicked must still be removed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

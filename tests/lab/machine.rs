@@ -7,17 +7,18 @@ use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::network::namespace_option;
-use crate::{Backend, Docker, Fault, Host, Role, lock, run, systemd, wait_for};
+use crate::{Backend, Docker, Fault, Host, Role, run, systemd, wait_for};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 25;
@@ -145,7 +146,7 @@ impl Machine {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Returns the machine's name.

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::cluster::{StabilityTestCluster, eventually};
@@ -55,7 +56,7 @@ impl<'a> PostgresTestWorkload<'a> {
             clients.spawn(async move {
                 let mut requests = std::pin::pin!(probes::ingress(&node.name, address));
                 while let Some(attempt) = requests.next().await {
-                    lock(&attempts).push(attempt);
+                    attempts.lock().push(attempt);
                 }
             });
         }
@@ -87,7 +88,7 @@ impl<'a> PostgresTestWorkload<'a> {
     pub async fn attempts(&self) -> Result<Vec<StabilityTestRequestAttempt>> {
         let script = format!("cat {ATTEMPT_LOG}");
         let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
-        let mut attempts = lock(&self.ingress_attempts).clone();
+        let mut attempts = self.ingress_attempts.lock().clone();
         // The last line may be incomplete.
         for line in logs.iter().flat_map(|log| log.split_inclusive('\n')).filter(|line| line.ends_with('\n')) {
             attempts.push(serde_json::from_str(line).with_context(|| format!("{ATTEMPT_LOG} contains {line}"))?);
@@ -114,10 +115,6 @@ impl<'a> PostgresTestWorkload<'a> {
         }
         Ok(PodAndContainerInventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
     }
-}
-
-fn lock(attempts: &Mutex<Vec<StabilityTestRequestAttempt>>) -> MutexGuard<'_, Vec<StabilityTestRequestAttempt>> {
-    attempts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the latest attempt of every client. Fails if one of them began before `since`.

@@ -7,8 +7,9 @@ mod lists;
 mod order;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use state::{Revision, State};
 use tokio_util::sync::CancellationToken;
 
@@ -157,7 +158,7 @@ impl SimulationChecker {
     }
 
     fn record(&self) -> MutexGuard<'_, SimulationHistory> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     /// Records a violation of the named invariant and ends the simulation.

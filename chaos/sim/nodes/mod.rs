@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use kubelet::{
     Config, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies, KubeletHostInterface,
     KubeletPlannedRestartNotifier, MasterConnectError, MasterConnector, NodeCapacityOverrides,
 };
+use parking_lot::{Mutex, MutexGuard};
 use rpc::client::MasterFailoverClient;
 use rpc::pb;
 use tokio::sync::mpsc;
@@ -161,7 +162,7 @@ fn uid(id: u64) -> String {
 
 impl SimNodes {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, SimNode>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the network ids of all nodes.
@@ -454,11 +455,11 @@ impl MasterConnector for SimKubeletMasterConnection {
     }
 
     fn addresses(&self) -> Vec<String> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.addresses.lock().clone()
     }
 
     fn set_addresses(&self, addresses: Vec<String>) {
-        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *self.addresses.lock() = addresses;
     }
 
     fn client(&self) -> Option<MasterFailoverClient> {

@@ -3,11 +3,11 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 
 use super::lab::{NetworkTestLab, TestLabNetworkNamespace, http_get};
 use crate::fixtures::pods::READY;
@@ -69,7 +69,7 @@ impl<'a> RepeatedRequestTestClient<'a> {
             while !stop.load(Ordering::Relaxed) {
                 match (self.request)() {
                     Ok(()) => drop(self.successes.fetch_add(1, Ordering::Relaxed)),
-                    Err(error) => self.failures.lock().unwrap_or_else(PoisonError::into_inner).push(error.to_string()),
+                    Err(error) => self.failures.lock().push(error.to_string()),
                 }
                 std::thread::sleep(CLIENT_PAUSE);
             }
@@ -80,7 +80,7 @@ impl<'a> RepeatedRequestTestClient<'a> {
     fn assert_unharmed(&self, step: &str) {
         let target = self.successes.load(Ordering::Relaxed) + ROUNDS;
         eventually(self.name, || {
-            let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let failures = self.failures.lock().clone();
             assert!(failures.is_empty(), "{step}: {} failed: {failures:?}", self.name);
             (self.successes.load(Ordering::Relaxed) >= target).then_some(()).ok_or("too few requests")
         });

@@ -3,7 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Command, Output};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::support::{HACTL, LocalTestCluster, text};
 
@@ -29,14 +31,14 @@ impl RecordingHttpProxy {
 
     /// Returns the heads of the requests since the last call.
     fn take_requests(&self) -> String {
-        std::mem::take(&mut *self.requests.lock().expect("lock")).join("\n")
+        std::mem::take(&mut *self.requests.lock()).join("\n")
     }
 }
 
 fn serve(mut client: TcpStream, upstream: &str, requests: &Mutex<Vec<String>>) -> std::io::Result<()> {
     let mut reader = BufReader::new(client.try_clone()?);
     let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    requests.lock().expect("lock").push(head.join("; "));
+    requests.lock().push(head.join("; "));
     if head.first().is_some_and(|line| line.starts_with("CONNECT ")) {
         let mut server = TcpStream::connect(upstream)?;
         client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
