@@ -122,9 +122,9 @@ impl MasterApiClient {
 fn classify_error(error: kube::Error) -> ApiRequestError {
     let kube::Error::Api(status) = &error else {
         return if was_never_sent(&error) {
-            ApiRequestError::Failed(format_error_chain(&error))
+            ApiRequestError::Failed(base::error::chain(&error))
         } else {
-            ApiRequestError::Unknown(format_error_chain(&error))
+            ApiRequestError::Unknown(base::error::chain(&error))
         };
     };
     let message = format!("{}: {}", status.reason, status.message);
@@ -148,19 +148,6 @@ fn was_never_sent(error: &kube::Error) -> bool {
         cause = error.source();
     }
     false
-}
-
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut message = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
-        if !message.contains(&next) {
-            message = format!("{message}: {next}");
-        }
-        cause = error.source();
-    }
-    message
 }
 
 /// The API clients for all masters of a cluster, in the masters' order.
