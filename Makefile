@@ -2,7 +2,7 @@
 # make build     only build the optimized binary
 # make test-fast the tests that start no real cluster; with FILTER=text, those whose name contains the text
 # make test      those, and then each feature with real processes, Docker, kubectl and a browser; takes FILTER
-# make test-long what takes long or needs other programs, on the files of `make release`; its parts take BINARY (CONTRIBUTING.md)
+# make test-long what takes long or needs other programs, on the files of `make release`; its parts take BINARY (docs/internals/testing.md)
 # make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
 # make lint      check the format and the lints
 # make doc       build the API documentation; warnings are errors
@@ -10,8 +10,8 @@
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
-# make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
-# make test-peers   run Prometheus and kube-scheduler against a cluster (CONTRIBUTING.md)
+# make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
+# make test-peers   run Prometheus and kube-scheduler against a cluster (docs/internals/testing.md)
 # make test-wireguard   send pod traffic through WireGuard, which the kernel must have
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)

@@ -1,7 +1,7 @@
 //! Tests of the web console in headless Chromium, of `hactl what-if` and of single sign-on, against one real cluster.
 //!
 //! This file only starts the OpenID Connect provider and the cluster. The scenarios are JavaScript, so that they can be
-//! changed and run one by one without compiling; CONTRIBUTING.md explains how.
+//! changed and run one by one without compiling; docs/internals/testing.md explains how.
 
 #[path = "../clients/program.rs"]
 mod program;
