@@ -218,6 +218,9 @@ fn ended_early(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> 
 fn is_task_failure(error: &Error) -> bool {
     let Error::Failed { source, .. } = error else { return matches!(error, Error::RoleExited) };
     source.is::<tokio::task::JoinError>()
+        || matches!(source.downcast_ref::<master::Error>(), Some(master::Error::Task(_)))
+        || matches!(source.downcast_ref::<kubelet::Error>(), Some(kubelet::Error::Task(_)))
+        || matches!(source.downcast_ref::<proxy::Error>(), Some(proxy::Error::Task(_)))
 }
 
 /// Waits for the tasks and returns their first error. Tasks that still run after `timeout` are aborted.

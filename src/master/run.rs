@@ -51,7 +51,7 @@ pub(crate) async fn run_with(
     shutdown: CancellationToken,
     on_listening: impl FnOnce(ListenAddresses) + Send,
 ) -> Result<(), Error> {
-    let health = Registry::default();
+    let health = config.health.clone();
     let identity = Identity::load(&config)?;
     let extensions = Extensions::load(&config, &health)?;
     let peers = identity.peer_clients(&config);
