@@ -234,11 +234,3 @@ impl PkiDir {
         base::fs::replace_private(&path, bytes).map_err(|source| PkiError::File { path, source })
     }
 }
-
-/// Writes a file atomically with mode 0600, and creates its directory with mode 0700 if necessary.
-///
-/// # Errors
-/// Fails if the directory or the file cannot be written.
-pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
-    base::fs::replace_private(path, bytes).map_err(|source| PkiError::File { path: path.to_owned(), source })
-}
