@@ -1,5 +1,7 @@
 //! The commands of `hactl`, and the set-up of the process, which `hactl-bench` shares.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod cli;
 
 use clap::Parser;

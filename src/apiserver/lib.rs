@@ -18,6 +18,8 @@
 //!
 //! **Invariant:** verbs are generic over the kind registry; there is no handler per kind.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 mod aggregation;
 mod cluster_api;
 pub mod codec;

@@ -2,6 +2,8 @@
 //!
 //! This crate knows nothing of Kubernetes, and the pure crates do not import it.
 
+#![expect(clippy::disallowed_methods, reason = "this crate implements their replacements")]
+
 pub mod backoff;
 pub mod command;
 pub mod error;

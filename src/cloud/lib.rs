@@ -13,6 +13,8 @@
 //!
 //! **Invariant:** a provider keeps no record of the resources it created, and modifies only resources tagged with the
 //! cluster ID.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 #![cfg_attr(not(all(feature = "aws", feature = "azure", feature = "gcp")), allow(dead_code))]
 
 pub mod agent;

@@ -13,6 +13,8 @@
 //!
 //! **Invariant:** a write is acknowledged only after a majority has synced it; a deposed leader writes nothing.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 mod error;
 mod log;
 mod node;

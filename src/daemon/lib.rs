@@ -11,6 +11,8 @@
 //! Asynchronous entry points return boxed futures. The body of an `async fn` is compiled in the crate that awaits it,
 //! which would move the code of all roles into the binary's crate.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod advertise;
 pub mod cleanup;
 pub mod config;

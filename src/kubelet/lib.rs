@@ -13,6 +13,8 @@
 //! **Invariants:** this crate lists and changes only resources that carry the labels of both its cluster and its node.
 //! A pod is stopped only when it is deleted or is absent from a confirmed full assignment.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod bench;
 mod client;
 mod components;

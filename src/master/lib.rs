@@ -19,6 +19,8 @@
 //! **Invariant:** the caller's identity comes from a verified certificate before any handler sees the request. A name
 //! inside a request never overrides it.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 mod aggregation;
 mod config;
 mod error;

@@ -14,6 +14,8 @@
 //! **Invariant:** the kernel's rules and the dataplane process keep working when this process or the masters stop. The
 //! proxy never changes anything that belongs to another node.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod bench;
 mod channels;
 mod config;

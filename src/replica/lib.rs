@@ -5,6 +5,8 @@
 //!
 //! **Invariant:** readers never wait for writers. A reader gets an immutable state with one atomic load.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod hub;
 pub mod memory;
 pub mod revisions;

@@ -6,6 +6,8 @@
 //! **Invariant:** the certificate authority (CA) that signed a certificate determines its holder's role. Certificates
 //! of the peer CA never count as nodes or users, and only they are accepted on the peer port.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
 pub mod pb {
     //! The messages and services of `proto/hactl/v1`.
     #![allow(clippy::all, missing_docs)]

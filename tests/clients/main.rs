@@ -1,6 +1,8 @@
 //! Tests of unmodified third-party clients against a cluster: the Python and Node clients, a controller built on the
 //! kube crate, and Helm.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 mod controller;
 mod failover;
 mod helm;

@@ -1,6 +1,8 @@
 //! Tests the life cycle of a cluster on each cloud provider, through the user's commands. The clouds are the emulators
 //! in `server/`, whose machines run real processes.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 #[path = "../support/mod.rs"]
 mod support;
 

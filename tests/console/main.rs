@@ -3,6 +3,8 @@
 //! This file only starts the OpenID Connect provider and the cluster. The scenarios are JavaScript, so that they can be
 //! changed and run one by one without compiling; docs/internals/testing.md explains how.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 #[path = "../clients/program.rs"]
 mod program;
 #[path = "../support/mod.rs"]

@@ -1,5 +1,7 @@
 //! End-to-end tests with real containers on the local Docker Engine, driven by real kubectl binaries.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 mod apps;
 mod cluster;
 mod fixtures;

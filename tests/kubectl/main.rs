@@ -8,6 +8,8 @@
 //! `eventually COMMAND`, which repeats a command until it succeeds and fails after two minutes. With `>/dev/null` it
 //! only waits: neither its requests nor its output are recorded.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 mod normalize;
 #[path = "../support/mod.rs"]
 mod support;

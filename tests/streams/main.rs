@@ -1,6 +1,8 @@
 //! Tests of exec, attach, logs and port forwarding through every master, with each supported kubectl version. It is a
 //! separate test binary so that nothing else uses Docker meanwhile.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 mod debug;
 mod leaks;
 #[path = "../support/mod.rs"]

@@ -2,6 +2,8 @@
 //!
 //! `UPDATE_GOLDEN=1` writes the JSON for new recordings. Review it before you commit it.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 use std::path::Path;
 
 #[test]

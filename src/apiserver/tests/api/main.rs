@@ -1,5 +1,7 @@
 //! Tests of the HTTP API against an in-memory store: verbs, errors, lists, watches and content negotiation.
 
+#![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
+
 mod admission;
 mod admission_policies;
 mod aggregation;
