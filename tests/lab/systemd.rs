@@ -17,7 +17,8 @@ use crate::{Lab, Machine, run, wait_for};
 pub(crate) const PROGRAM: &str = "/usr/local/bin/hactl";
 pub(crate) const DATA_DIR: &str = "/var/lib/hactl";
 const SHIM: &str = "/usr/local/lib/lab-shim.so";
-const IMAGE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../systemd-lab-image");
+/// Embedded, because the build cache can outlive the checkout in which this crate was compiled.
+const IMAGE_SCRIPT: &str = include_str!("../systemd-lab-image");
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
 
@@ -26,7 +27,10 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
 /// # Errors
 /// When they cannot be built.
 pub fn images(flavour: &str) -> Result<PathBuf> {
-    let printed = run_within(on_host(Command::new(IMAGE_SCRIPT).arg(flavour)), IMAGE_TIMEOUT);
+    let script = tempfile::NamedTempFile::new()?;
+    std::fs::write(&script, IMAGE_SCRIPT)?;
+
+    let printed = run_within(on_host(Command::new("bash").arg(script.path()).arg(flavour)), IMAGE_TIMEOUT);
     Ok(printed.context("failed to build the lab's images")?.into())
 }
 
