@@ -113,7 +113,8 @@ impl ChaosRunArgs {
         let scenario = ChaosScenario::find(&self.scenario)?;
         let script = self.spec(scenario)?;
         let seed = self.seed.unwrap_or_else(fresh_seed);
-        let (masters, nodes) = (self.masters.unwrap_or(scenario.masters), self.nodes.unwrap_or(scenario.nodes));
+        let masters = self.masters.unwrap_or(scenario.masters);
+        let nodes = self.nodes.unwrap_or(scenario.nodes);
         let target = self.target_args.create(cluster_spec(masters, nodes, &script.nemeses), seed)?;
         check_capabilities(&*target, &script.nemeses)?;
         self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed)).await
@@ -192,7 +193,8 @@ impl ChaosRunArgs {
         if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {
             session.context.certificate_ttl = Some(nemeses::CERTIFICATE_LIFE);
         }
-        let (history, stop) = (session.context.history.clone(), session.observers.stop.clone());
+        let history = session.context.history.clone();
+        let stop = session.observers.stop.clone();
         session.observers.tasks.spawn(async move { super::observe::report_progress(&history, stop).await });
         let performed = run_spec(&mut session, script, interrupted()).await;
         let history = session.context.history.clone();

@@ -48,7 +48,8 @@ impl NemesisContext {
         master_clients: MasterApiClients,
         random: SeededRng,
     ) -> Self {
-        let (damaged, busy) = (BTreeSet::new(), BTreeSet::new());
+        let damaged = BTreeSet::new();
+        let busy = BTreeSet::new();
         Self { target, history, master_clients, random, upgrade_to: None, certificate_ttl: None, damaged, busy }
     }
 

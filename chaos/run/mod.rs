@@ -120,16 +120,20 @@ impl RunningChaosTest {
         create_namespace(&context, &namespace).await?;
         let mut observers = ChaosHistoryRecorderTasks::new();
         for master_client in context.master_clients.0.iter() {
-            let (master_client, history, stop) =
-                (master_client.clone(), context.history.clone(), observers.stop.clone());
+            let master_client = master_client.clone();
+            let history = context.history.clone();
+            let stop = observers.stop.clone();
             observers.tasks.spawn(async move { observe::record_leadership(master_client, &history, stop).await });
         }
-        let (master_clients, history, stop) =
-            (context.master_clients.clone(), context.history.clone(), observers.stop.clone());
+        let master_clients = context.master_clients.clone();
+        let history = context.history.clone();
+        let stop = observers.stop.clone();
         let name = namespace.clone();
         observers.tasks.spawn(async move { observe::record_pods(master_clients, name, &history, stop).await });
         if !context.target.nodes().is_empty() {
-            let (target, history, stop) = (context.target.clone(), context.history.clone(), observers.stop.clone());
+            let target = context.target.clone();
+            let history = context.history.clone();
+            let stop = observers.stop.clone();
             observers.tasks.spawn(async move { observe::record_duplicate_containers(target, &history, stop).await });
         }
         Ok(Self { context, namespace, pace: 1, observers })
@@ -141,7 +145,8 @@ impl RunningChaosTest {
         number: usize,
         stop: &CancellationToken,
     ) -> ChaosWorkloadClient {
-        let (master_clients, history) = (self.context.master_clients.clone(), self.context.history.clone());
+        let master_clients = self.context.master_clients.clone();
+        let history = self.context.history.clone();
         let random = self.context.random.fork();
         let mut client = ChaosWorkloadClient::new(
             workload.name,

@@ -48,12 +48,17 @@ const SKIPPED_GROUPS: [&str; 2] = ["metrics.k8s.io", "events.k8s.io"];
 /// Periodically checks the history so far and prints new violations, until stopped, so that a long run can be diagnosed
 /// while its cluster still exists.
 pub async fn report_progress(history: &ChaosHistoryRecorder, stop: CancellationToken) {
-    let (mut printed, mut pause, mut last_totals) = (BTreeSet::new(), MIN_CHECK_PAUSE, Instant::now());
+    let mut printed = BTreeSet::new();
+    let mut pause = MIN_CHECK_PAUSE;
+    let mut last_totals = Instant::now();
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         let began = Instant::now();
-        let (at, writes) = (history.now() as f64 / 1e6, history.acknowledged());
+        let at = history.now() as f64 / 1e6;
+        let writes = history.acknowledged();
         let record = history.record().clone();
-        let (faults, jobs, recorded) = (record.faults.len(), record.completed_jobs.len(), record.violations.len());
+        let faults = record.faults.len();
+        let jobs = record.completed_jobs.len();
+        let recorded = record.violations.len();
         let checking = tokio::task::spawn_blocking(move || super::checkers::check_so_far(record));
         let Some(checked) = stop.run_until_cancelled(checking).await else { return };
         let found = checked.unwrap_or_else(|error| vec![format!("the checkers failed: {error}")]);
@@ -159,7 +164,8 @@ fn record_pod(history: &ChaosHistoryRecorder, last: &mut LatestPodObservations, 
     let node = pod.spec.and_then(|spec| spec.node_name).unwrap_or_default();
     let phase = pod.status.and_then(|status| status.phase).unwrap_or_default();
     let ending = pod.metadata.deletion_timestamp.is_some();
-    let (uid, name) = (pod.metadata.uid.unwrap_or_default(), pod.metadata.name.unwrap_or_default());
+    let uid = pod.metadata.uid.unwrap_or_default();
+    let name = pod.metadata.name.unwrap_or_default();
     let seen = ObservedPodNodeAndPhase { at: history.now(), uid, name, node, phase, ending };
     let known = |before: &ObservedPodNodeAndPhase| {
         (&before.node, &before.phase, before.ending) == (&seen.node, &seen.phase, ending)
@@ -284,7 +290,8 @@ async fn resources(master_client: &MasterApiClient) -> Result<Vec<(String, Strin
 }
 
 fn summarize(resource: &str, item: &Value) -> ChaosFinalObjectSummary {
-    let (meta, spec) = (&item["metadata"], &item["spec"]);
+    let meta = &item["metadata"];
+    let spec = &item["spec"];
     let all = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut allocations = Vec::new();
     match resource {
@@ -395,7 +402,8 @@ pub async fn record_duplicate_containers(
 
 fn container(line: &str) -> Option<ListedContainer> {
     let mut words = line.split_whitespace().map(str::to_owned);
-    let (pod_uid, name) = (words.next()?, words.next()?);
+    let pod_uid = words.next()?;
+    let name = words.next()?;
     let name = if name == SANDBOX { String::new() } else { name };
     Some(ListedContainer { pod_uid, name, pod_name: words.next().unwrap_or_default() })
 }

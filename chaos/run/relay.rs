@@ -92,7 +92,8 @@ async fn copy_delayed(
     delay: Duration,
 ) -> Result<()> {
     let mut pieces: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
-    let (mut in_flight, mut ended) = (0, false);
+    let mut in_flight = 0;
+    let mut ended = false;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let due = pieces.front().map(|(due, _)| *due);
@@ -143,7 +144,8 @@ mod tests {
         let sent: Vec<u8> = (0..200_000_u32).map(|number| number as u8).collect();
         let begun = Instant::now();
         let (mut read, mut write) = client.split();
-        let (written, mut back) = (async { write.write_all(&sent).await.and(write.shutdown().await) }, Vec::new());
+        let written = async { write.write_all(&sent).await.and(write.shutdown().await) };
+        let mut back = Vec::new();
         let (written, read) = tokio::join!(written, read.read_to_end(&mut back));
         written.expect("written");
         read.expect("read");

@@ -106,9 +106,12 @@ impl SimulationArgs {
         let began = std::time::Instant::now();
         let seeds = stream::iter(first..first + self.seeds);
         let mut reports = seeds.map(|seed| self.run_child(seed, self.only())).buffered(self.jobs.max(1));
-        let (mut virtual_seconds, mut cpu_seconds, mut failed) = (0.0, 0.0, Vec::new());
+        let mut virtual_seconds = 0.0;
+        let mut cpu_seconds = 0.0;
+        let mut failed = Vec::new();
         let totals = |seeds: u64, virtual_seconds: f64, cpu_seconds: f64, failed: usize| {
-            let (hours, wall) = (virtual_seconds / 3600.0, began.elapsed().as_secs_f64());
+            let hours = virtual_seconds / 3600.0;
+            let wall = began.elapsed().as_secs_f64();
             let cost = format!("{cpu_seconds:.1} s of one core: {:.0} × real time", virtual_seconds / cpu_seconds);
             format!("{seeds} seeds, {hours:.2} virtual hours in {wall:.1} s, {cost}; {failed} failed")
         };

@@ -107,7 +107,8 @@ fn version_query(
     consensus: &Arc<RaftMemberHandle>,
 ) -> impl Fn() -> BoxFuture<'static, Vec<Option<u32>>> + Send + Sync + 'static {
     // Hold a weak reference, because the function may be called after the process has ended.
-    let (cluster, consensus) = (cluster.clone(), Arc::downgrade(consensus));
+    let cluster = cluster.clone();
+    let consensus = Arc::downgrade(consensus);
     move || {
         let members = consensus.upgrade().map(|consensus| consensus.members()).unwrap_or_default();
         let cluster = cluster.clone();
@@ -204,8 +205,10 @@ impl SimControlPlane {
             now,
         };
         let control = Arc::new(Self { sessions, heartbeats, api });
-        let (cluster, reporting, replica, shutdown) =
-            (cluster.clone(), control.clone(), replica.clone(), shutdown.clone());
+        let cluster = cluster.clone();
+        let reporting = control.clone();
+        let replica = replica.clone();
+        let shutdown = shutdown.clone();
         tokio::spawn(async move {
             // Keep the senders alive for as long as their subscribers run.
             let _kept = (settings, trust);

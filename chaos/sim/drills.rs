@@ -197,7 +197,8 @@ async fn wait_for_failover(cluster: &SimCluster, node: u64, names: &[&str], time
 
 async fn set_taints(cluster: &SimCluster, node: u64, taints: Value) -> Result<(), String> {
     let leader = cluster.leader().and_then(|id| cluster.process(id)).ok_or("there is no leader")?;
-    let (path, patch) = (format!("/api/v1/nodes/{}", nodes::name(node)), json!({"spec": {"taints": taints}}));
+    let path = format!("/api/v1/nodes/{}", nodes::name(node));
+    let patch = json!({"spec": {"taints": taints}});
     match leader.control_plane.request(Method::PATCH, &path, Some(&patch)).await {
         (200, _) => Ok(()),
         (_, response) => Err(format!("failed to set the taints: {response}")),

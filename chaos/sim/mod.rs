@@ -424,7 +424,8 @@ fn check_controllers(state: &state::State) -> Result<(), String> {
                 .map(|(_, record)| ::control::object::record::parse(record).expect("readable")),
         )
     };
-    let (pods, nodes) = (all("", "pods"), all("", "nodes"));
+    let pods = all("", "pods");
+    let nodes = all("", "nodes");
     for (group, resource) in crate::controllers::RESOURCES {
         for object in all(group, resource) {
             crate::controllers::check_converged(resource, &object, &pods, &nodes)?;

@@ -181,7 +181,8 @@ impl MutationTestArgs {
 /// Returns the first seed that detects the bug, with the first violation. Fails if that seed also fails without the
 /// bug.
 async fn find_detecting_seed(mutant: &MutationTestBug, seeds: u64) -> Result<Option<(u64, String)>> {
-    let (with, without) = (SimulationArgs::for_mutant(mutant, true), SimulationArgs::for_mutant(mutant, false));
+    let with = SimulationArgs::for_mutant(mutant, true);
+    let without = SimulationArgs::for_mutant(mutant, false);
     for seed in mutant.seed..mutant.seed + seeds {
         let report = with.run_child(seed, None).await?;
         let Some(violation) = report.violations.into_iter().next() else { continue };

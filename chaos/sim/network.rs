@@ -298,7 +298,10 @@ impl SimRaftPeerTransport {
         let host = self.net.host(to.id).ok_or_else(rejected)?;
         let call = Arc::new(call);
         if self.net.is_repeated() {
-            let (net, from, to, call) = (self.net.clone(), self.from, to.id, call.clone());
+            let net = self.net.clone();
+            let from = self.from;
+            let to = to.id;
+            let call = call.clone();
             tokio::spawn(async move {
                 if net.deliver(from, to, "again", bytes).await.is_ok()
                     && let Some(host) = net.host(to)

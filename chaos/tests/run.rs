@@ -22,7 +22,8 @@ fn a_short_run_passes_all_checkers_and_writes_its_report() {
     // A directory given with --dir belongs to the user and is not removed by the run.
     let down =
         Command::new(&hactl).args(["local", "down", "--delete", "--dir"]).arg(dir.path().join("cluster")).output();
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{out}\n{err}");
     assert!(down.expect("hactl runs").status.success());
 
@@ -65,7 +66,8 @@ fn a_bug_injected_into_real_masters_is_detected() {
     let hactl = std::path::Path::new(chaos).with_file_name("hactl");
     let down = Command::new(hactl).args(["local", "down", "--delete", "--dir"]).arg(&cluster).output();
     assert!(down.expect("hactl runs").status.success());
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(out.contains("BROKEN  followers see every change once"), "{out}\n{err}");
     assert_eq!(output.status.code(), Some(1), "{out}\n{err}");
 }

@@ -42,7 +42,8 @@ fn chaos<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Output {
 #[track_caller]
 fn assert_passes(run: &str, more: &[&str]) -> SimulationReport {
     let output = chaos(["sim", "--alone"].into_iter().chain(run.split(' ')).chain(more.iter().copied()));
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     let report: SimulationReport =
         serde_json::from_str(&out).unwrap_or_else(|error| panic!("{run}: {error}\n{out}\n{err}"));
     assert!(report.violations.is_empty(), "{run} {more:?}: {:?}", report.violations);
@@ -112,6 +113,7 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
 fn injected_bugs_are_detected() {
     // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
     let output = chaos("mutants --seeds 20 --jobs 2".split(' '));
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{out}\n{err}");
 }

@@ -288,8 +288,10 @@ impl ApiServer {
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {
-        let (resource, query) = (authorized.resource, authorized.query);
-        let (group, version) = (resource.group.as_str(), resource.version.as_str());
+        let resource = authorized.resource;
+        let query = authorized.query;
+        let group = resource.group.as_str();
+        let version = resource.version.as_str();
         if let Some(api) = remote_api {
             return Box::pin(proxy::forward(self, &api, &authorized.user, authorized.access, request)).await;
         }
@@ -329,7 +331,9 @@ impl ApiServer {
         let (mut parts, body) = request.into_parts();
         let headers = std::mem::take(&mut parts.headers);
         warnings.add(kind.deprecation());
-        let (server, resource, query) = (self.clone(), resource.clone(), query.clone());
+        let server = self.clone();
+        let resource = resource.clone();
+        let query = query.clone();
         let connection = parts.extensions.get::<ClientConnectionHandle>().cloned().unwrap_or_default();
         let call = RequestContext {
             server,
@@ -380,7 +384,8 @@ fn needs_catch_up(kinds: &ServedKindSet, route: &RequestInfo, query: &QueryParam
 
 fn log_request(route: &RequestInfo, user: &str, status: StatusCode, elapsed: std::time::Duration) {
     let RequestInfo::Resource(r) = route else { return };
-    let (code, ms) = (status.as_u16(), elapsed.as_millis() as u64);
+    let code = status.as_u16();
+    let ms = elapsed.as_millis() as u64;
     tracing::debug!(
         user,
         verb = r.verb,

@@ -130,7 +130,8 @@ struct WorkerHandleState {
 impl LargeRequestWorkerHandle {
     /// Creates the handle for one request. `user` is the key by which the pool is shared fairly.
     pub fn new(pool: Arc<LargeRequestWorkerPool>, user: &str) -> Self {
-        let (is_large, bytes) = (AtomicBool::new(false), Mutex::default());
+        let is_large = AtomicBool::new(false);
+        let bytes = Mutex::default();
         Self(Arc::new(WorkerHandleState { pool, user: user.to_owned(), is_large, bytes }))
     }
 
@@ -196,7 +197,8 @@ impl LargeRequestWorkerHandle {
     /// # Errors
     /// 429 when earlier conversions do not free enough capacity within [`QUEUE_TIMEOUT`].
     pub async fn reserve_conversion(&self, resource: &str, bytes: usize) -> Result<LargeRequestWorkerPermit> {
-        let (share, bytes) = (format!("{resource} {}", self.0.user), bytes.clamp(MIN_CONVERSION_BYTES, MAX_USER_BYTES));
+        let share = format!("{resource} {}", self.0.user);
+        let bytes = bytes.clamp(MIN_CONVERSION_BYTES, MAX_USER_BYTES);
         let permit = self.0.pool.acquire(&share, |capacity| &capacity.conversion_bytes, bytes as u32);
         tokio::time::timeout(QUEUE_TIMEOUT, permit)
             .await

@@ -44,7 +44,8 @@ struct NodeReadiness {
 
 impl NodeReadiness {
     fn observe(&mut self, event: &Value) {
-        let (node, name) = (&event["object"], meta::name(&event["object"]));
+        let node = &event["object"];
+        let name = meta::name(&event["object"]);
         let mut conditions = meta::list(node, &["status", "conditions"]).iter();
         if event["type"] != "DELETED" && conditions.any(|one| one["type"] == "Ready" && one["status"] == "True") {
             self.ready.insert(name.to_owned());
@@ -110,13 +111,17 @@ impl HollowNodeFleet {
     /// # Errors
     /// Fails if a node cannot join, exits, or does not become Ready in time.
     pub async fn start(&mut self) -> Result<Duration> {
-        let (since, mut progress) = (Instant::now(), ProgressLine::start(format!("{} hollow nodes join", self.count)));
+        let since = Instant::now();
+        let mut progress = ProgressLine::start(format!("{} hollow nodes join", self.count));
         let masters = ApiServerEndpoints::all_masters(&self.access).await?;
         let watching = watch_nodes(masters, self.id.clone(), self.readiness.clone());
         base::task::spawn("bench-node-watch", self.stop.clone().run_until_cancelled_owned(watching));
         let api = api::untyped_api::<Node>(self.access.kube_client().await?);
         let address = admin::reachable_master(&self.access).await?;
-        let (prefix, dir, token, id) = (self.name_prefix(), self.dir.path(), &self.token, &self.id);
+        let prefix = self.name_prefix();
+        let dir = self.dir.path();
+        let token = &self.token;
+        let id = &self.id;
         let joins = futures::stream::iter(0..self.count).map(|number| {
             let name = format!("{prefix}{number}");
             let request = master::ClusterJoinOptions {
@@ -132,7 +137,8 @@ impl HollowNodeFleet {
             };
             join(&api, request, name, number, id)
         });
-        let (mut joins, mut shown) = (joins.buffer_unordered(CONCURRENCY), Instant::now());
+        let mut joins = joins.buffer_unordered(CONCURRENCY);
+        let mut shown = Instant::now();
         while let Some(config) = joins.try_next().await? {
             self.threads.spawn(config, self.stop.child_token(), &mut self.kubelets);
             if shown.elapsed() >= PROGRESS_INTERVAL {
@@ -146,7 +152,8 @@ impl HollowNodeFleet {
             if let Some(ended) = self.kubelets.try_join_next() {
                 ended?.context("a hollow node exited")?;
             }
-            let (ready, seconds) = (self.ready(), READY_TIMEOUT.as_secs());
+            let ready = self.ready();
+            let seconds = READY_TIMEOUT.as_secs();
             ensure!(
                 since.elapsed() < READY_TIMEOUT,
                 "only {ready} are Ready after {seconds} s; look at `hactl cluster status`"
@@ -229,7 +236,8 @@ async fn remove(api: &ApiServerConnection, name: String) -> Result<()> {
 /// Follows the nodes of a run for ever. When a master fails, the watch resumes on the next one.
 async fn watch_nodes(masters: ApiServerEndpoints, run_id: String, readiness: watch::Sender<NodeReadiness>) {
     let path = format!("/api/v1/nodes?watch=true&allowWatchBookmarks=true&labelSelector={RUN_LABEL}%3D{run_id}");
-    let (mut version, mut last_error) = (String::new(), String::new());
+    let mut version = String::new();
+    let mut last_error = String::new();
     for attempt in 0_usize.. {
         let watched = async {
             let connection = masters.connect(attempt).await?;

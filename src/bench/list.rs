@@ -68,7 +68,8 @@ pub fn object(resource: &str, number: usize, payload: &str) -> Value {
 impl ListBenchArgs {
     /// Creates the objects, runs the list benchmark, deletes them and prints the report.
     pub async fn run(self) -> Result<()> {
-        let (masters, stop) = (ApiServerEndpoints::find(&self.load, &self.access).await?, load::interrupt_token()?);
+        let masters = ApiServerEndpoints::find(&self.load, &self.access).await?;
+        let stop = load::interrupt_token()?;
         let first = masters.connect(0).await?;
         let namespace = format!("bench-{}", run_name());
         first.create_namespace(&namespace).await?;

@@ -30,7 +30,8 @@ pub struct HollowNodesBenchArgs {
 impl HollowNodesBenchArgs {
     /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
-        let (mut fleet, stop) = (HollowNodeFleet::new(&self.access, self.count).await?, CancellationToken::new());
+        let mut fleet = HollowNodeFleet::new(&self.access, self.count).await?;
+        let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
         let ran = stop.run_until_cancelled(self.run_fleet(&mut fleet)).await;
         fleet.stop(false).await?;

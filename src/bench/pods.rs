@@ -70,7 +70,9 @@ impl PodStartupBenchArgs {
         engine: &DockerRuntime,
         bare: &PlainDockerBenchBaseline,
     ) -> Result<()> {
-        let (mut ours, mut dockers, mut restarts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut dockers = Vec::new();
+        let mut restarts = Vec::new();
         let progress = Progress::new();
         for round in 0..self.rounds {
             progress.update_on_terminal(format!("starting one pod, round {} of {}", round + 1, self.rounds));
@@ -84,7 +86,8 @@ impl PodStartupBenchArgs {
         progress.finish();
         compare(&format!("one pod, median of {}", self.rounds), median(ours), median(dockers));
         let restart = median(restarts);
-        let (ms, target) = (restart.as_millis(), TARGET_RESTART_TIME.as_millis());
+        let ms = restart.as_millis();
+        let target = TARGET_RESTART_TIME.as_millis();
         println!(
             "{:<7} container exit to replacement created: median {ms} ms (aim: {target} ms)",
             verdict(restart <= TARGET_RESTART_TIME)
@@ -133,7 +136,8 @@ async fn restart(engine: &DockerRuntime, uid: &str) -> Result<Duration> {
             .find(|one| one.label(label::CONTAINER) == "app" && one.attempt() == attempt);
         found.context("the pod's container is not on this engine: run this on the node's machine")
     };
-    let (first, mut events) = (attempt(0).await?, engine.get_container_events().await?);
+    let first = attempt(0).await?;
+    let mut events = engine.get_container_events().await?;
     let restarted = async {
         let mut died = None;
         while let Some(event) = events.next().await {
@@ -179,7 +183,9 @@ pub fn verdict(good: bool) -> &'static str {
 }
 
 fn compare(what: &str, ours: Duration, docker: Duration) {
-    let (factor, ours, docker) = (ours.div_duration_f64(docker), ours.as_millis(), docker.as_millis());
+    let factor = ours.div_duration_f64(docker);
+    let ours = ours.as_millis();
+    let docker = docker.as_millis();
     let verdict = verdict(factor <= TARGET_SLOWDOWN);
     println!(
         "{verdict:<7} {what}: {ours} ms from create to Running, Docker alone {docker} ms: {factor:.2} × (aim: \

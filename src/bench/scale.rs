@@ -101,7 +101,8 @@ impl ScaleBenchArgs {
         let capacity = self.nodes * MAX_PODS_PER_NODE;
         ensure!(self.pods <= capacity, "--pods: {} nodes take at most {capacity}", self.nodes);
         let masters = ApiServerEndpoints::all_masters(&self.access).await?;
-        let (fleet, stop) = (HollowNodeFleet::new(&self.access, self.nodes).await?, CancellationToken::new());
+        let fleet = HollowNodeFleet::new(&self.access, self.nodes).await?;
+        let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
         let results = json!({"bench": "scale", "nodes": self.nodes, "pods": self.pods, "replicas": self.replicas});
         let mut run = ScaleBenchRun { args: self, masters, fleet, namespaces: Vec::new(), results };
@@ -135,9 +136,11 @@ impl ScaleBenchRun {
         self.measure_rest("pods", rest).await?;
 
         let Some(duration) = self.args.duration else { return Ok(()) };
-        let (since, mut progress) = (Instant::now(), ProgressLine::start("keeping the load"));
+        let since = Instant::now();
+        let mut progress = ProgressLine::start("keeping the load");
         while since.elapsed() < duration {
-            let (ready, lost) = (self.fleet.ready(), self.fleet.ever_not_ready());
+            let ready = self.fleet.ready();
+            let lost = self.fleet.ever_not_ready();
             progress.update(&format!("{ready} nodes are Ready, {lost} were ever not Ready"));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -148,7 +151,8 @@ impl ScaleBenchRun {
     /// Creates the Deployments, and waits until all their pods are Ready.
     async fn start_pods(&mut self) -> Result<()> {
         let ScaleBenchArgs { pods, replicas, namespaces, max_starting, .. } = self.args;
-        let (deployments, mut api) = (pods.div_ceil(replicas), self.masters.connect_any().await?);
+        let deployments = pods.div_ceil(replicas);
+        let mut api = self.masters.connect_any().await?;
         for number in 0..namespaces.min(deployments) {
             let name = format!("bench-{}-{number}", self.fleet.id);
             api.create_namespace(&name).await?;
@@ -159,15 +163,20 @@ impl ScaleBenchRun {
             pluralize(pods, "pod"),
             pluralize(deployments, "Deployment")
         ));
-        let (since, mut advanced) = (Instant::now(), Instant::now());
-        let (mut starting, mut created, mut requested, mut ready) = (Vec::new(), 0_u32, 0_u32, 0_u32);
+        let since = Instant::now();
+        let mut advanced = Instant::now();
+        let mut starting = Vec::new();
+        let mut created = 0_u32;
+        let mut requested = 0_u32;
+        let mut ready = 0_u32;
         while ready < pods {
             tokio::time::sleep(POLL_INTERVAL).await;
             let step = async {
                 poll_deployments(&api, &mut starting).await?;
                 while requested < pods && count_not_ready(&starting) < max_starting {
                     let namespace = &self.namespaces[created as usize % self.namespaces.len()];
-                    let (name, replicas) = (format!("load-{created}"), replicas.min(pods - requested));
+                    let name = format!("load-{created}");
+                    let replicas = replicas.min(pods - requested);
                     let path = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
                     match api.json(Method::POST, &path, Some(&deployment(&name, replicas, &self.fleet.id))).await {
                         // After a conflict, an earlier request has succeeded without a response.
@@ -187,7 +196,8 @@ impl ScaleBenchRun {
                 advanced = Instant::now();
             }
             let seconds = since.elapsed().as_secs_f64();
-            let (rate, lost) = (f64::from(ready) / seconds, self.fleet.ever_not_ready());
+            let rate = f64::from(ready) / seconds;
+            let lost = self.fleet.ever_not_ready();
             self.results["pods_ready"] = json!(ready);
             self.results["pods_seconds"] = json!(seconds);
             self.results["pods_per_s"] = json!(rate);
@@ -256,7 +266,9 @@ impl ScaleBenchRun {
 
     /// Reports how many nodes were ever not Ready, and how often the masters have marked one so.
     async fn report_readiness(&mut self) -> Result<()> {
-        let (ready, lost, prefix) = (self.fleet.ready(), self.fleet.ever_not_ready(), self.fleet.name_prefix());
+        let ready = self.fleet.ready();
+        let lost = self.fleet.ever_not_ready();
+        let prefix = self.fleet.name_prefix();
         self.results["nodes_ready"] = json!(ready);
         self.results["nodes_ever_not_ready"] = json!(lost);
         let path = "/api/v1/namespaces/default/events?fieldSelector=reason%3DNodeNotReady";

@@ -89,14 +89,16 @@ fn print_rate(what: &str, pods: usize, took: Duration, aim: f64) {
 impl SchedulerBenchArgs {
     /// Runs the scheduler benchmarks and prints each result next to its target.
     pub async fn run(self) -> Result<()> {
-        let (nodes, pods) = (self.nodes as usize, self.pods as usize);
+        let nodes = self.nodes as usize;
+        let pods = self.pods as usize;
         ensure!(pods <= nodes * 100, "--pods: {nodes} nodes take at most {}", nodes * 100);
         base::task::blocking(move || in_memory(nodes, pods)).await?;
         if self.in_memory {
             return Ok(());
         }
         let api = ApiServerEndpoints::from_kubeconfig(&self.access, &[]).await?.connect(0).await?;
-        let (run, stop) = (format!("bench-{}", objects::meta::suffix(rand::random())), CancellationToken::new());
+        let run = format!("bench-{}", objects::meta::suffix(rand::random()));
+        let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
         api.create_namespace(&run).await?;
         let measured = stop.run_until_cancelled(through_raft(&api, &run, nodes, pods)).await;
@@ -202,9 +204,11 @@ impl SchedulerBenchCluster {
 
     /// Runs the scheduler until it is idle. Returns the time spent and the number of pods bound.
     fn settle(&mut self) -> Result<(Duration, usize)> {
-        let (mut took, mut bound) = (Duration::ZERO, 0);
+        let mut took = Duration::ZERO;
+        let mut bound = 0;
         loop {
-            let (since, index) = (Instant::now(), self.index);
+            let since = Instant::now();
+            let index = self.index;
             let placements = self.scheduler.schedule(&self.root, &mut self.cx);
             took += since.elapsed();
             bound += placements.iter().filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).count();

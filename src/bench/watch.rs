@@ -118,7 +118,8 @@ impl WatchBenchArgs {
 
     /// Runs the watch benchmark in a temporary namespace and prints the report.
     pub async fn run(self) -> Result<()> {
-        let (masters, stop) = (ApiServerEndpoints::find(&self.load, &self.access).await?, load::interrupt_token()?);
+        let masters = ApiServerEndpoints::find(&self.load, &self.access).await?;
+        let stop = load::interrupt_token()?;
         let first = masters.connect(0).await?;
         let namespace = format!("bench-{}", run_name());
         first.create_namespace(&namespace).await?;
@@ -166,7 +167,9 @@ impl WatchBenchArgs {
             .map(|number| {
                 let connection = connections[number % connections.len()].clone();
                 let path = format!("{path}?watch=1&resourceVersion={revision}{}", self.selector(number));
-                let (recorder, ended, whole) = (recorder.clone(), ended.clone(), self.whole);
+                let recorder = recorder.clone();
+                let ended = ended.clone();
+                let whole = self.whole;
                 async move {
                     let response = connection.request(Method::GET, &path, None).await?;
                     anyhow::Ok(base::task::spawn("bench-watch", follow(response.into_body(), recorder, ended, whole)))
@@ -224,7 +227,8 @@ impl WatchBenchArgs {
         let slots = Arc::new(tokio::sync::Semaphore::new(self.load.clients as usize));
         let mut tasks = tokio::task::JoinSet::new();
         let mut number = 0;
-        let (mut written, mut errors) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut errors = Vec::new();
         let mut count = |response: Result<usize>| match response {
             Ok(object) => written.push(object),
             Err(error) => errors.push(format!("{error:#}")),
@@ -234,8 +238,9 @@ impl WatchBenchArgs {
             tokio::time::sleep_until(due.into()).await;
             let Ok(slot) = slots.clone().acquire_owned().await else { break };
             let which = number as usize % self.objects();
-            let (connection, recorder, path) =
-                (connection.clone(), recorder.clone(), format!("{path}/{}", name(which)));
+            let connection = connection.clone();
+            let recorder = recorder.clone();
+            let path = format!("{path}/{}", name(which));
             let object = object(which, &format!("{number}/{}", recorder.now()), payload);
             tasks.spawn(async move {
                 let response = connection.json(Method::PUT, &path, Some(&object)).await;

@@ -81,7 +81,8 @@ async fn fetch(access: &KubeconfigFlags, target: &FailureTarget) -> Result<Value
         FailureTarget::Zone(name) => ("zone", name),
     };
     let path = format!("/hactl/v1/what-if?{parameter}={}", percent_encode(name));
-    let (selected, (_, addresses)) = (access.config().await?, access.context_and_addresses()?);
+    let selected = access.config().await?;
+    let (_, addresses) = access.context_and_addresses()?;
     let mut first_error = None;
     for (at, address) in addresses.iter().enumerate() {
         let mut config = selected.clone();

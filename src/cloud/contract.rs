@@ -36,7 +36,9 @@ fn require(holds: bool, what: &str) -> Result<()> {
 
 /// Returns a load balancer listener like one that a Service would have.
 pub(crate) fn listener(protocol: &str, port: u16) -> LoadBalancerListener {
-    let (service, protocol, sources) = ("default/web".into(), protocol.into(), vec!["192.0.2.0/24".into()]);
+    let service = "default/web".into();
+    let protocol = protocol.into();
+    let sources = vec!["192.0.2.0/24".into()];
     LoadBalancerListener {
         service,
         protocol,

@@ -233,8 +233,9 @@ impl CloudController {
     }
 
     async fn tick(&mut self) {
-        let (state, now_ms, silent) =
-            (self.replica.local_state(), self.host.context().now_ms(), self.host.unresponsive_nodes());
+        let state = self.replica.local_state();
+        let now_ms = self.host.context().now_ms();
+        let silent = self.host.unresponsive_nodes();
         let events = state.events_after(std::mem::replace(&mut self.revision, state.revision()));
         let has_changes = events.map_or(true, |mut events| events.any(|event| control::cloud::depends_on(event)))
             || !silent.keys().eq(self.observed.unresponsive_nodes.keys());
@@ -281,8 +282,9 @@ impl CloudController {
             }
         }
         self.deferred_keys.retain(|_, task| !task.is_finished());
-        let (state, mut cx, mut ready) =
-            (self.replica.local_state(), self.host.context(), AdmittedCommandsAndRejections::default());
+        let state = self.replica.local_state();
+        let mut cx = self.host.context();
+        let mut ready = AdmittedCommandsAndRejections::default();
         let stamp = (self.term, cx.now_ms());
         for intent in intents {
             let key = intent.keys().next().cloned().unwrap_or_default();
@@ -319,7 +321,8 @@ impl CloudController {
     }
 
     fn poll_members(&mut self, state: &State) {
-        let (host, dismissed) = (self.host.clone(), masters::member_to_remove(state, &self.observed).cloned());
+        let host = self.host.clone();
+        let dismissed = masters::member_to_remove(state, &self.observed).cloned();
         self.start(CloudControllerTaskKey::Members, async move {
             if let Some(member) = dismissed {
                 host.remove_member(&member).await;
@@ -330,8 +333,9 @@ impl CloudController {
 
     fn poll_provider(&mut self, state: &State, lists: bool, now_ms: i64) {
         if lists && self.can_start(&CloudControllerTaskKey::List, now_ms) {
-            let (provider, mut doubted, mut cx) =
-                (self.provider.clone(), Vec::from_iter(self.observed.suspect_instance_ids(state)), self.host.context());
+            let provider = self.provider.clone();
+            let mut doubted = Vec::from_iter(self.observed.suspect_instance_ids(state));
+            let mut cx = self.host.context();
             doubted.sort_by_cached_key(|_| cx.next_random());
             doubted.truncate(MAX_INSTANCE_LOOKUPS);
             self.start(CloudControllerTaskKey::List, async move {
@@ -346,7 +350,8 @@ impl CloudController {
         );
         self.observed.machine_types.retain(|name, _| types.contains(name));
         for name in types {
-            let (task, provider) = (CloudControllerTaskKey::Shape(name.clone()), self.provider.clone());
+            let task = CloudControllerTaskKey::Shape(name.clone());
+            let provider = self.provider.clone();
             if self.observed.machine_types.get(&name).is_none_or(Result::is_err) && self.can_start(&task, now_ms) {
                 self.start(
                     task,
@@ -411,7 +416,8 @@ impl CloudController {
     }
 
     fn start_effect(&mut self, name: String, effect: CloudResourceStateEntry) {
-        let (provider, mut resource) = (self.provider.clone(), effect.resource.clone());
+        let provider = self.provider.clone();
+        let mut resource = effect.resource.clone();
         if let DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }) =
             &mut resource
         {
@@ -437,7 +443,8 @@ impl CloudController {
             Err(Err(_cancelled)) => return,
         };
         self.running.remove(&task);
-        let (state, mut cx) = (self.replica.local_state(), self.host.context());
+        let state = self.replica.local_state();
+        let mut cx = self.host.context();
         let error = match response {
             CloudControllerTaskResult::Members(members) => {
                 if self.observed.record_members(members) {

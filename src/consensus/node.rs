@@ -246,7 +246,9 @@ pub(crate) async fn open(
     let RaftMemberContext { config, transport, storage, disk, leadership: out, random } = context;
     let id = config.member.id;
     let owner = RaftLogClusterAndMemberId { cluster_id: config.cluster_id.clone(), member_id: id };
-    let (dir, files, watched) = (config.data_dir.clone(), storage.clone(), disk.clone());
+    let dir = config.data_dir.clone();
+    let files = storage.clone();
+    let watched = disk.clone();
     let executor = storage.executor();
     let opened = executor.call(move || {
         watched.release_reserve_if_low();
@@ -373,13 +375,19 @@ async fn load_state(
     log: &RaftLogStore,
     snapshots: &Arc<RaftSnapshotStore>,
 ) -> Result<(StateDatabaseWriterHandle, LoadedStateDatabase), Error> {
-    let (id, data_dir, newest) = (config.member.id, config.data_dir.as_path(), config.newest_version);
+    let id = config.member.id;
+    let data_dir = config.data_dir.as_path();
+    let newest = config.newest_version;
     // Read the recorded membership before opening the store overwrites it.
-    let (files, dir) = (storage.clone(), data_dir.to_owned());
+    let files = storage.clone();
+    let dir = data_dir.to_owned();
     let recorded = storage.executor().call(move || store::members(files.as_ref(), &dir)).await?;
     let others = repair::other_members(id, log, recorded, snapshots);
     let open = || {
-        let (storage, dir, log, snapshots) = (storage.clone(), data_dir.to_owned(), log.clone(), snapshots.clone());
+        let storage = storage.clone();
+        let dir = data_dir.to_owned();
+        let log = log.clone();
+        let snapshots = snapshots.clone();
         let open = storage.executor().call(move || {
             let from_the_start = log.is_complete();
             let rebuild = StateDatabaseRebuildSources {
@@ -602,7 +610,8 @@ impl RaftMemberHandle {
     pub async fn quarantine(&self, reason: &str) {
         let inner = self.supervisor.current();
         if self.supervisor.quarantined().is_none() {
-            let (marked, reason) = (inner.clone(), reason.to_owned());
+            let marked = inner.clone();
+            let reason = reason.to_owned();
             let executor = marked.storage.executor();
             let marked = executor
                 .call(move || quarantine::mark(marked.storage.as_ref(), &marked.data_dir, &marked.member, &reason));

@@ -80,7 +80,8 @@ impl RaftSupervisor {
         reason = "these tasks end with the member, and their panic aborts the process"
     )]
     pub async fn open(context: RaftMemberContext) -> Result<Arc<Self>, Error> {
-        let (storage, data_dir) = (context.storage.clone(), context.config.data_dir.clone());
+        let storage = context.storage.clone();
+        let data_dir = context.config.data_dir.clone();
         let disk = context.disk.clone();
         let checked = context.storage.executor().call(move || {
             quarantine::check(storage.as_ref(), &data_dir)?;
@@ -159,7 +160,8 @@ impl RaftSupervisor {
 /// Quarantines the member if `error` reports corruption, and returns the error with the remedy added.
 async fn quarantine_if_corrupt(context: &RaftMemberContext, error: Error) -> Error {
     let Error::Corrupt(reason) = error else { return error };
-    let (storage, config) = (context.storage.clone(), context.config.clone());
+    let storage = context.storage.clone();
+    let config = context.config.clone();
     let executor = storage.executor();
     let marked =
         executor.call(move || quarantine::mark(storage.as_ref(), &config.data_dir, &config.member, &reason)).await;

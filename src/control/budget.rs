@@ -162,7 +162,8 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// # Errors
 /// [`WriteLimitExceededError::ShareUsedUp`] if the write would exceed the share.
 pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), WriteLimitExceededError> {
-    let (namespace, quota) = (put.key.namespace.as_str(), state.quota());
+    let namespace = put.key.namespace.as_str();
+    let quota = state.quota();
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
     }

@@ -148,7 +148,9 @@ fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ObjectChangeE
                 }
                 let taken = total_usage(&objects, &quota, resource_name);
                 if taken > u128::from(bound.limit) {
-                    let (revision, name, limit) = (event.revision, &bound.name, bound.limit);
+                    let revision = event.revision;
+                    let name = &bound.name;
+                    let limit = bound.limit;
                     found.push(format!("{by}: {name} at {taken} of {limit} by {} at revision {revision}", event.key));
                 }
             }
@@ -201,7 +203,8 @@ fn disruption_budgets_are_safe(state: &State) -> Vec<String> {
         let pods = state.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| query::is_selected(&selector, pod));
         let healthy = pods.filter(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).is_ready()).count();
         let status = budget.status?;
-        let (allowed, desired) = (status.disruptions_allowed.unwrap_or(0), status.desired_healthy.unwrap_or(0));
+        let allowed = status.disruptions_allowed.unwrap_or(0);
+        let desired = status.desired_healthy.unwrap_or(0);
         (allowed < 0 || (allowed > 0 && objects::typed::int32(healthy) - allowed < desired))
             .then(|| format!("{key} allows {allowed} of {healthy} healthy pods to go, and wants {desired}"))
     })
@@ -328,7 +331,8 @@ fn replicas_reached(state: &State) -> Vec<String> {
 
 fn deployments_complete(state: &State) -> Vec<String> {
     check_each(state, ("apps", "deployments"), |key, current, deployment: Deployment| {
-        let (spec, status) = (deployment.spec.unwrap_or_default(), deployment.status.unwrap_or_default());
+        let spec = deployment.spec.unwrap_or_default();
+        let status = deployment.status.unwrap_or_default();
         if current.header.deletion_ms != 0 || spec.paused == Some(true) {
             return None;
         }
@@ -343,7 +347,8 @@ fn deployments_complete(state: &State) -> Vec<String> {
 
 /// Returns the old and new version of an object if the event is an update that keeps its UID.
 fn versions(event: &ObjectChangeEvent) -> Option<(&Record, &Record)> {
-    let (old, new) = (event.old.as_ref()?, event.new.as_ref()?);
+    let old = event.old.as_ref()?;
+    let new = event.new.as_ref()?;
     (old.header.uid == new.header.uid).then_some((old, new))
 }
 

@@ -370,7 +370,8 @@ mod tests {
 
     #[test]
     fn contexts_generate_distinct_random_numbers() {
-        let (seeds, state) = (ReconcileRandomSeedGenerator::new(7), State::default());
+        let seeds = ReconcileRandomSeedGenerator::new(7);
+        let state = State::default();
         let mut drawn = std::collections::BTreeSet::new();
         for _ in 0..2000 {
             let mut context = ReconcileContext::new(&state, Timestamp::UNIX_EPOCH, seeds.next_seed(), Arc::default());

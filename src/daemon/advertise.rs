@@ -70,7 +70,8 @@ pub fn advertised_addresses(
     settings: &Settings,
 ) -> Result<(String, String)> {
     let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
-    let (listen_api, listen_peer) = (settings.listen_api, settings.listen_peer);
+    let listen_api = settings.listen_api;
+    let listen_peer = settings.listen_peer;
     let (host, port) = match advertise {
         Some(text) => split_host_port(text).context("--advertise cannot be used")?,
         None => (default_address(&interfaces, master, settings.node_ip)?.to_string(), None),
@@ -304,7 +305,8 @@ impl HostAddressWatcher {
         (api, peer): &(String, String),
         record: &AdvertisedAddressRecord,
     ) -> Result<Option<String>> {
-        let (replacement, missing_polls) = (self.replacement.take(), std::mem::take(&mut self.missing_polls));
+        let replacement = self.replacement.take();
+        let missing_polls = std::mem::take(&mut self.missing_polls);
         let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
             return Ok(None);
         };
@@ -312,7 +314,8 @@ impl HostAddressWatcher {
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
         match address_presence(address, record, &machine, &interfaces) {
             AdvertisedIpAssignmentStatus::Present(interface) => {
-                let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
+                let has_no_subnet = interfaces.has_no_subnet(address);
+                let changed_at = record.changed_at;
                 let current =
                     AdvertisedAddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
                 if current != *record {
@@ -421,7 +424,8 @@ mod tests {
 
     #[test]
     fn only_the_first_address_of_an_interface_of_the_same_machine_is_followed() {
-        let (old, new) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+        let old = Ipv4Addr::new(10, 0, 0, 5);
+        let new = Ipv4Addr::new(10, 0, 0, 6);
         let record = |interface: Option<&str>| AdvertisedAddressRecord {
             machine: "m".into(),
             address: Some(old),

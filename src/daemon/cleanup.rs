@@ -175,7 +175,8 @@ pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
 /// # Errors
 /// Fails if a file cannot be removed.
 pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
-    let (path, profiles) = (data_dir.join(name), data_dir.join(SECCOMP_PROFILES));
+    let path = data_dir.join(name);
+    let profiles = data_dir.join(SECCOMP_PROFILES);
     if path.is_symlink() && path.is_dir() {
         let target = path.canonicalize().with_context(|| format!("cannot resolve {}", path.display()))?;
         for file in KEY_FILES.into_iter().filter(|file| Path::new(file).starts_with(name)) {

@@ -132,7 +132,9 @@ pub(crate) fn check_master_settings(data_dir: &Path, settings: &ResolvedSettings
 /// # Errors
 /// Fails if a lifetime is too short, or a certificate would outlive its authority.
 pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLifetimes> {
-    let (ttl, user, issuer) = (settings.certificate_ttl, settings.kubeconfig_ttl, settings.ca_ttl);
+    let ttl = settings.certificate_ttl;
+    let user = settings.kubeconfig_ttl;
+    let issuer = settings.ca_ttl;
     let too_short = "must be at least 10s, or nothing could be renewed in time";
     settings.require(ttl >= MIN_CERTIFICATE_TTL, setting!(certificate_ttl), too_short)?;
     settings.require(user >= MIN_CERTIFICATE_TTL, setting!(kubeconfig_ttl), too_short)?;

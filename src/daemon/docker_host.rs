@@ -118,7 +118,8 @@ fn local_socket(host: &str, origin: &str) -> Result<String> {
             Ok(format!("unix://{}", path.display()))
         }
         None => {
-            let (origin, host) = (origin.to_owned(), host.to_owned());
+            let origin = origin.to_owned();
+            let host = host.to_owned();
             Err(DockerHostError::NotLocal { origin, host, default: DEFAULT_HOST }.into())
         }
     }

@@ -144,7 +144,8 @@ impl DataDirSetupGuard {
         let created = !dir.exists();
         base::fs::create_dirs(dir, 0o700).with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
         let lock = lock::lock_data_dir(dir)?;
-        let (leftovers, unknown) = (leftovers(dir)?, cleanup::list_entries(dir)?.unknown);
+        let leftovers = leftovers(dir)?;
+        let unknown = cleanup::list_entries(dir)?.unknown;
         let unexpected = (unknown.first().filter(|_| !dir.join(cleanup::FORMER_DATA_DIR_MARKER).exists()))
             .or(leftovers.first().filter(|_| !dir.join(DRAFT_MARKER).exists()));
         if let Some(name) = unexpected {

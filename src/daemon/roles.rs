@@ -225,7 +225,8 @@ fn is_task_failure(error: &Error) -> bool {
 
 /// Waits for the tasks and returns their first error. Tasks that still run after `timeout` are aborted.
 async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> {
-    let (mut result, deadline) = (Ok(()), tokio::time::Instant::now() + timeout);
+    let mut result = Ok(());
+    let deadline = tokio::time::Instant::now() + timeout;
     while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, tasks.join_next()).await {
         result = result.and(flatten_join_result(ended));
     }

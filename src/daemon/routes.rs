@@ -54,7 +54,8 @@ pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
 /// # Errors
 /// Fails if they overlap.
 pub fn check_disjoint(settings: &Settings) -> Result<()> {
-    let (pods, services) = (settings.cluster_cidr, settings.service_cluster_ip_range);
+    let pods = settings.cluster_cidr;
+    let services = settings.service_cluster_ip_range;
     if overlap(pods, services) {
         Err(InvalidNetworkAddressError::RangesOverlap { pods, services }.into())
     } else {

@@ -58,7 +58,8 @@ impl HollowNodeThreads {
         let guard = stop.clone().drop_guard();
         let start = |name: &str| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let (handle, stop) = (runtime.handle().clone(), stop.clone());
+            let handle = runtime.handle().clone();
+            let stop = stop.clone();
             let thread = std::thread::Builder::new().name(name.to_owned());
             thread.spawn(move || runtime.block_on(stop.cancelled())).map(|_| handle)
         };

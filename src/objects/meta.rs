@@ -443,7 +443,8 @@ pub fn owners(object: &Value) -> Vec<OwnerReference> {
 /// Upstream: `dedupOwnerReferencesAndAddWarning`.
 pub fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
     let owners = at_mut(object, &["metadata", "ownerReferences"])?.as_array_mut().filter(|all| all.len() > 1)?;
-    let (mut seen, mut duplicates) = (std::collections::BTreeSet::new(), Vec::new());
+    let mut seen = std::collections::BTreeSet::new();
+    let mut duplicates = Vec::new();
     owners.retain(|owner| {
         let is_first = seen.insert(canonical(owner.clone()));
         if !is_first {

@@ -81,7 +81,8 @@ pub fn conditional_json_patch(doc: &mut Value, patch: &Value) -> Result<JsonPatc
         return Err(PatchError::TooMany(operations.len()));
     }
     let mut changed = doc.clone();
-    let (mut copied, mut moved) = (0, 0);
+    let mut copied = 0;
+    let mut moved = 0;
     for operation in operations {
         let operation = &standard_operation(&changed, operation)?;
         let length = |at: &json_patch::jsonptr::Pointer| {
@@ -136,7 +137,8 @@ pub fn conditional_json_patch(doc: &mut Value, patch: &Value) -> Result<JsonPatc
 
 /// Returns the operation of RFC 6902 that has the effect on `doc` that Kubernetes gives to `operation`.
 fn standard_operation(doc: &Value, operation: &Value) -> Result<PatchOperation, PatchError> {
-    let (verb, mut standard) = (meta::text(operation, &["op"]), operation.clone());
+    let verb = meta::text(operation, &["op"]);
+    let mut standard = operation.clone();
     meta::set_if_absent(&mut standard, &["value"], Value::Null);
     for end in ["path", "from"] {
         let Some((parent, last)) = meta::text(operation, &[end]).rsplit_once('/') else { continue };
@@ -419,9 +421,11 @@ fn merge_key_value(item: &Value, key: &str) -> Result<String, PatchError> {
 /// Sorts a merged list. Items named in `order` follow that order. The others keep their order in `server`, and each
 /// goes before the first named item that followed it there.
 fn sort_merged_list(list: Vec<Value>, order: &[Value], server: &[Value], key: Option<&str>) -> Vec<Value> {
-    let (order, server) = (positions(order, key), positions(server, key));
+    let order = positions(order, key);
+    let server = positions(server, key);
     // Pair each item with its position in the live list.
-    let (mut named, mut others) = (Vec::new(), Vec::new());
+    let mut named = Vec::new();
+    let mut others = Vec::new();
     for item in list {
         let identity = identity(&item, key);
         let position = |positions: &BTreeMap<String, usize>| positions.get(identity.as_ref()?).copied();

@@ -145,7 +145,8 @@ pub fn amount(name: &str, quantity: &Quantity) -> u64 {
 /// Converts a quota accounting integer for the resource `name` back to a quantity for display. Bytes get a binary
 /// or a decimal suffix, whichever is shorter, so that a sum has the kind of suffix that its parts had.
 pub fn quantity(name: &str, amount: u64) -> Quantity {
-    let (binary, decimal) = (Quantity::from_bytes(amount.into()), Quantity::from_value(amount.into()));
+    let binary = Quantity::from_bytes(amount.into());
+    let decimal = Quantity::from_value(amount.into());
     match base_resource_name(name) {
         "cpu" => Quantity::from_milli(amount.into()),
         "ephemeral-storage" | "memory" | "storage" if binary.to_string().len() <= decimal.to_string().len() => binary,

@@ -148,7 +148,8 @@ mod tests {
     /// Asserts that the first scheduled time after `after` is `expected`. Both times are in UTC.
     fn check(schedule: &str, zone_name: &str, after: &str, expected: &str) {
         let [after, expected] = [after, expected].map(|text| format!("{text}Z").parse::<Timestamp>().expect("a time"));
-        let (parsed, zone) = (CronSchedule::parse(schedule).expect(schedule), zone(zone_name).expect("a zone"));
+        let parsed = CronSchedule::parse(schedule).expect(schedule);
+        let zone = zone(zone_name).expect("a zone");
         assert_eq!(
             parsed.last_and_next(after, after, zone.clone()),
             [None, Some(expected)],

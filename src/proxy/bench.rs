@@ -73,7 +73,8 @@ pub(crate) fn test_network_config() -> NodeNetworkConfig {
 /// # Errors
 /// When the feed cannot be decoded, or computing a rule panics.
 pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
-    let (address, (labels, host_ports)) = (IpAddr::from([10, 244, 0, 2]), Default::default());
+    let address = IpAddr::from([10, 244, 0, 2]);
+    let (labels, host_ports) = Default::default();
     let pod =
         Arc::new(rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports });
     let inputs = NftablesRuleInputs {
@@ -237,7 +238,8 @@ fn measure_tcp(listener: &TcpListener, each: Duration, results: &mut ProxyBenchR
     }
     results.spread = spread.into_values().collect();
     let rate = |work: &mut dyn FnMut() -> Result<()>| -> Result<f64> {
-        let (started, mut done) = (Instant::now(), 0.0);
+        let started = Instant::now();
+        let mut done = 0.0;
         while started.elapsed() < each / ROUNDS {
             work()?;
             done += 1.0;
@@ -260,7 +262,9 @@ fn measure_dns(services: u32, each: Duration, results: &mut ProxyBenchResults) -
     socket.set_read_timeout(Some(Duration::from_secs(30)))?;
     let questions = (0..services).map(|at| dns_query(&format!("s{at}.bench.svc.cluster.local."), RecordType::A));
     let questions: Vec<_> = questions.collect::<Result<_>>()?;
-    let (started, mut sent, mut took) = (Instant::now(), std::collections::VecDeque::new(), Vec::new());
+    let started = Instant::now();
+    let mut sent = std::collections::VecDeque::new();
+    let mut took = Vec::new();
     for question in questions.iter().cycle().take_while(|_| started.elapsed() < each) {
         sent.push_back(Instant::now());
         socket.send(question)?;

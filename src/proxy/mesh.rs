@@ -175,7 +175,8 @@ mod tests {
             (PodNetworkMode::None, "10.244.9.0/24", false),
             (PodNetworkMode::Auto, "10.0.0.0/8", false),
         ] {
-            let (pods, services) = (range("10.244.0.0/16"), range("10.96.0.0/16"));
+            let pods = range("10.244.0.0/16");
+            let services = range("10.96.0.0/16");
             let config = NodeNetworkConfig { mode, pods, services, ..crate::bench::test_network_config() };
             assert_eq!(overlap(&config, [("eth1", range(network))].into_iter()).is_some(), expected, "{network}");
         }

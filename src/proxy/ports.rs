@@ -125,7 +125,8 @@ impl NodePortAvailabilityTracker {
         services.extend(
             changes.with_prefix("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into),
         );
-        let (mut taken, before) = (BTreeSet::new(), self.node_ports.borrow().clone());
+        let mut taken = BTreeSet::new();
+        let before = self.node_ports.borrow().clone();
         let is_first = !std::mem::replace(&mut self.has_reconciled, true);
         let claims = self.link.port_claims.borrow().clone();
         if claims != self.claims {
@@ -133,9 +134,11 @@ impl NodePortAvailabilityTracker {
             let claimed = before.iter().filter(|(_, ports)| ports.iter().any(|port| self.claimant(*port).is_some()));
             services.extend(claimed.map(|(service, _)| service.clone()));
         }
-        let (mut all, mut yielded) = (before.clone(), BTreeMap::new());
+        let mut all = before.clone();
+        let mut yielded = BTreeMap::new();
         for service in services {
-            let (held, mut free) = (before.get(&service), BTreeSet::new());
+            let held = before.get(&service);
+            let mut free = BTreeSet::new();
             for port in self.desired_ports(&service) {
                 let is_ours =
                     held.into_iter().flatten().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
@@ -267,8 +270,8 @@ impl NodePortAvailabilityTracker {
             target: None,
         }));
         for port in &service.ports {
-            let (protocol, leads_to) =
-                (port.protocol(), u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port)));
+            let protocol = port.protocol();
+            let leads_to = u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port));
             if protocol != Protocol::Sctp {
                 all.extend(node_ports(&self.view, service, port).map(|number| ServiceNodeOrHealthCheckPort {
                     protocol,
@@ -344,7 +347,8 @@ impl NodePortServers {
 
     /// Binds and releases the ports that changed since the last call.
     pub fn reconcile(&mut self) {
-        let (wanted, mut services) = (self.channels.node_ports.borrow().clone(), std::mem::take(&mut self.failed));
+        let wanted = self.channels.node_ports.borrow().clone();
+        let mut services = std::mem::take(&mut self.failed);
         services.extend(self.applied.diff(&wanted).map(|change| match change {
             DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => {
                 name.clone()
@@ -390,7 +394,8 @@ impl NodePortServers {
     fn hold(&mut self, service: &str, port: ServiceNodeOrHealthCheckPort) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
-        let (socket, draining) = (port.bind(true)?, self.channels.connections.clone());
+        let socket = port.bind(true)?;
+        let draining = self.channels.connections.clone();
         let task = match port.target {
             _ if port.protocol == Protocol::Udp => task::spawn("node-port", async move {
                 let _held = socket;

@@ -35,9 +35,11 @@ impl ProxyProblemReporter {
     /// Reports a problem unless it is a recent repeat. `about` is the feed key of a Service, Ingress or NetworkPolicy,
     /// or empty for the node.
     pub fn report(&self, about: &str, reason: &str, message: impl ToString) {
-        let (message, mut reported) = (message.to_string(), self.reported.lock());
+        let message = message.to_string();
+        let mut reported = self.reported.lock();
         reported.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
-        let (begin, key) = (format!("{about} {reason} "), format!("{about} {reason} {message}"));
+        let begin = format!("{about} {reason} ");
+        let key = format!("{about} {reason} {message}");
         let alike = reported.keys().filter(|known| known.starts_with(&begin)).count();
         let neighbours = reported.keys().filter(|known| known.split('/').nth(1) == about.split('/').nth(1)).count();
         let is_within_limits = about.is_empty() || (reported.len() < MAX_PROBLEMS && neighbours < MAX_PER_NAMESPACE);

@@ -211,8 +211,8 @@ async fn a_request_to_a_machine_that_has_died_fails() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let listener = tcp((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (mut client, (server, _)) =
-        (KeepaliveTcpStream::new(stream, Duration::from_secs(1)).unwrap(), listener.accept().await.unwrap());
+    let mut client = KeepaliveTcpStream::new(stream, Duration::from_secs(1)).unwrap();
+    let (server, _) = listener.accept().await.unwrap();
     let drop_all = socket2::SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
     SockRef::from(&server).attach_filter(&[drop_all]).unwrap();
     client.write_all(b"?").await.unwrap();

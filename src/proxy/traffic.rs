@@ -135,8 +135,10 @@ pub struct Channels {
 
 /// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
 pub async fn run(channels: Channels, network: NodeNetworkConfig) {
-    let (mut meter, mut since) = (ServiceTrafficMeter::default(), Instant::now());
-    let (mut scrapes, mut read_at) = (channels.link.metrics_read.subscribe(), None);
+    let mut meter = ServiceTrafficMeter::default();
+    let mut since = Instant::now();
+    let mut scrapes = channels.link.metrics_read.subscribe();
+    let mut read_at = None;
     loop {
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         channels.requests.collect().await;
@@ -147,9 +149,11 @@ pub async fn run(channels: Channels, network: NodeNetworkConfig) {
         }
         let lacks_bytes = !*channels.counts_bytes.borrow();
         publish(&channels.counts_bytes, read_at.is_some_and(|at| at.elapsed() < BYTE_COUNTING_PERIOD));
-        let (channels, network) = (channels.clone(), network.clone());
+        let channels = channels.clone();
+        let network = network.clone();
         meter = blocking(move || {
-            let (view, mut flows) = (channels.view.borrow().clone(), channels.requests.take());
+            let view = channels.view.borrow().clone();
+            let mut flows = channels.requests.take();
             if let Err(error) = meter.read_kernel(&network, &view, &mut flows) {
                 tracing::debug!(%error, "failed to read traffic counters");
             }
@@ -251,8 +255,8 @@ impl ServiceTrafficMeter {
         for (count, (name, unit)) in METRICS.into_iter().enumerate() {
             text += &format!("# TYPE hactl_proxy_{name}_total counter\n");
             for ((service, pod), totals) in self.totals.iter().filter(|(_, totals)| totals[count] > 0) {
-                let ((namespace, service), total) =
-                    (service.split_once('/').unwrap_or_default(), totals[count] as f64 / unit);
+                let (namespace, service) = service.split_once('/').unwrap_or_default();
+                let total = totals[count] as f64 / unit;
                 text += &format!(
                     "hactl_proxy_{name}_total{{namespace={namespace:?},service={service:?},pod={pod:?}}} {total}\n"
                 );

@@ -207,7 +207,8 @@ async fn a_cancelled_wait_loses_nothing() {
 #[tokio::test]
 async fn slow_watcher_gets_a_compacted_error() {
     let replica = seeded_replica().await;
-    let (mut slow, mut settled) = (replica.watch(pods(), 4), replica.watch(pods(), 4));
+    let mut slow = replica.watch(pods(), 4);
+    let mut settled = replica.watch(pods(), 4);
     propose(&replica, vec![put(Key::node("n1"), "", 1)]).await;
     assert_eq!(settled.advance_if_idle(), 5);
     propose(&replica, vec![pod("a", "x", "", 1)]).await;
@@ -241,7 +242,8 @@ async fn many_events_are_split_into_batches() {
     let many = MAX_BATCH_EVENTS as u64 + 10;
     propose(&replica, (0..many).map(|body| pod("a", "x", "", body)).collect()).await;
     let mut watcher = replica.watch(pods(), 4);
-    let (first, second) = (ready(&mut watcher).expect("is there"), ready(&mut watcher).expect("is there"));
+    let first = ready(&mut watcher).expect("is there");
+    let second = ready(&mut watcher).expect("is there");
     assert_eq!((first.events.len(), first.revision), (MAX_BATCH_EVENTS, 4 + MAX_BATCH_EVENTS as u64));
     assert_eq!((second.events.len(), second.revision), (10, 4 + many));
 }
@@ -249,7 +251,8 @@ async fn many_events_are_split_into_batches() {
 #[tokio::test]
 async fn dropped_watcher_unsubscribes() {
     let replica = seeded_replica().await;
-    let (one, two) = (replica.watch(pods(), 0), replica.watch(pods(), 0));
+    let one = replica.watch(pods(), 0);
+    let two = replica.watch(pods(), 0);
     assert_eq!(replica.hub().subscribed_topics(), 1);
     drop(one);
     assert_eq!(replica.hub().subscribed_topics(), 1);
@@ -289,7 +292,8 @@ proptest! {
             let replica = seeded_replica().await;
             let end = Key::new("", "pods", "end", "end");
             let tasks: Vec<_> = filters.into_iter().map(|(filter, cancel_every)| {
-                let (replica, end) = (replica.clone(), end.clone());
+                let replica = replica.clone();
+                let end = end.clone();
                 tokio::spawn(async move {
                     let mut watcher = replica.watch(filter.clone(), 4);
                     let mut seen = Vec::new();

@@ -78,7 +78,8 @@ impl WatchFilter {
 
     /// Returns the narrowest watch topic that contains every matching event.
     fn topic(&self) -> WatchTopic {
-        let (group, resource) = (self.group.as_str(), self.resource.as_str());
+        let group = self.group.as_str();
+        let resource = self.resource.as_str();
         match (&self.name, &self.node, &self.namespace) {
             (Some(name), _, _) => WatchTopic::name(group, resource, name),
             (_, Some(node), _) if !node.is_empty() => WatchTopic::node(group, resource, node),

@@ -127,7 +127,8 @@ impl MasterFailoverClient {
         if addresses.is_empty() {
             return Err(MastersUnreachable(vec!["no address is known".to_owned()]));
         }
-        let (position, count) = (self.next.load(Ordering::Relaxed), addresses.len());
+        let position = self.next.load(Ordering::Relaxed);
+        let count = addresses.len();
         let avoided = self.avoids_last.load(Ordering::Relaxed).then_some(count - 1);
         let delay = move |index: usize| if Some(index) == avoided { AVOIDED_DELAY } else { ATTEMPT_DELAY };
         let addresses: &[String] = &addresses;

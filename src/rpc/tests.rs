@@ -121,7 +121,8 @@ fn an_external_csr_is_signed_with_its_own_subject_and_key() {
     }
     let for_ever =
         pki.issuers.issue_requested(REQUEST, request::CertificateKeyUsages::default(), month * 10_000, pki.now);
-    let (own, issuer) = (for_ever.expect("signed"), pki.issuers.signing_certificates().client);
+    let own = for_ever.expect("signed");
+    let issuer = pki.issuers.signing_certificates().client;
     let end = |pem: &str| crate::pki::expiry(pem, "a certificate").expect("parses").not_after;
     assert_eq!(end(&own), end(&issuer), "no longer than its issuer");
     // Change the subject but keep the signature.
@@ -418,7 +419,8 @@ async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
 
 #[tokio::test]
 async fn a_random_failover_reaches_every_master_but_the_failed_one() {
-    let (pki, mut addresses) = (TestPki::new(), Vec::new());
+    let pki = TestPki::new();
+    let mut addresses = Vec::new();
     for _ in 0..3 {
         addresses.push(serve_issuers(&pki, pki.bundles.clone()).await);
     }

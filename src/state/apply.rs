@@ -191,7 +191,8 @@ impl State {
             return Ok(());
         }
 
-        let (before, after) = (old.map_or(0, |old| size(old)), size(new));
+        let before = old.map_or(0, |old| size(old));
+        let after = size(new);
         let headroom = self.quota / HEADROOM_DIVISOR;
         let limit = if is_system {
             self.quota + headroom

@@ -40,12 +40,14 @@ impl ObjectChangeEvent {
 
     /// Iterates over the watch topics that this event belongs to: its resource, namespace, name and nodes.
     pub fn topics(&self) -> impl Iterator<Item = WatchTopic> + use<> {
-        let (group, resource) = (self.key.group.as_str(), self.key.resource.as_str());
+        let group = self.key.group.as_str();
+        let resource = self.key.resource.as_str();
         let node = |record: &Option<Arc<Record>>| {
             let node = record.as_ref().map_or("", |record| record.header.node.as_str());
             (!node.is_empty()).then(|| WatchTopic::node(group, resource, node))
         };
-        let (old, new) = (node(&self.old), node(&self.new));
+        let old = node(&self.old);
+        let new = node(&self.new);
         [
             Some(WatchTopic::resource(group, resource)),
             (!self.key.namespace.is_empty()).then(|| WatchTopic::namespace(group, resource, &self.key.namespace)),

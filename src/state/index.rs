@@ -26,14 +26,16 @@ impl State {
     }
 
     fn reindex(&mut self, key: &RefCountedObjectKey, old: Option<&Record>, new: Option<&Record>) {
-        let (old_bytes, new_bytes) = (old.map_or(0, size), new.map_or(0, size));
+        let old_bytes = old.map_or(0, size);
+        let new_bytes = new.map_or(0, size);
         self.bytes = self.bytes - old_bytes + new_bytes;
         if !key.namespace.is_empty() && old_bytes != new_bytes {
             self.resize_namespace(&key.namespace, old_bytes, new_bytes);
         }
         let hash_of = |record: Option<&Record>| record.map_or(0, |record| hash::record_hash(key, record));
         self.add_to_hashes(key, hash_of(new).wrapping_sub(hash_of(old)));
-        let (old, new) = (old.map(|record| &record.header), new.map(|record| &record.header));
+        let old = old.map(|record| &record.header);
+        let new = new.map(|record| &record.header);
         if !key.namespace.is_empty() {
             if old.is_some() != new.is_some() {
                 self.update_object_count(&key.namespace, new.is_some());
@@ -70,7 +72,8 @@ impl State {
         let of = |header: Option<&StoredObjectIndexedMetadata>| {
             header.map_or_else(Vec::new, |header| index_keys(key, header))
         };
-        let (mut old, mut new) = (of(old), of(new));
+        let mut old = of(old);
+        let mut new = of(new);
         old.sort_unstable();
         new.sort_unstable();
         for entry in old.iter().filter(|entry| new.binary_search(entry).is_err()) {
@@ -207,7 +210,9 @@ fn index_keys(key: &Key, header: &StoredObjectIndexedMetadata) -> Vec<SecondaryI
     if !header.node.is_empty() {
         all.push(SecondaryIndexKey::node(&header.node));
     }
-    let (group, resource, namespace) = (&key.group, &key.resource, &key.namespace);
+    let group = &key.group;
+    let resource = &key.resource;
+    let namespace = &key.namespace;
     all.extend(header.labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, label)));
     all.extend(header.fields.get(SELECTOR).map(|pair| SecondaryIndexKey::selector(group, resource, namespace, pair)));
     all

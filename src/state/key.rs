@@ -115,7 +115,8 @@ impl PartialOrd for RefCountedObjectKey {
 
 impl Ord for RefCountedObjectKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let ((head, key), (other_head, other_key)) = (&*self.0, &*other.0);
+        let (head, key) = &*self.0;
+        let (other_head, other_key) = &*other.0;
         head.cmp(other_head).then_with(|| key.cmp(other_key))
     }
 }
@@ -152,7 +153,8 @@ mod tests {
         #[test]
         fn shared_keys_sort_as_keys(parts in prop::array::uniform8("[a-c-]{0,3}|[a-b]{20,70}")) {
             let [a, b, c, d, e, f, g, h] = parts;
-            let (left, right) = (Key::new(a, b, c, d), Key::new(e, f, g, h));
+            let left = Key::new(a, b, c, d);
+            let right = Key::new(e, f, g, h);
             let expected = left.cmp(&right);
             prop_assert_eq!(RefCountedObjectKey::new(left.clone()).cmp(&RefCountedObjectKey::new(right.clone())), expected);
             prop_assert_eq!(BorrowedObjectKey::new(&left).compare(&RefCountedObjectKey::new(right)), expected);

@@ -253,7 +253,8 @@ impl State {
                 self.adjust_object_usage(key, header, |total, n| total + n);
             }
         }
-        let (old, new) = (old.and_then(QuotaLimits::from_header), new.and_then(QuotaLimits::from_header));
+        let old = old.and_then(QuotaLimits::from_header);
+        let new = new.and_then(QuotaLimits::from_header);
         if old != new {
             self.set_quota_limits(key, new);
         }

@@ -63,9 +63,11 @@ impl CompactStringMap {
 
     /// Inserts an entry, replacing any existing value of the key.
     pub fn insert(&mut self, key: impl AsRef<str>, value: impl AsRef<str>) {
-        let (key, value) = (key.as_ref(), value.as_ref());
+        let key = key.as_ref();
+        let value = value.as_ref();
         let is_last = CompactStringMapIter(&self.0[self.1..]).next().is_some_and(|(last, _)| last < key);
-        let (mut before, mut replaced) = (if is_last { self.0.len() } else { 0 }, 0);
+        let mut before = if is_last { self.0.len() } else { 0 };
+        let mut replaced = 0;
         let mut rest = CompactStringMapIter(&self.0[before..]);
         while let Some((known, _)) = rest.next() {
             let end = self.0.len() - rest.0.len();

@@ -96,7 +96,8 @@ async fn reconcile(
     map: Arc<ConfigMap>,
     instance: Arc<KubeRsTestController>,
 ) -> Result<Action, kube_runtime::finalizer::Error<kube::Error>> {
-    let (maps, instance) = (&instance.api::<ConfigMap>(), &instance);
+    let maps = &instance.api::<ConfigMap>();
+    let instance = &instance;
     finalizer(maps, FINALIZER, map, |event| async move {
         match event {
             Event::Apply(map) => apply_secret(instance, &map).await,
@@ -135,7 +136,8 @@ pub async fn survives_failover(local: &LocalTestCluster) {
     namespaces.create(&PostParams::default(), &namespace).await.expect("made");
     let start = |name: &str| tokio::spawn(KubeRsTestController { name: name.into(), client: client.clone() }.run());
     let here = KubeRsTestController { name: String::new(), client: client.clone() };
-    let (maps, secrets) = (here.api::<ConfigMap>(), here.api::<Secret>());
+    let maps = here.api::<ConfigMap>();
+    let secrets = here.api::<Secret>();
     let first = start("first");
     let map = json!({"metadata": {"name": "a", "labels": {"kept": "secret"}}, "data": {"k": "1"}});
     maps.create(&PostParams::default(), &serde_json::from_value(map).expect("a map")).await.expect("made");

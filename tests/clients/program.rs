@@ -38,7 +38,8 @@ pub struct BackgroundClientProcess(Child);
 impl BackgroundClientProcess {
     pub fn start(command: &mut Command, output: &CapturedProcessOutput) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run it");
-        let (lines, output) = (BufReader::new(child.stdout.take().expect("stdout")).lines(), output.clone());
+        let lines = BufReader::new(child.stdout.take().expect("stdout")).lines();
+        let output = output.clone();
         std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| output.add(line)));
         Self(child)
     }

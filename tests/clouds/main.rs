@@ -26,7 +26,8 @@ struct EmulatedCloud {
 
 impl EmulatedCloud {
     fn start(provider: &str) -> Self {
-        let (dir, program) = (tempfile::tempdir().unwrap(), format!("#!/bin/sh\nexec {HACTL} \"$@\"\n"));
+        let dir = tempfile::tempdir().unwrap();
+        let program = format!("#!/bin/sh\nexec {HACTL} \"$@\"\n");
         std::fs::write(dir.path().join("hactl"), &program).unwrap();
         let mut command = Command::new("sh");
         command.args([
@@ -47,7 +48,9 @@ impl EmulatedCloud {
 
     /// Runs a shell command in the emulated cloud's network namespace.
     fn sh(&self, line: &str) -> Result<String, String> {
-        let (pid, home, mut command) = (self.server.id(), self.dir.path(), Command::new("nsenter"));
+        let pid = self.server.id();
+        let home = self.dir.path();
+        let mut command = Command::new("nsenter");
         command
             .env_clear()
             .env("PATH", std::env::var("PATH").unwrap())
@@ -189,8 +192,8 @@ fn run_cluster_lifecycle(provider: &str, region: &str, id_prefix: &str) {
     cloud.in_volume(&first, "echo kept >file && sync file");
 
     // Kill the pod's machine, and then the first master, which is the leader.
-    let (dead, master) =
-        (text(&first, "spec.nodeName"), cloud.machines().into_iter().find(|name| name.ends_with("-first")).unwrap());
+    let dead = text(&first, "spec.nodeName");
+    let master = cloud.machines().into_iter().find(|name| name.ends_with("-first")).unwrap();
     cloud.emulator_api(&format!("kill?name={dead}"));
     cloud.wait_for_objects("the dead node is gone", "nodes", |all| {
         all.iter().all(|node| node["metadata"]["name"] != dead)

@@ -28,7 +28,8 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root().join(dir)).expect("a folder") {
         let entry = entry.expect("a folder entry");
-        let (name, kind) = (entry.file_name().to_string_lossy().into_owned(), entry.file_type().expect("a file type"));
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let kind = entry.file_type().expect("a file type");
         if kind.is_file() {
             found.push(dir.join(name));
         } else if kind.is_dir() && !SKIPPED.contains(&name.as_str()) && (!name.starts_with('.') || name == ".github") {
@@ -47,7 +48,8 @@ struct MarkdownPage {
 
 impl MarkdownPage {
     fn parse(text: &str) -> Self {
-        let (mut page, mut in_code_block) = (Self::default(), false);
+        let mut page = Self::default();
+        let mut in_code_block = false;
         for line in text.lines() {
             if line.trim_start().starts_with("```") {
                 in_code_block = !in_code_block;
@@ -71,7 +73,8 @@ impl MarkdownPage {
     fn add_heading(&mut self, title: &str) {
         let mut base = LINK.replace_all(title.trim(), "").to_lowercase().replace(' ', "-");
         base.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
-        let (mut anchor, mut repeats) = (base.clone(), 0);
+        let mut anchor = base.clone();
+        let mut repeats = 0;
         while !self.anchors.insert(anchor) {
             repeats += 1;
             anchor = format!("{base}-{repeats}");
@@ -115,7 +118,8 @@ fn is_broken(pages: &BTreeMap<PathBuf, MarkdownPage>, from: &Path, link: &str) -
 fn broken_links_are_recognized() {
     let text = "# A master's `disk`: full\n## Limits\n## Limits\n```sh\n# Comment [a](b)\n```\n\
                 [`a`](one.md#x) `[b](code)` [c](https://example.com) [d](#limits)\n[e]: two.md\n";
-    let (from, page) = (Path::new("chaos/page.md"), MarkdownPage::parse(text));
+    let from = Path::new("chaos/page.md");
+    let page = MarkdownPage::parse(text);
     assert_eq!(page.links, ["one.md#x", "#limits", "two.md"]);
     let pages = BTreeMap::from([(from.to_owned(), page)]);
     for link in ["#a-masters-disk-full", "#limits-1", "../chaos/page.md#limits", "./Cargo.toml", "../Makefile"] {
@@ -128,7 +132,8 @@ fn broken_links_are_recognized() {
 
 #[test]
 fn every_relative_link_resolves() {
-    let (pages, mut broken) = (pages(), Vec::new());
+    let pages = pages();
+    let mut broken = Vec::new();
     for (path, page) in &pages {
         let links = page.links.iter().filter(|link| is_broken(&pages, path, link));
         broken.extend(links.map(|link| format!("{}: {link}", path.display())));
@@ -138,7 +143,8 @@ fn every_relative_link_resolves() {
 
 #[test]
 fn every_cited_page_exists() {
-    let (pages, mut broken) = (pages(), Vec::new());
+    let pages = pages();
+    let mut broken = Vec::new();
     for path in files(Path::new("")) {
         let bytes = std::fs::read(root().join(&path)).expect("a file");
         let Ok(text) = str::from_utf8(&bytes) else { continue };

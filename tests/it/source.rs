@@ -122,7 +122,8 @@ fn only_its_own_folder_of_the_kubelet_names_docker() {
         ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration", "DockerConfig"]),
         ("node/interfaces.rs", &["\"docker\""]),
     ];
-    let (kubelet, mut found) = (root().join("src/kubelet"), Vec::new());
+    let kubelet = root().join("src/kubelet");
+    let mut found = Vec::new();
     sources(&kubelet, &mut found);
     for path in found {
         let name = path.strip_prefix(&kubelet).expect("a file of the kubelet");

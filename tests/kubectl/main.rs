@@ -160,7 +160,8 @@ fn requests_and_output_match_the_recorded_transcripts() {
         parsed.insert(name, transcript::parse(&std::fs::read_to_string(file).expect("a transcript"), RELEASES));
     }
     let seen: Vec<(&str, Vec<Vec<KubectlCommandRecording>>)> = std::thread::scope(|scope| {
-        let (local, parsed) = (&local, &parsed);
+        let local = &local;
+        let parsed = &parsed;
         let start = |(at, (name, program)): (usize, (&'static str, PathBuf))| {
             scope.spawn(move || {
                 let mut release = KubectlVersionUnderTest::new(local, name, &program, format!("node-{}", at + 1));

@@ -55,7 +55,8 @@ impl KubectlTranscriptCase {
 pub fn parse(text: &str, releases: &[&str]) -> Vec<KubectlTranscriptCase> {
     let mut cases = vec![KubectlTranscriptCase::default()];
     // The versions to which the next lines apply, and whether the previous line was a request.
-    let (mut about, mut asking) = (releases.to_vec(), false);
+    let mut about = releases.to_vec();
+    let mut asking = false;
     // Empty lines belong to what follows them, unless that is another command.
     let mut empty = 0;
     for line in text.lines() {

@@ -37,7 +37,8 @@ pub async fn check_no_leaks(local: &LocalTestCluster, kubectl: &KubectlWithConte
         if left == 0 { Ok(()) } else { Err(format!("{left} run")) }
     });
     let before = eventually("it is quiet", || {
-        let (one, other) = (resource_counts(local, kubectl), resource_counts(local, kubectl));
+        let one = resource_counts(local, kubectl);
+        let other = resource_counts(local, kubectl);
         if one == other && one["streams of the node"] == 1 { Ok(one) } else { Err(format!("{one:?} {other:?}")) }
     });
 
@@ -131,7 +132,8 @@ async fn open(
             api.exec("busy", ECHO_COMMAND.split(' '), &params).await.map_err(|error| error.to_string())
         })
         .await;
-        let (to, from) = (process.stdin().expect("stdin"), process.stdout().expect("stdout"));
+        let to = process.stdin().expect("stdin");
+        let from = process.stdout().expect("stdout");
         let mut exec = ExecSession { to: Box::new(to), from: Box::new(from), _process: process };
         exec.assert_echoes().await;
         exec

@@ -186,7 +186,8 @@ fn stdin_reaches_a_program(kubectl: &KubectlWithContext<'_>) {
 }
 
 fn files_are_copied(kubectl: &KubectlWithContext<'_>) {
-    let (there, back) = (kubectl.local.dir().join("there"), kubectl.local.dir().join("back"));
+    let there = kubectl.local.dir().join("there");
+    let back = kubectl.local.dir().join("back");
     std::fs::write(&there, bytes()).expect("written");
     kubectl.ok(&["cp", &there.display().to_string(), "two:/tmp/copy", "-c", "tools"]);
     kubectl.ok(&["cp", "two:/tmp/copy", &back.display().to_string(), "-c", "tools"]);

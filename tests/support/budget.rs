@@ -33,7 +33,8 @@ pub fn within_budget<T>(item: impl Display, work: impl FnOnce() -> T) -> T {
     IN_USE.set(Some(0));
     let result = catch_unwind(AssertUnwindSafe(work));
     IN_USE.set(None);
-    let (time, peak) = (thread_cpu_time() - start, PEAK.get());
+    let time = thread_cpu_time() - start;
+    let peak = PEAK.get();
     let result = result.unwrap_or_else(|panic| {
         eprintln!("the panic above occurred in {item}");
         resume_unwind(panic)

@@ -158,7 +158,8 @@ impl LocalTestCluster {
         let masters = plan["masters"].as_array().expect("masters");
         let ports = masters.iter().find(|one| one["name"] == master).expect("the master");
         let data_dir = self.dir().join(master).display().to_string();
-        let (api, peer) = (format!("127.0.0.1:{}", ports["api"]), format!("127.0.0.1:{}", ports["peer"]));
+        let api = format!("127.0.0.1:{}", ports["api"]);
+        let peer = format!("127.0.0.1:{}", ports["peer"]);
         let command = ["cluster", "snapshot", "restore", file, "--recovery-key-file", key, "--data-dir", &data_dir];
         let place = ["--node-name", master, "--advertise", "127.0.0.1", "--listen-api", &api, "--listen-peer", &peer];
         command.into_iter().chain(place).map(str::to_owned).collect()

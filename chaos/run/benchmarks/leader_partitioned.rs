@@ -22,7 +22,8 @@ pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<Availab
     let probe = bench.probe();
     let registers = bench.session.start(&[workloads::find("registers")?], false);
     bench.session.wait_for_first_write().await?;
-    let (mut gaps, mut cuts) = (Vec::new(), Vec::new());
+    let mut gaps = Vec::new();
+    let mut cuts = Vec::new();
     for _ in 0..bench.kills {
         let leader = bench.wait_until_settled().await?;
         let context = &bench.session.context;

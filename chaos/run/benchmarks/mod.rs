@@ -201,7 +201,8 @@ impl AvailabilityBenchmarkArgs {
         let seed = self.seed.unwrap_or_else(command::fresh_seed);
         let chosen =
             |figure: &&AvailabilityBenchmark| self.only.is_empty() || self.only.iter().any(|name| name == figure.name);
-        let (mut bad, mut rows) = (Vec::new(), Vec::new());
+        let mut bad = Vec::new();
+        let mut rows = Vec::new();
         for (number, figure) in ALL.iter().filter(chosen).enumerate() {
             match self.run_benchmark(figure, seed + number as u64).await.with_context(|| figure.name)? {
                 None => println!("{:<18} -       needs --target lab ({})", figure.name, figure.objective),

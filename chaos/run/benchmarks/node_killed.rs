@@ -27,7 +27,8 @@ pub async fn measure(
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     deploy(bench).await?;
-    let (mut times, mut gaps) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut gaps = Vec::new();
     for round in 0..bench.kills.min(MAX_ROUNDS) {
         // Spread the pods over all nodes again before each round.
         let nodes: Vec<String> = bench.session.context.target.nodes().into_iter().map(|node| node.name).collect();

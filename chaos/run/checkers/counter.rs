@@ -49,7 +49,8 @@ pub fn check_counters(record: &ChaosRunHistory) -> ChaosCheckerFindings {
         reads.sort_by_key(|(read, _)| read.begun);
         let mut ended: Vec<(u64, i64)> = reads.iter().map(|(read, count)| (read.end(), *count)).collect();
         ended.sort_unstable();
-        let (mut highest, mut at) = (0, 0);
+        let mut highest = 0;
+        let mut at = 0;
         for (read, count) in reads {
             while at < ended.len() && ended[at].0 < read.begun {
                 highest = highest.max(ended[at].1);

@@ -14,7 +14,8 @@ pub fn check_views_equal(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     for (master, view) in views {
         let differs = |name: &&String| expected.get(*name) != view.get(*name);
         for name in expected.keys().chain(view.keys().filter(|name| !expected.contains_key(*name))).filter(differs) {
-            let (here, there) = (expected.get(name), view.get(name));
+            let here = expected.get(name);
+            let there = view.get(name);
             result.violations.push(format!("{name}: {first} shows {here:?}, {master} {there:?}"));
         }
     }

@@ -364,7 +364,8 @@ mod testing {
         call: ChaosClientRequest,
         outcome: ChaosClientRequestOutcome,
     ) -> RecordedChaosClientOperation {
-        let (client, object) = (client.to_owned(), object.to_owned());
+        let client = client.to_owned();
+        let object = object.to_owned();
         RecordedChaosClientOperation {
             workload,
             client,

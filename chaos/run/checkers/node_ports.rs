@@ -49,10 +49,8 @@ mod tests {
         let delete = |object: &str, times, outcome| {
             operation("services", "c", object, times, ChaosClientRequest::Delete, outcome)
         };
-        let (one, two) = (
-            create("a", (0, 1), ChaosClientRequestOutcome::Done(1)),
-            create("b", (5, 6), ChaosClientRequestOutcome::Done(3)),
-        );
+        let one = create("a", (0, 1), ChaosClientRequestOutcome::Done(1));
+        let two = create("b", (5, 6), ChaosClientRequestOutcome::Done(3));
         assert_violations(check_node_ports, vec![one.clone(), create("b", (5, 6), rejected())], 0);
         assert_violations(check_node_ports, vec![one.clone(), create("b", (5, 6), unknown())], 0);
         assert_violations(

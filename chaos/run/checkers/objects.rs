@@ -23,7 +23,8 @@ pub fn check_objects(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let named = |resource: &str| -> BTreeSet<&str> {
         all.iter().filter(|one| one.resource == resource).map(|one| one.name.as_str()).collect()
     };
-    let (nodes, namespaces) = (named("nodes"), named("namespaces"));
+    let nodes = named("nodes");
+    let namespaces = named("namespaces");
     for one in all {
         if !one.owners.is_empty() && !one.owners.iter().any(|owner| uids.contains(owner.as_str())) {
             result.violations.push(format!("no owner of {} is left", one.name()));

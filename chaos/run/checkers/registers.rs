@@ -54,7 +54,8 @@ fn translate(history: &[&RecordedChaosClientOperation]) -> Vec<search::Lineariza
                 ChaosClientRequestOutcome::Unknown(_) => search::SimRegisterOperationResult::Unknown,
                 ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Names(..) => return None,
             };
-            let (client, name) = (one.client.clone(), one.object.clone());
+            let client = one.client.clone();
+            let name = one.object.clone();
             Some(search::LinearizabilityHistoryOperation {
                 client,
                 name,

@@ -30,7 +30,8 @@ pub fn check_revisions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     writes.sort_by_key(|(one, _)| one.begun);
     let mut ended: Vec<(u64, ObservedRevision)> = writes.iter().map(|(one, revision)| (one.end(), *revision)).collect();
     ended.sort_unstable();
-    let (mut highest, mut at) = (0, 0);
+    let mut highest = 0;
+    let mut at = 0;
     for (one, revision) in &writes {
         while at < ended.len() && ended[at].0 < one.begun {
             highest = highest.max(ended[at].1);

@@ -51,7 +51,8 @@ impl TimeAxis {
         let mut svg = String::new();
         for second in (0..=self.end / 1_000_000).step_by(usize::try_from(self.step()).unwrap_or(1)) {
             let x = self.x(second * 1_000_000);
-            let (minutes, rest) = (second / 60, second % 60);
+            let minutes = second / 60;
+            let rest = second % 60;
             let _ = write!(
                 svg,
                 "<line class=grid x1={x:.1} x2={x:.1} y1=0 y2={height:.1} /><text class=axis x={x:.1} y={:.1} \
@@ -86,7 +87,8 @@ pub fn lanes(scale: TimeAxis, lanes: &[(String, Vec<TimelineBar>)]) -> String {
             escape_html(name)
         );
         for bar in bars {
-            let (from, to) = (scale.x(bar.from), scale.x(bar.to));
+            let from = scale.x(bar.from);
+            let to = scale.x(bar.to);
             let _ = write!(
                 svg,
                 "<rect class={} x={from:.1} y={:.1} width={:.1} height={:.1} rx=2><title>{}</title></rect>",

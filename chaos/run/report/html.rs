@@ -53,7 +53,8 @@ pub fn page(report: &ChaosRunReport) -> String {
 }
 
 fn head(page: &mut String, report: &ChaosRunReport) {
-    let (title, figures) = (&report.title, &report.figures);
+    let title = &report.title;
+    let figures = &report.figures;
     let broken = report.verdicts.iter().filter(|verdict| verdict.has_violations()).count();
     let nodes = match title.nodes {
         0 => String::new(),

@@ -173,7 +173,8 @@ fn compute_statistics(record: &ChaosRunHistory) -> ChaosRunStatistics {
     let mut times: Vec<Micros> =
         operations.iter().filter(|one| one.outcome.is_ok()).filter_map(|one| Some(one.ended? - one.begun)).collect();
     times.sort_unstable();
-    let (from, to) = (record.faults_from, record.healed.max(record.faults_from));
+    let from = record.faults_from;
+    let to = record.healed.max(record.faults_from);
     let inside = ends.iter().copied().filter(|end| (from..to).contains(end));
     let edges: Vec<Micros> = std::iter::once(from).chain(inside).chain(std::iter::once(to)).collect();
     let gaps: Vec<Micros> = edges.windows(2).map(|pair| pair[1] - pair[0]).collect();

@@ -50,9 +50,11 @@ impl<'a> PostgresTestWorkload<'a> {
         })
         .await?;
 
-        let (ingress_attempts, mut clients) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
+        let ingress_attempts = Arc::new(Mutex::new(Vec::new()));
+        let mut clients = JoinSet::new();
         for node in cluster.lab.nodes() {
-            let (address, attempts) = (SocketAddr::new(node.address.parse()?, 80), ingress_attempts.clone());
+            let address = SocketAddr::new(node.address.parse()?, 80);
+            let attempts = ingress_attempts.clone();
             clients.spawn(async move {
                 let mut requests = std::pin::pin!(probes::ingress(&node.name, address));
                 while let Some(attempt) = requests.next().await {

@@ -143,7 +143,8 @@ impl StabilityTestWorkloadResults {
                 self.attempts.iter().filter(|one| one.kind == kind).partition(|one| one.failure.is_none());
             let exempt = bad.iter().filter(|one| self.is_exempt(one)).count();
             let slowest = good.iter().map(|one| one.ended.saturating_sub(one.begun)).max().unwrap_or_default();
-            let (what, failed) = (kind.description(), bad.len() - exempt);
+            let what = kind.description();
+            let failed = bad.len() - exempt;
             format!(
                 "{what}: {} succeeded (slowest {}), {failed} failed, {exempt} exempt",
                 good.len(),

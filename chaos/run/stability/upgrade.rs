@@ -136,7 +136,8 @@ async fn planned_masters(cluster: &StabilityTestCluster) -> Result<Vec<String>> 
 }
 
 async fn full_disk(cluster: &StabilityTestCluster) -> Result<()> {
-    let (lab, flags) = (&cluster.lab, format!("--to {NEW}"));
+    let lab = &cluster.lab;
+    let flags = format!("--to {NEW}");
     let shrink = "mkdir /run/full && \
                   mount -t tmpfs -o size=$(($(stat -c %s /usr/local/bin/hactl) + 1048576)),mode=755 full /run/full && \
                   cp /usr/local/bin/hactl /run/full && mount --bind /run/full /usr/local/bin && \
@@ -179,7 +180,8 @@ async fn crashes_on_second_master(cluster: &StabilityTestCluster) -> Result<()> 
          install -D -m 644 /dev/stdin {CRASH_DROP_IN} && systemctl daemon-reload"
     );
     cluster.lab.shell(second, &arm).await?;
-    let (upgraded, restored) = (format!("{first}: upgraded"), format!("{first}: rolled back"));
+    let upgraded = format!("{first}: upgraded");
+    let restored = format!("{first}: rolled back");
     UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?
         .expect_failure(&[&upgraded, &restored, ROLLED_BACK])
         .await?;

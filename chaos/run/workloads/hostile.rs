@@ -96,7 +96,8 @@ fn large_policy(_seed: u64) -> Vec<Value> {
 }
 
 fn large_template(_seed: u64) -> Vec<Value> {
-    let (pod, labels) = (pod("many", json!({"args": ["x".repeat(1_000_000)]})), json!({"app": "many"}));
+    let pod = pod("many", json!({"args": ["x".repeat(1_000_000)]}));
+    let labels = json!({"app": "many"});
     let template = json!({"metadata": {"labels": labels}, "spec": pod["spec"]});
     let spec = json!({"replicas": i32::MAX, "selector": {"matchLabels": labels}, "template": template});
     vec![object("apps/v1", "ReplicaSet", "many", "spec", spec)]
@@ -180,7 +181,8 @@ pub async fn attack(client: &mut ChaosWorkloadClient) {
 
 /// Deletes the tenant's namespace, which must finish whatever it holds.
 pub async fn clean_up(client: &mut ChaosWorkloadClient) {
-    let (path, since) = (format!("/api/v1/namespaces/{}", namespace(client)), Instant::now());
+    let path = format!("/api/v1/namespaces/{}", namespace(client));
+    let since = Instant::now();
     while !matches!(
         client.master_client().request(Method::DELETE, &path, None).await,
         Err(ApiRequestError::Rejected(404, _))
@@ -199,7 +201,9 @@ pub async fn clean_up(client: &mut ChaosWorkloadClient) {
 pub async fn start_pods(client: &mut ChaosWorkloadClient) {
     while !client.is_stopped() {
         let name = format!("bystander-{}", client.unique());
-        let (path, object, begun) = (client.path("pods", &name), pod(&name, json!({})), client.history.now());
+        let path = client.path("pods", &name);
+        let object = pod(&name, json!({}));
+        let begun = client.history.now();
         let start = async {
             loop {
                 match client.master_client().get(&path).await {

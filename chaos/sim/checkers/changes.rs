@@ -119,7 +119,8 @@ impl StateChangeInvariantChecker {
             self.jobs.insert(new.header.uid.clone(), JobInvariantState { completions, ..JobInvariantState::default() });
         }
         let job = self.jobs.get(&new.header.uid)?;
-        let (reported, actual) = (json::size(&object, "status.succeeded"), job.succeeded + job.succeeded_late);
+        let reported = json::size(&object, "status.succeeded");
+        let actual = job.succeeded + job.succeeded_late;
         let is_wrong = reported > actual || (crate::controllers::is_complete(&object) && reported != job.completions);
         is_wrong.then(|| format!("{} reports {reported} of {} after {actual} successes", event.key, job.completions))
     }

@@ -281,8 +281,9 @@ impl LinearizabilitySearch {
     /// gave up.
     fn end(&mut self, slot: usize, all: Vec<LinearizabilitySearchState>) -> Option<Vec<LinearizabilitySearchState>> {
         let mask = 1u128 << slot;
-        let (mut after, mut tried, mut next) =
-            (LinearizabilitySearchFrontier::default(), LinearizabilitySearchFrontier::default(), Vec::new());
+        let mut after = LinearizabilitySearchFrontier::default();
+        let mut tried = LinearizabilitySearchFrontier::default();
+        let mut next = Vec::new();
         for mut one in all {
             if one.done & mask == 0 {
                 tried.insert(one.clone());
@@ -314,7 +315,8 @@ impl LinearizabilitySearch {
                 }
             }
             for number in self.others.iter().chain(self.swaps_by_value.get(&one.value).into_iter().flatten()) {
-                let ((effect, begun), kind) = (self.unknown[*number], *number as u32);
+                let (effect, begun) = self.unknown[*number];
+                let kind = *number as u32;
                 if let Some(current_value) =
                     effect.apply_to(one.value).filter(|current_value| *current_value != one.value)
                     && one.uses(kind) < begun
@@ -540,12 +542,14 @@ mod tests {
     #[test]
     fn the_search_agrees_with_brute_force() {
         let mut random = crate::SeededRng::new(1);
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for number in 0..20_000 {
             let mut some = |of: &[&str]| random.pick(of).map_or_else(String::new, ToString::to_string);
             let mut drawn = Vec::new();
             for _ in 0..6 {
-                let (value, other) = (some(&["a", "b", "c"]), some(&["a", "b", "c"]));
+                let value = some(&["a", "b", "c"]);
+                let other = some(&["a", "b", "c"]);
                 let call = match some(&["read", "read", "write", "create", "swap", "delete"]).as_str() {
                     "read" => SimRegisterOperation::Read,
                     "write" => SimRegisterOperation::Write(value.clone()),
@@ -587,7 +591,8 @@ mod tests {
     fn a_long_history_with_many_unknown_operations_is_decided() {
         let mut operations = Vec::new();
         let mut one = |begun: u64, ended: u64, call: SimRegisterOperation, response: SimRegisterOperationResult| {
-            let (client, name) = ("c".into(), "r".into());
+            let client = "c".into();
+            let name = "r".into();
             operations.push(LinearizabilityHistoryOperation {
                 client,
                 name,
@@ -615,7 +620,8 @@ mod tests {
         let check =
             |operations: &[LinearizabilityHistoryOperation]| check_linearizable(&operations.iter().collect::<Vec<_>>());
         assert_eq!(check(&operations), LinearizabilityResult::Linearizable);
-        let (client, name) = ("c".into(), "r".into());
+        let client = "c".into();
+        let name = "r".into();
         let stale = LinearizabilityHistoryOperation {
             client,
             name,

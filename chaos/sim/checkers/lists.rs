@@ -98,7 +98,8 @@ const COMPARISON_WINDOW: usize = 16;
 /// Describes a violation if two cuts are not ordered, or if their order contradicts real time.
 fn disagree(one: &KeyVersionsInListResponse<'_>, other: &KeyVersionsInListResponse<'_>) -> Option<String> {
     let both = || one.versions.iter().filter_map(|(name, version)| Some((version, other.versions.get(name)?)));
-    let (is_before, is_after) = (both().any(|(a, b)| a < b), both().any(|(a, b)| a > b));
+    let is_before = both().any(|(a, b)| a < b);
+    let is_after = both().any(|(a, b)| a > b);
     let apart = one.operation.ended.is_some_and(|ended| ended < other.operation.begun);
     if is_after && (is_before || apart) {
         return Some(format!("no order explains {:?} and {:?}", one.operation, other.operation));

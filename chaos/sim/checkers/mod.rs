@@ -184,7 +184,8 @@ impl SimulationChecker {
     /// Records a state that a member has published, and checks it against the other members' states and the invariants
     /// on changes.
     pub fn record_state(&self, state: &State) {
-        let (at, here) = (state.applied(), (state.applied().term, state.revision(), state.hash()));
+        let at = state.applied();
+        let here = (state.applied().term, state.revision(), state.hash());
         let mut record = self.record();
         let first = *record.states.entry(at.index).or_insert(here);
         if first != here {
@@ -231,7 +232,8 @@ impl SimulationChecker {
         let mut record = self.record();
         let begun = record.logical_time;
         record.logical_time += 1;
-        let (client, name) = (client.to_owned(), name.to_owned());
+        let client = client.to_owned();
+        let name = name.to_owned();
         record.operations.push(LinearizabilityHistoryOperation {
             client,
             name,
@@ -249,7 +251,9 @@ impl SimulationChecker {
         let ended = record.logical_time;
         record.logical_time += 1;
         let operation = &mut record.operations[operation];
-        let (client, name, call) = (&operation.client, &operation.name, &operation.call);
+        let client = &operation.client;
+        let name = &operation.name;
+        let call = &operation.call;
         self.trace.log(format_args!("{client} {name} {call:?}: {response:?}"));
         (operation.ended, operation.response) = (Some(ended), response);
     }
@@ -295,7 +299,8 @@ fn check_watchers(record: &SimulationHistory) -> Vec<String> {
             .collect();
         if follower.revisions != expected {
             let at = follower.revisions.iter().zip(&expected).take_while(|(one, other)| one == other).count();
-            let (saw, should) = (follower.revisions.get(at), expected.get(at));
+            let saw = follower.revisions.get(at);
+            let should = expected.get(at);
             found.push(format!("{name}: after {at} changes it saw revision {saw:?}, others {should:?}"));
         }
     }

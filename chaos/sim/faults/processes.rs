@@ -54,8 +54,8 @@ pub async fn power_all(cluster: Arc<SimCluster>, mut random: SeededRng, duration
     }
     // The masters restart one after another, in random order.
     let returns = ids.iter().map(|id| {
-        let (cluster, after) =
-            (cluster.clone(), Duration::from_millis(random.between(0, duration.as_millis() as u64 + 1)));
+        let cluster = cluster.clone();
+        let after = Duration::from_millis(random.between(0, duration.as_millis() as u64 + 1));
         async move {
             tokio::time::sleep(after).await;
             cluster.release(*id).await;
@@ -93,7 +93,8 @@ pub async fn restart_each(cluster: Arc<SimCluster>, _: SeededRng, duration: Dura
 pub async fn restart_all(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
     let ids = cluster.master_ids();
     let stops = ids.iter().map(|id| {
-        let (cluster, gracefully) = (cluster.clone(), random.between(0, 2) == 0);
+        let cluster = cluster.clone();
+        let gracefully = random.between(0, 2) == 0;
         async move {
             cluster.hold(*id);
             if gracefully { cluster.stop(*id).await } else { cluster.kill(*id) }

@@ -285,7 +285,8 @@ impl SimCluster {
             guard: node.guard.clone(),
             options: kubelet::Options::default(),
         };
-        let (cluster, stop) = (self.clone(), shutdown.clone());
+        let cluster = self.clone();
+        let stop = shutdown.clone();
         let task = tokio::spawn(async move {
             if let Err(error) = kubelet::run_with_dependencies(config, ways, stop.clone()).await
                 && !stop.is_cancelled()
@@ -393,7 +394,8 @@ impl SimCluster {
                 bound().filter(|pod| !has_ended(pod)).map(|pod| pod.header.uid.as_str()).collect();
             if runs != wanted || !existing.is_subset(&known) {
                 let orphans: BTreeSet<_> = existing.difference(&known).chain(runs.difference(&wanted)).collect();
-                let (orphans, missing) = (Vec::from_iter(orphans), Vec::from_iter(wanted.difference(&runs)));
+                let orphans = Vec::from_iter(orphans);
+                let missing = Vec::from_iter(wanted.difference(&runs));
                 return Err(format!("{} has the orphans {orphans:?} and does not run {missing:?}", name(id)));
             }
         }

@@ -283,7 +283,8 @@ fn parse_watch_event(kind: &str, object: &Value) -> Option<Vec<SimWatchEvent>> {
         "BOOKMARK" => return Some(Vec::new()),
         _ => return None,
     };
-    let (name, revision) = (text(object, "/metadata/name"), revision(object));
+    let name = text(object, "/metadata/name");
+    let revision = revision(object);
     let row = || SimWatchEvent { revision, name: format!("{SCOPE}{name}"), value, violations: Vec::new() };
     Some(is_workload_config_map(name).then(row).into_iter().collect())
 }
@@ -294,8 +295,8 @@ mod tests {
 
     #[test]
     fn responses_are_classified_as_succeeded_failed_or_unknown() {
-        let (create, swap) =
-            (SimRegisterOperation::Create("b".into()), SimRegisterOperation::Swap("a".into(), "b".into()));
+        let create = SimRegisterOperation::Create("b".into());
+        let swap = SimRegisterOperation::Swap("a".into(), "b".into());
         let object = json!({"metadata": {"name": "k1", "resourceVersion": "7"}, "data": {"v": "b"}});
         let list = json!({"metadata": {"resourceVersion": "9"}, "items": [object, {"metadata": {"name": "kube"}}]});
         let retry_after = json!({"details": {"retryAfterSeconds": 1}});

@@ -80,7 +80,8 @@ pub async fn jobs(cluster: Arc<SimCluster>, random: SeededRng) {
         if is_complete(&current) {
             client.delete(JOBS, "task").await;
         }
-        let (completions, is_indexed) = (client.random.between(1, MAX_COMPLETIONS + 1), client.random.between(0, 2));
+        let completions = client.random.between(1, MAX_COMPLETIONS + 1);
+        let is_indexed = client.random.between(0, 2);
         client.request(Method::POST, JOBS, Some(&job("task", &container, completions, is_indexed == 0))).await;
     }
 }

@@ -89,7 +89,9 @@ impl<T: Send + Sync + 'static> RemoteDocumentCache<T> {
         api: RemoteApiService,
         document: watch::Sender<Option<Option<Arc<T>>>>,
     ) {
-        let (path, name, convert) = ((self.path)(&api), api.key().name, self.convert);
+        let path = (self.path)(&api);
+        let name = api.key().name;
+        let convert = self.convert;
         task::spawn("fetch-document", async move {
             let response = get_aggregated(&*transport, &api, &path, FETCH_TIMEOUT).await;
             let converted = match response {

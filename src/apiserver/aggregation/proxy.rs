@@ -77,7 +77,8 @@ pub async fn forward(
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let unexpected =
             || StatusError::backend_unavailable("error trying to reach service: unexpected protocol upgrade");
-        let (on_upgrade, backend) = (on_upgrade.ok_or_else(unexpected)?, hyper::upgrade::on(&mut response));
+        let on_upgrade = on_upgrade.ok_or_else(unexpected)?;
+        let backend = hyper::upgrade::on(&mut response);
         let cancelled = access.ended_or(shutdown);
         let pending = PendingProtocolUpgrade::raw(on_upgrade, response.map(|_| Body::empty()), connection, cancelled);
         return Ok(pending.accept(|upgraded| async move {

@@ -70,7 +70,8 @@ pub async fn get_aggregated(
 /// # Errors
 /// Fails for any other status, if the connection breaks, or as soon as the body exceeds `max_bytes`.
 pub async fn read_response(response: Response<Body>, max_bytes: usize) -> Result<Bytes, BackendError> {
-    let (status, mut body) = (response.status(), Vec::new());
+    let status = response.status();
+    let mut body = Vec::new();
     let limit = if status.is_success() { max_bytes } else { MAX_ERROR_BYTES };
     let mut chunks = response.into_body().into_data_stream();
     while body.len() <= limit

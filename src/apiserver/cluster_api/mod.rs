@@ -85,7 +85,8 @@ pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes
 }
 
 fn failure_target(query: &QueryParams) -> Result<FailureTarget> {
-    let (nodes, zones) = (Vec::from_iter(query.all("node")), Vec::from_iter(query.all("zone")));
+    let nodes = Vec::from_iter(query.all("node"));
+    let zones = Vec::from_iter(query.all("zone"));
     match (nodes.as_slice(), zones.as_slice()) {
         ([node], []) if !node.is_empty() => Ok(FailureTarget::Node((*node).to_owned())),
         ([], [zone]) if !zone.is_empty() => Ok(FailureTarget::Zone((*zone).to_owned())),

@@ -22,7 +22,8 @@ pub fn format(nanos: i64) -> String {
         };
         return format!("{sign}{value}{unit}");
     }
-    let (hours, minutes) = (total / 3_600_000_000_000, total / 60_000_000_000 % 60);
+    let hours = total / 3_600_000_000_000;
+    let minutes = total / 60_000_000_000 % 60;
     let seconds = (total % 60_000_000_000) as f64 / 1e9;
     match (hours, minutes) {
         (0, 0) => format!("{sign}{seconds}s"),

@@ -259,7 +259,8 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
-        let (mut map, mut merged) = (Map::new(), Vec::new());
+        let mut map = Map::new();
+        let mut merged = Vec::new();
         while let Some(YamlMappingKey(key)) = access.next_key()? {
             self.spend(key.len())?;
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Key(&key) };

@@ -104,7 +104,9 @@ pub struct ConsoleCookies(Vec<(String, String)>);
 impl ConsoleCookies {
     /// Removes the console's cookies from a request, and leaves all others.
     pub fn take(headers: &mut HeaderMap) -> Self {
-        let (mut own, mut others, mut is_changed) = (Vec::new(), Vec::new(), false);
+        let mut own = Vec::new();
+        let mut others = Vec::new();
+        let mut is_changed = false;
         // Another application on this host may have set a cookie that is not text.
         let cookies =
             headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
@@ -155,10 +157,12 @@ impl ConsoleCookies {
         lifetime_seconds: i64,
         response: &mut HeaderMap,
     ) -> Result<()> {
-        let (prefix, encoded) = (key.cookie_name(purpose), key.encrypt(purpose, value)?);
+        let prefix = key.cookie_name(purpose);
+        let encoded = key.encrypt(purpose, value)?;
         let count = encoded.len().div_ceil(CHUNK_BYTES);
         if count > MAX_CHUNKS {
-            let (size, limit) = (encoded.len(), MAX_CHUNKS * CHUNK_BYTES);
+            let size = encoded.len();
+            let limit = MAX_CHUNKS * CHUNK_BYTES;
             return Err(StatusError::too_large(format!(
                 "the tokens need {size} bytes of cookies; the limit is {limit}"
             )));

@@ -48,7 +48,8 @@ impl ConsoleCredentials {
     /// key are dropped.
     pub fn extract<B>(request: &mut Request<B>) {
         let headers = request.headers_mut();
-        let (cookies, protocol_key) = (ConsoleCookies::take(headers), take_key_protocol(headers));
+        let cookies = ConsoleCookies::take(headers);
+        let protocol_key = take_key_protocol(headers);
         if let Some(key) = headers.remove(KEY_HEADER).map(|key| key.as_bytes().to_vec()).or(protocol_key) {
             request.extensions_mut().insert(Self { key: SessionKey::parse(&key), cookies });
         }
@@ -63,7 +64,8 @@ impl ConsoleCredentials {
 
 /// Removes the subprotocol that carries a session key, so that it is never selected and echoed, and returns the key.
 fn take_key_protocol(headers: &mut HeaderMap) -> Option<Vec<u8>> {
-    let (mut key, mut others) = (None, Vec::new());
+    let mut key = None;
+    let mut others = Vec::new();
     let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     for protocol in lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii) {
         match protocol.strip_prefix(KEY_PROTOCOL_PREFIX) {

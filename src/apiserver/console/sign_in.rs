@@ -97,13 +97,15 @@ impl SignInRequest<'_> {
         let login = self.login_request(pending.as_bytes())?;
         let url = self.provider()?.authorization_url(&login).await.map_err(provider_error)?;
         let mut response = json_response(&json!({"url": url}));
-        let (cookies, purpose) = (&self.credentials.cookies, CookiePurpose::PendingSignIn);
+        let cookies = &self.credentials.cookies;
+        let purpose = CookiePurpose::PendingSignIn;
         cookies.write(self.key, purpose, pending.as_bytes(), PENDING_SIGN_IN_SECONDS, response.headers_mut())?;
         Ok(response)
     }
 
     async fn finish_oidc(&self, body: Value) -> Result<Response> {
-        let (code, state) = (required_text(&body, "code")?, required_text(&body, "state")?);
+        let code = required_text(&body, "code")?;
+        let state = required_text(&body, "state")?;
         let unknown =
             || StatusError::bad_request("state: this sign-in has expired or was started elsewhere; try again");
         let pending = self.credentials.cookies.read(self.key, CookiePurpose::PendingSignIn).ok_or_else(unknown)?;
@@ -152,7 +154,8 @@ impl SignInRequest<'_> {
         let expires_ms = (holder.valid_until < session.ends).then(|| holder.valid_until.saturating_mul(1000));
         let mut response = json_response(&json!({"expires": expires_ms}));
         let value = serde_json::to_vec(&session).map_err(StatusError::internal)?;
-        let (cookies, lifetime_seconds) = (&self.credentials.cookies, session.ends.saturating_sub(self.now));
+        let cookies = &self.credentials.cookies;
+        let lifetime_seconds = session.ends.saturating_sub(self.now);
         cookies.write(self.key, CookiePurpose::Session, &value, lifetime_seconds, response.headers_mut())?;
         let from = self.parts.extensions.get::<IpAddr>().map(IpAddr::to_string);
         tracing::info!(user = holder.user.name, from, path = self.parts.uri.path(), "console sign-in");

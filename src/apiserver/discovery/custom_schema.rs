@@ -92,7 +92,8 @@ fn publish(schema: &mut Value, is_v2: bool) {
 
 /// Removes from one schema what OpenAPI v2 cannot express, and what would then make kubectl reject valid objects.
 fn restrict_to_v2(schema: &mut Value) {
-    let (is_nullable, preserves) = (schema["nullable"] == true, schema[PRESERVE_UNKNOWN_FIELDS] == true);
+    let is_nullable = schema["nullable"] == true;
+    let preserves = schema[PRESERVE_UNKNOWN_FIELDS] == true;
     let may_be_null = |name: &Value| {
         schema["additionalProperties"]["nullable"] == true
             || name.as_str().is_some_and(|name| schema["properties"][name]["nullable"] == true)

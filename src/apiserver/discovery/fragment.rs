@@ -49,7 +49,8 @@ struct DeflatedChunk {
 
 impl DeflatedChunk {
     fn new(plain: &[u8]) -> io::Result<Self> {
-        let (mut encoder, mut crc) = (DeflateEncoder::new(Vec::new(), Compression::new(3)), Crc::new());
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::new(3));
+        let mut crc = Crc::new();
         crc.update(plain);
         encoder.write_all(plain)?;
         // The first flush may only drain output that is pending. The second is certain to end the block.

@@ -117,7 +117,8 @@ impl LocalDiscovery {
             }
             let mut versions = BTreeMap::new();
             let mut add = |(group, version): (&str, &str), legacy: &Value, aggregated: &Value, is_computed| {
-                let (legacy, aggregated) = (legacy.to_string(), aggregated.to_string());
+                let legacy = legacy.to_string();
+                let aggregated = aggregated.to_string();
                 let documents = LocalVersionDiscovery { legacy, aggregated, is_computed };
                 versions.insert((group.to_owned(), version.to_owned()), documents);
             };
@@ -174,7 +175,8 @@ impl LocalDiscovery {
         remotes: &[RemoteApiService],
         remote_versions: &[Option<Arc<String>>],
     ) -> Result<Response> {
-        let (formats, is_root) = (accepted_formats(headers), matches!(path, "/api" | "/apis"));
+        let formats = accepted_formats(headers);
+        let is_root = matches!(path, "/api" | "/apis");
         if let Some(Some(version)) = formats.first().filter(|_| is_root) {
             let groups = self.groups(remotes, remote_versions, |group| group.is_empty() == (path == "/api"));
             let items = groups.iter().map(aggregated_group).collect::<Vec<_>>().join(",");
@@ -320,7 +322,8 @@ fn from_resource_list(api: &RemoteApiService, list: &Value) -> Option<Value> {
         let texts = |field: &str| -> Value {
             meta::list(entry, &[field]).iter().filter(|item| item.is_string()).cloned().collect()
         };
-        let (group, version) = (text("group", &api.group), text("version", &api.version));
+        let group = text("group", &api.group);
+        let version = text("version", &api.version);
         let kind = json!({"group": group, "version": version, "kind": text("kind", "")});
         let name = entry["name"].as_str()?;
         let (plural, subresource) = name.split_once('/').unwrap_or((name, ""));

@@ -176,7 +176,8 @@ impl OpenApiDocuments {
         }
         let mut fragments = self.local_fragments(format, sources, request).await?;
         let remotes = self.remote_v2.get_all(&self.transport, request.remotes).await;
-        let (encoding, mut defined) = (usize::from(format == OpenApiFormat::V2Protobuf), BTreeSet::new());
+        let encoding = usize::from(format == OpenApiFormat::V2Protobuf);
+        let mut defined = BTreeSet::new();
         for remote in remotes.iter().flatten() {
             fragments.push(remote.paths[encoding].clone());
             // Servers share definitions such as `Status`. The first one counts.
@@ -215,7 +216,8 @@ impl OpenApiDocuments {
 
 impl OpenApiFragmentSource {
     fn custom(resource: &CustomResource, version: &str) -> Self {
-        let (group, plural) = (resource.storage().group.clone(), resource.storage().plural.clone());
+        let group = resource.storage().group.clone();
+        let plural = resource.storage().plural.clone();
         Self::Custom { group, plural, fingerprint: resource.fingerprint, version: version.to_owned() }
     }
 
@@ -236,7 +238,9 @@ impl OpenApiFragmentSource {
             }
             Self::Custom { group, plural, version, .. } => {
                 let resource = kinds.custom_resource(group, plural).ok_or(io::ErrorKind::NotFound)?;
-                let (definition, mut resources, mut schemas) = (&resource.definition, Vec::new(), Map::new());
+                let definition = &resource.definition;
+                let mut resources = Vec::new();
+                let mut schemas = Map::new();
                 for (declared, schema) in definition.versions.iter().zip(definition.openapi_schemas()?) {
                     let is_wanted = declared.served && (version.is_empty() || declared.name == *version);
                     let Some(kind) = resource.version(&declared.name).filter(|_| is_wanted) else { continue };
@@ -254,7 +258,8 @@ impl OpenApiFragmentSource {
 
 /// Finds the URL of an APIService's document in the v3 index of its server.
 fn remote_v3_url(api: &RemoteApiService, index: &[u8]) -> Option<String> {
-    let (index, prefix) = (serde_json::from_slice::<Value>(index).ok()?, served::path_prefix(&api.group, &api.version));
+    let index = serde_json::from_slice::<Value>(index).ok()?;
+    let prefix = served::path_prefix(&api.group, &api.version);
     let url = index["paths"][&prefix]["serverRelativeURL"].as_str()?;
     Some(match url.split_once("?hash=").filter(|(_, hash)| hash.bytes().all(|byte| byte.is_ascii_alphanumeric())) {
         Some((_, hash)) => format!("/openapi/v3/{prefix}?hash={hash}"),
@@ -268,7 +273,8 @@ fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteOpenApiV2>
     static BUILTIN_NAMES: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         v3::builtin_schemas(&served::builtin()).as_object().into_iter().flat_map(Map::keys).cloned().collect()
     });
-    let (document, prefix) = (serde_json::from_slice::<Value>(document).ok()?, format!("{}/", api.path()));
+    let document = serde_json::from_slice::<Value>(document).ok()?;
+    let prefix = format!("{}/", api.path());
     let own = document["paths"].as_object()?.iter().filter(|(path, _)| path.starts_with(&prefix));
     let mut paths: Value = own.map(|(path, item)| (path.clone(), item.clone())).collect();
     swagger::inline_parameters(&mut paths, &document["parameters"]);
@@ -277,7 +283,9 @@ fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteOpenApiV2>
             [OpenApiFormat::V2Json, OpenApiFormat::V2Protobuf].map(|to| OpenApiFragment::new(to, paths, definitions));
         Some([json.ok()?, protobuf.ok()?])
     };
-    let (mut definitions, mut seen, mut needed) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut definitions = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut needed = Vec::new();
     swagger::collect_references(&paths, &mut needed);
     while let Some(name) = needed.pop() {
         if !BUILTIN_NAMES.contains(name) && seen.insert(name) {
@@ -297,7 +305,8 @@ fn send(
 ) -> Result<Response> {
     let document = OpenApiDocument::new(format, fragments).map_err(StatusError::internal)?;
     let media_type = if format == OpenApiFormat::V2Protobuf { swagger::PROTOBUF_MEDIA_TYPE } else { JSON };
-    let (tag, is_gzip) = (etag(&document.content_hash().to_le_bytes()), negotiate::accepts_gzip(headers));
+    let tag = etag(&document.content_hash().to_le_bytes());
+    let is_gzip = negotiate::accepts_gzip(headers);
     let body = || if is_gzip { document.into_gzip() } else { document.into_plain() };
     let mut response = respond(tag, media_type, is_immutable, headers, body);
     if is_gzip && response.status() == StatusCode::OK {

@@ -164,7 +164,9 @@ fn subresources(kind: &Kind) -> Vec<SubresourceDiscoveryInfo<'_>> {
         });
     }
     if kind.status {
-        let (group, version, kind) = (&*kind.group, &*kind.version, &*kind.kind);
+        let group = &*kind.group;
+        let version = &*kind.version;
+        let kind = &*kind.kind;
         out.push(SubresourceDiscoveryInfo { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
     }
     out.sort_by_key(|sub| sub.name);

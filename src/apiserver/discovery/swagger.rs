@@ -232,7 +232,8 @@ mod tests {
                 "b": {"description": "a B", "allOf": [{"$ref": "#/components/schemas/B"}]},
             }}}},
         });
-        let (paths, definitions) = (convert_paths(&v3["paths"]), convert_schemas(&v3["components"]["schemas"]));
+        let paths = convert_paths(&v3["paths"]);
+        let definitions = convert_schemas(&v3["components"]["schemas"]);
         let v2 = json!({"paths": paths, "definitions": definitions});
         let b = json!({"description": "a B", "$ref": "#/definitions/B"});
         assert_eq!(v2["definitions"]["A"]["properties"]["b"], b);

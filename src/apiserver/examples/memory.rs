@@ -86,7 +86,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let number = Arc::new(AtomicU32::new(0));
     let everyone = middleware::from_fn(move |request: Request, next: Next| {
-        let (record_dir, number) = (record_dir.clone(), number.clone());
+        let record_dir = record_dir.clone();
+        let number = number.clone();
         async move {
             let (mut parts, body) = request.into_parts();
             parts.extensions.insert(UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]));

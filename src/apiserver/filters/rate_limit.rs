@@ -46,7 +46,8 @@ impl<K: Ord> KeyedRateLimiter<K> {
 
     /// Returns the time at which the debt of `key` is repaid, or `None` if it has no debt.
     pub fn blocked_until(&self, key: &K) -> Option<Instant> {
-        let (now, full_at) = (Instant::now(), *self.buckets.lock().full_at.get(key)?);
+        let now = Instant::now();
+        let full_at = *self.buckets.lock().full_at.get(key)?;
         let burst = self.rate.time_for(self.rate.burst_bytes as usize);
         let debt = full_at.saturating_duration_since(now).saturating_sub(burst);
         (!debt.is_zero()).then(|| now + debt)
@@ -54,7 +55,8 @@ impl<K: Ord> KeyedRateLimiter<K> {
 
     /// Takes `bytes` from the bucket of `key`.
     pub fn charge(&self, key: K, bytes: usize) {
-        let (now, mut buckets) = (Instant::now(), self.buckets.lock());
+        let now = Instant::now();
+        let mut buckets = self.buckets.lock();
         let full_at = buckets.full_at.entry(key).or_insert(now);
         *full_at = now.max(*full_at) + self.rate.time_for(bytes);
         if buckets.full_at.len() > buckets.prune_above {

@@ -192,7 +192,8 @@ impl RequestMetrics {
     pub fn record(&self, series: RequestMetricLabels<'_>, status: StatusCode, elapsed: Duration) {
         // A proxied backend may return any status code, so unknown codes share one label value.
         let code = if status.canonical_reason().is_some() { status.as_u16() } else { 0 };
-        let (verb, key) = (series.verb, (series, code));
+        let verb = series.verb;
+        let key = (series, code);
         let guard = self.handles.read();
         // Shortening the lifetime of the keys allows a lookup without copying the labels.
         let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard;

@@ -13,7 +13,8 @@ pub const NOW: jiff::Timestamp = jiff::Timestamp::UNIX_EPOCH;
 
 /// Returns the built-in kind that an object's `apiVersion` and `kind` name.
 pub fn kind_of(object: &Value) -> Option<&'static Kind> {
-    let (version, name) = (meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
+    let version = meta::text(object, &["apiVersion"]);
+    let name = meta::text(object, &["kind"]);
     ServedKindSet::builtin().all().find(|kind| kind.kind == name && kind.api_version() == version)
 }
 

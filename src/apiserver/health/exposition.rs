@@ -52,7 +52,8 @@ fn append_process_metrics(page: &mut String) {
     let after = |text: &str, name: &str| -> Option<f64> {
         text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
     };
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+    let stat = read("/proc/self/stat");
+    let status = read("/proc/self/status");
     // The second field is the program's name in parentheses, which may contain spaces.
     let seconds = |field: usize| -> Option<f64> {
         Some(stat.rsplit_once(") ")?.1.split(' ').nth(field - 3)?.parse::<f64>().ok()? / TICKS_PER_SECOND)
@@ -110,7 +111,8 @@ impl HealthCheckCounters {
 
     /// Returns `/metrics/slis` for the current results of each endpoint's checks.
     pub(super) fn render(&self, current: &[(&str, Vec<HealthCheckResult>)]) -> String {
-        let (mut page, mut results) = (String::new(), Vec::new());
+        let mut page = String::new();
+        let mut results = Vec::new();
         for (endpoint, checks) in current {
             for HealthCheckResult { name, failure } in checks {
                 results.push((format!("{{name=\"{name}\",type=\"{endpoint}\"}}"), u8::from(failure.is_none())));

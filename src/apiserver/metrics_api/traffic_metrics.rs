@@ -55,7 +55,8 @@ pub async fn serve(
     for flow in flows.iter().flatten().filter(|flow| traffic::selects(&services, &flow.service)) {
         by_name.entry(if resource == "pods" { &flow.pod } else { &flow.service }).or_default().push(flow);
     }
-    let (state, now) = (server.config.replica.local_state(), server.context().time());
+    let state = server.config.replica.local_state();
+    let now = server.context().time();
     let mut found = control::object::query::selected(&state, ("", resource), &request.namespace, &objects);
     found.retain(|(key, _)| {
         flows.is_some()

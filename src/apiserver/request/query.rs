@@ -199,8 +199,10 @@ impl ListOptions {
 /// Returns an error for each invalid combination of list parameters.
 fn validate_list_options(query: &QueryParams, watch: bool, initial_events: Option<bool>) -> Vec<FieldError> {
     const FIELD: &str = "resourceVersionMatch";
-    let (rule, revision) = (query.get(FIELD), query.get("resourceVersion"));
-    let (has_rule, has_initial) = (!rule.is_empty(), initial_events.is_some());
+    let rule = query.get(FIELD);
+    let revision = query.get("resourceVersion");
+    let has_rule = !rule.is_empty();
+    let has_initial = initial_events.is_some();
     let forbidden = |is_violated: bool, field: &str, reason: &str| {
         is_violated.then(|| FieldError::new(field, FieldErrorType::Forbidden, reason))
     };

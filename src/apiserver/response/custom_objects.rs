@@ -62,7 +62,8 @@ impl CustomObjectReader {
     /// After a change of the spec that is 0: an outdated schema would prune new fields, and the client can resume its
     /// watch. After a removal the client cannot, so it still gets the events of the removed definition's objects.
     pub fn last_readable_revision(&self) -> Option<Revision> {
-        let (state, definition) = (self.replica.local_state(), &self.resource.definition);
+        let state = self.replica.local_state();
+        let definition = &self.resource.definition;
         let kinds = self.settings.kind_registry.kinds(&state);
         let current = kinds.custom_resource(&self.kind.group, &self.kind.plural);
         if current.is_some_and(|current| current.fingerprint == self.resource.fingerprint) {
@@ -172,7 +173,8 @@ impl CustomObjectReader {
         let fields = &selectors.selectable_fields;
         let matching = |record: &Option<Arc<Record>>| record.clone().filter(|record| selectors.matches(record));
         let selected = |event: &Arc<ObjectChangeEvent>| {
-            let (old, new) = (matching(&event.old), matching(&event.new));
+            let old = matching(&event.old);
+            let new = matching(&event.new);
             ObjectChangeEvent { revision: event.revision, key: event.key.clone(), old, new }
         };
         let mut events: Vec<ObjectChangeEvent> = events.iter().map(selected).collect();

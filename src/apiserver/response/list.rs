@@ -154,7 +154,8 @@ impl ListChunkEncoder {
                 Vec::new(),
             ),
         };
-        let (work, encryptor) = (call.work.clone(), call.server.config.settings.encryptor.clone());
+        let work = call.work.clone();
+        let encryptor = call.server.config.settings.encryptor.clone();
         let custom = match CustomObjectReader::new(call) {
             Some(reader) => Some((reader, call.list_options(false)?.selectors.selectable_fields)),
             None => None,
@@ -170,7 +171,8 @@ impl ListChunkEncoder {
     /// Writes the protobuf header, which contains the total length of the items. The items are therefore encoded twice:
     /// once to measure them and once to send them.
     async fn write_protobuf_head(&mut self) -> Result<()> {
-        let (items, mut length) = (self.items.clone(), 0);
+        let items = self.items.clone();
+        let mut length = 0;
         while !self.items.is_exhausted() {
             length += self.next().await?.len();
         }

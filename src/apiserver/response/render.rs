@@ -183,7 +183,8 @@ impl ObjectJsonRenderer {
         }
         let bookmark = match self.representation {
             ResponseRepresentation::Object => {
-                let (api_version, kind) = (self.api_version(), self.kind_name());
+                let api_version = self.api_version();
+                let kind = self.kind_name();
                 let mut object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
                 // Like Kubernetes, send an empty object, which also clients that require its fields can decode.
                 if let Some(schema) = objects::schema::find_kind(&api_version, kind) {

@@ -16,7 +16,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Closes the connection of `call` once `revision` is compacted, unless the returned guard is dropped before.
 pub fn close_when_compacted(call: &RequestContext, revision: Revision) -> DropGuard {
-    let (replica, connection, done) = (call.replica().clone(), call.connection.clone(), CancellationToken::new());
+    let replica = call.replica().clone();
+    let connection = call.connection.clone();
+    let done = CancellationToken::new();
     let check = async move {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

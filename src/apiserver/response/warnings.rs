@@ -19,8 +19,8 @@ const MAX_WARNINGS: usize = 256;
 /// Without it, a user who mistypes an annotation would believe that the pod is protected.
 pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let template = ["spec", "template", "metadata", "annotations"];
-    let (pod_annotations, workload_annotations) =
-        ([AT_MOST_ONCE, FENCING_LEASE_SECONDS, DESCHEDULE], [START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK]);
+    let pod_annotations = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, DESCHEDULE];
+    let workload_annotations = [START_AFTER, RESTART_ON_CHANGE, AUTO_ROLLBACK];
     let supported = match plural {
         "pods" => &pod_annotations[..],
         "deployments" => &workload_annotations,

@@ -85,7 +85,8 @@ fn validate_selectors(attributes: &JsonFieldPathAndValue<'_>) -> Vec<FieldError>
     let mut errors = FieldErrors::default();
     for name in ["fieldSelector", "labelSelector"] {
         let selector = attributes.field(name);
-        let (raw, requirements) = (selector.field("rawSelector"), selector.field("requirements"));
+        let raw = selector.field("rawSelector");
+        let requirements = selector.field("requirements");
         if raw.is_set() && requirements.is_set() {
             errors.push(raw.invalid("may not specified at the same time as requirements"));
         } else if selector.is_set() && selector.is_empty() {
@@ -93,7 +94,8 @@ fn validate_selectors(attributes: &JsonFieldPathAndValue<'_>) -> Vec<FieldError>
             errors.push(requirements.required(reason));
         }
         for requirement in requirements.items() {
-            let (key, values) = (requirement.field("key"), requirement.field("values"));
+            let key = requirement.field("key");
+            let values = requirement.field("values");
             match requirement.field("operator").text() {
                 "In" | "NotIn" if values.is_empty() => {
                     errors.push(values.required("must be specified when `operator` is 'In' or 'NotIn'"));

@@ -140,7 +140,8 @@ impl PendingProtocolUpgrade {
     {
         let permit = UpgradedConnectionPermit::default();
         let guards = (permit.clone(), self.connection.tasks.token());
-        let (ended, cancelled) = (self.connection.close, self.cancelled);
+        let ended = self.connection.close;
+        let cancelled = self.cancelled;
         let run = move |upgraded: UpgradedConnection| async move {
             let _held = guards;
             tokio::select! {

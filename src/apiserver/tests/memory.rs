@@ -165,7 +165,8 @@ async fn watchers_and_lists_stay_small() {
     }
     let before = counting::in_use();
     let mut list = api.body(&format!("{MAPS}?fieldSelector=metadata.name!%3Dlarge")).await;
-    let (mut bytes, mut peak) = (0, 0);
+    let mut bytes = 0;
+    let mut peak = 0;
     while let Some(chunk) = list.next().await {
         peak = peak.max(counting::in_use() - before);
         bytes += chunk.expect("no error").len();

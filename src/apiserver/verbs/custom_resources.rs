@@ -106,9 +106,11 @@ pub async fn encode(
         return Ok(EncodedObject { put: write::encode_put(&call.kind, object)?, definition: None });
     };
     check_definition(call, state)?;
-    let (settings, key) = (&call.server.config.settings, registry::definition_key(&resource.definition.name));
+    let settings = &call.server.config.settings;
+    let key = registry::definition_key(&resource.definition.name);
     let definition = state.get(&key).ok_or_else(StatusError::no_such_path)?;
-    let (storage, mut stored) = (resource.storage(), object.clone());
+    let storage = resource.storage();
+    let mut stored = object.clone();
     meta::set(&mut stored, &["apiVersion"], call.kind.api_version().into());
     let flow = Flow::of_user(&call.user, &call.resource.namespace);
     conversion::convert(settings, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;

@@ -92,7 +92,8 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
 
 /// Checks the name in the URL and the parameters that every verb has.
 fn check_common_parameters(call: &RequestContext) -> Result<()> {
-    let (name, timeout) = (&call.resource.name, call.query.get("timeout"));
+    let name = &call.resource.name;
+    let timeout = call.query.get("timeout");
     let message = if let Some(reason) = objects::names::path_segment(name).first() {
         format!("Name parameter invalid: {name:?}: {reason}")
     } else if !timeout.is_empty() && !go_duration::is_valid(timeout) && call.resource.subresource != "proxy" {

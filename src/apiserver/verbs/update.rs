@@ -424,7 +424,9 @@ fn check_declared_fields(call: &RequestContext, applied: &Value, unknown: &[Stri
         [error] => error.clone(),
         _ => format!("errors:\n  {}", errors.join("\n  ")),
     };
-    let (namespace, name, group) = (meta::namespace(applied), meta::name(applied), &call.resource.group);
+    let namespace = meta::namespace(applied);
+    let name = meta::name(applied);
+    let group = &call.resource.group;
     let object = format!("{namespace}/{name}; {group}/{}, Kind={}", call.resource.version, call.kind.kind);
     Err(StatusError::unclassified(format!("failed to create typed patch object ({object}): {errors}")))
 }

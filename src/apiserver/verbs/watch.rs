@@ -269,7 +269,9 @@ impl WatchEventStream {
             }
         }
         self.initial_guard.take_if(|_| self.initial.is_exhausted());
-        let (renderer, columns, encryptor) = (&self.renderer, &mut self.needs_columns, self.encryptor.as_deref());
+        let renderer = &self.renderer;
+        let columns = &mut self.needs_columns;
+        let encryptor = self.encryptor.as_deref();
         let write = || -> Result<()> {
             for record in &batch.records {
                 let columns = std::mem::take(columns);
@@ -309,7 +311,8 @@ impl WatchEventStream {
         };
         let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
         let bytes: usize = records.map(|record| record_bytes(record)).sum();
-        let (work, cost) = (self.work.clone(), self.renderer.cost(bytes).max(self.selectors.cost));
+        let work = self.work.clone();
+        let cost = self.renderer.cost(bytes).max(self.selectors.cost);
         work.run(cost, || events.iter().for_each(|event| self.write_change(event, out))).await;
     }
 

@@ -100,7 +100,8 @@ pub fn decode_fields(call: &RequestContext, object: &mut Value, is_configuration
 /// # Errors
 /// 400 on a mismatch.
 pub fn check_kind(api_version: &str, kind: &str, object: &Value) -> Result<()> {
-    let (version, name) = (meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
+    let version = meta::text(object, &["apiVersion"]);
+    let name = meta::text(object, &["kind"]);
     if ["apiVersion", "kind"].into_iter().any(|field| meta::at(object, &[field]).is_some_and(|text| !text.is_string()))
     {
         let message = format!("the object provided is unrecognized (must be of type {kind})");
@@ -121,7 +122,8 @@ pub fn check_kind(api_version: &str, kind: &str, object: &Value) -> Result<()> {
 
 /// Checks that a custom object states its `apiVersion` and `kind`, which only a built-in kind takes from the URL.
 fn check_custom_kind(kind: &Kind, object: &Value) -> Result<()> {
-    let (expected, given) = (&kind.kind, meta::text(object, &["kind"]));
+    let expected = &kind.kind;
+    let given = meta::text(object, &["kind"]);
     if given.is_empty() {
         let message = format!("the object provided is unrecognized (must be of type {expected})");
         return Err(StatusError::bad_request(format!("{message}: Object 'Kind' is missing")));

@@ -59,7 +59,8 @@ impl BenchCustomResource {
     }
 
     fn definition(&self) -> Value {
-        let (count, name) = (json!({"type": "integer", "minimum": 0}), json!({"type": "string", "maxLength": 63}));
+        let count = json!({"type": "integer", "minimum": 0});
+        let name = json!({"type": "string", "maxLength": 63});
         let port = json!({"name": name, "port": count, "protocol": {"type": "string", "default": "TCP"}});
         let mut fields = json!({
             "replicas": count, "minReplicas": count, "maxReplicas": count, "host": name,
@@ -198,7 +199,8 @@ impl ApiBenchRun<'_> {
         // because Kubernetes delays creates by two seconds if their definition is new.
         for (server, number) in servers.iter().flat_map(|server| (0..self.options.crds).map(move |n| (server, n))) {
             let resource = BenchCustomResource { run: self.namespace.clone(), number };
-            let (path, object) = (resource.path() + "?dryRun=All", resource.object("first", ""));
+            let path = resource.path() + "?dryRun=All";
+            let object = resource.object("first", "");
             server.json(Method::POST, &path, Some(&object)).await.context("cannot create a custom object")?;
         }
         progress.done("installed");

@@ -42,7 +42,8 @@ pub async fn measure<T>(masters: &ApiServerEndpoints, path: &str, count: usize) 
 where
     T: ListableResource + Metadata<Ty = ObjectMeta> + DeserializeOwned,
 {
-    let (mut lists, mut watches) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut watches = Vec::new();
     for number in 0..RUNS {
         let connection = masters.connect(number).await?;
         let since = Instant::now();
@@ -75,7 +76,8 @@ async fn by_list<T>(connection: &ApiServerConnection, path: &str) -> Result<Info
 where
     T: ListableResource + Metadata<Ty = ObjectMeta> + DeserializeOwned,
 {
-    let (mut store, mut next) = (InformerCache::new(), String::new());
+    let mut store = InformerCache::new();
+    let mut next = String::new();
     loop {
         let from = if next.is_empty() { "&resourceVersion=0".to_owned() } else { format!("&continue={next}") };
         let page = connection.request(Method::GET, &format!("{path}?limit={PAGE_SIZE}{from}"), None).await?;

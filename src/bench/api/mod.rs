@@ -106,8 +106,8 @@ impl ApiBenchArgs {
     /// Runs all API measurements in a temporary namespace and prints the results next to their targets.
     pub async fn run(self) -> Result<()> {
         let reference_rates = self.reference.as_deref().map(read_rates).transpose()?.unwrap_or_default();
-        let (masters, stop) =
-            (ApiServerEndpoints::from_kubeconfig(&self.access, &self.servers).await?, load::interrupt_token()?);
+        let masters = ApiServerEndpoints::from_kubeconfig(&self.access, &self.servers).await?;
+        let stop = load::interrupt_token()?;
         let first = masters.connect(0).await?;
         let version = first.json(Method::GET, "/version", None).await?;
         let version = version["gitVersion"].as_str().unwrap_or("unknown").to_owned();
@@ -174,9 +174,11 @@ impl ApiBenchRun<'_> {
     }
 
     async fn informers(&mut self) -> Result<()> {
-        let (resource, count) = (&self.options.resource, self.options.objects as usize);
+        let resource = &self.options.resource;
+        let count = self.options.objects as usize;
         let progress = ProgressLine::start(format!("creating {count} {resource} for informers"));
-        let (path, payload) = (self.path(resource), "x".repeat(self.options.value_size as usize));
+        let path = self.path(resource);
+        let payload = "x".repeat(self.options.value_size as usize);
         self.first.create_all(&path, count, |number| list::object(resource, number, &payload)).await?;
         progress.done("created");
         let progress = ProgressLine::start("syncing informers");

@@ -64,7 +64,8 @@ impl LoadGeneratorClient for RequestLoadClient {
             }
         };
         // Parsing the response would take CPU time from a server on the same machine.
-        let (mut body, mut bytes) = (response?.into_body(), 0);
+        let mut body = response?.into_body();
+        let mut bytes = 0;
         while let Some(frame) = body.frame().await {
             bytes += frame?.data_ref().map_or(0, |data| data.len() as u64);
         }
@@ -82,7 +83,8 @@ impl ApiBenchRun<'_> {
     /// # Errors
     /// Fails if the kubeconfig's user may not create the account, its Role or its token.
     pub(super) async fn service_account_endpoints(&self) -> Result<ApiServerEndpoints> {
-        let (metadata, group) = (json!({"name": ACCOUNT}), "rbac.authorization.k8s.io");
+        let metadata = json!({"name": ACCOUNT});
+        let group = "rbac.authorization.k8s.io";
         let rbac = |resource| format!("/apis/{group}/v1/namespaces/{}/{resource}", self.namespace);
         let account = |name| json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
         let role = json!({

@@ -198,7 +198,8 @@ impl ApiBenchResults {
     }
 
     fn custom_resource_rows(&self, stats: &CustomResourceBenchStats) -> [BenchResultRow; 4] {
-        let (full, count) = (stats.definitions >= DEFINITIONS, format!("with {} CRDs", stats.definitions));
+        let full = stats.definitions >= DEFINITIONS;
+        let count = format!("with {} CRDs", stats.definitions);
         let rate = |name, key, creates: BenchRequestStats, aim: Option<f64>| {
             let mut row = self.rate_row(name, key, creates);
             row.note = format!("{count}; {}", row.note);

@@ -162,7 +162,8 @@ impl EtcdBenchConnections {
 
     async fn clear(&self) -> Result<()> {
         // Every key begins with the run and a dot; the byte after the dot ends the range.
-        let (key, range_end) = (format!("{}.", self.run).into(), format!("{}/", self.run).into());
+        let key = format!("{}.", self.run).into();
+        let range_end = format!("{}/", self.run).into();
         self.client(0).delete_range(DeleteRangeRequest { key, range_end }).await.map_err(etcd_error)?;
         Ok(())
     }
@@ -208,7 +209,8 @@ impl EtcdPutBenchArgs {
     /// Runs the etcd write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (etcd.open().await?, load::interrupt_token()?);
+        let store = etcd.open().await?;
+        let stop = load::interrupt_token()?;
         let value = random_value(etcd.load.value_size);
         let measured = async {
             if etcd.keys.fill {
@@ -226,7 +228,8 @@ impl EtcdGetBenchArgs {
     /// Runs the etcd read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (etcd.open().await?, load::interrupt_token()?);
+        let store = etcd.open().await?;
+        let stop = load::interrupt_token()?;
         let measured = async {
             store.fill(etcd.keys.keys, &random_value(etcd.load.value_size), &stop).await?;
             load::run(&etcd.load, store.clients(etcd.keys.keys, None, etcd.load.clients), &stop).await

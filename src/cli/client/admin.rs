@@ -121,7 +121,8 @@ pub async fn create_token(
     ttl: Duration,
     why: &str,
 ) -> Result<String> {
-    let (ttl_seconds, description) = (ttl.as_secs(), why.to_owned());
+    let ttl_seconds = ttl.as_secs();
+    let description = why.to_owned();
     request_token(access, pb::CreateTokenRequest { master, node, ttl_seconds, description, nodes_max: 0 }).await
 }
 

@@ -58,7 +58,8 @@ pub async fn config(
 /// Fails if the proxy URL is malformed.
 pub fn take_proxy_connector(config: &mut kube::Config) -> Result<Option<HttpProxyConnector>> {
     let Some(url) = config.proxy_url.take() else { return Ok(None) };
-    let (proxy, environment) = (HttpProxyServer::parse(&url.to_string(), PROXY_URL)?, HttpProxyRules::from_env());
+    let proxy = HttpProxyServer::parse(&url.to_string(), PROXY_URL)?;
+    let environment = HttpProxyRules::from_env();
     // With the environment's rules, an error also suggests `NO_PROXY` as a fix.
     let is_from_environment = environment.proxy_for(&config.cluster_url) == Ok(Some(&proxy));
     let connector =

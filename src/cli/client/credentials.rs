@@ -248,7 +248,8 @@ fn check_certificate_expiry(certificate_pem: &str, path: &Path) -> Result<()> {
 /// Merges the files as kubectl does: the first one that sets something wins. Also returns the file that holds the user
 /// of `context` (by default the current one), or else the first file.
 fn merge(paths: &[PathBuf], context: Option<&str>) -> Result<(Kubeconfig, PathBuf)> {
-    let (mut merged, mut user_files) = (Kubeconfig::default(), std::collections::BTreeMap::new());
+    let mut merged = Kubeconfig::default();
+    let mut user_files = std::collections::BTreeMap::new();
     for path in paths {
         std::fs::File::open(path).with_context(|| format!("cannot read the kubeconfig {}", path.display()))?;
         let unusable = || format!("cannot use {}", path.display());

@@ -39,12 +39,13 @@ pub struct CloudBootArgs {
 impl CloudBootArgs {
     /// Creates or joins the cluster unless this machine already belongs to it, and starts the hactl service.
     pub async fn run(self) -> Result<()> {
-        let (settings, data_dir) = (self.flags.resolve(&Default::default())?, Path::new(DEFAULT_DATA_DIR));
+        let settings = self.flags.resolve(&Default::default())?;
+        let data_dir = Path::new(DEFAULT_DATA_DIR);
         let installation = match self.founder {
             _ if InstalledMachineConfig::exists(data_dir) => InstalledMachineConfig::load(data_dir)?,
             Some(_) => {
-                let ((advertise_api, advertise_peer), name) =
-                    (advertise::advertised_addresses(None, None, &settings)?, self.name(&settings).await?);
+                let (advertise_api, advertise_peer) = advertise::advertised_addresses(None, None, &settings)?;
+                let name = self.name(&settings).await?;
                 prepare::init(ClusterInitOptions {
                     data_dir: data_dir.into(),
                     name,
@@ -57,7 +58,8 @@ impl CloudBootArgs {
             None => self.join(&settings).await?,
         };
         if let Some(request) = &self.founder {
-            let (issuers, life) = (pki::PkiDir::new(data_dir).authorities()?, config::lifetimes(&settings)?.user);
+            let issuers = pki::PkiDir::new(data_dir).authorities()?;
+            let life = config::lifetimes(&settings)?.user;
             let certificate = issuers.issue_user(
                 request,
                 kubeconfig::ADMIN_USER,
@@ -84,7 +86,8 @@ impl CloudBootArgs {
     /// Joins the cluster, with retries: the token is valid only after the leader has seen this machine in the cloud's
     /// instance list.
     async fn join(&self, settings: &ResolvedSettings) -> Result<InstalledMachineConfig> {
-        let (name, since) = (self.name(settings).await?, Instant::now());
+        let name = self.name(settings).await?;
+        let since = Instant::now();
         let cloud = config::cloud_settings(settings)?.filter(|_| self.instance_identity);
         for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_TIMEOUT) {
             let options = MachineJoinOptions {

@@ -150,8 +150,8 @@ impl CloudDownArgs {
         if self.cluster.id.is_none() {
             // Keep the keys: credentials of another account would also find no resources, and snapshots outlive their
             // cluster.
-            let (dir, kept) =
-                (self.cluster.dir()?, self.cluster.dir()?.with_file_name(format!("{}.removed", cloud.cluster)));
+            let dir = self.cluster.dir()?;
+            let kept = self.cluster.dir()?.with_file_name(format!("{}.removed", cloud.cluster));
             base::fs::rename(&dir, &kept).with_context(|| format!("cannot move {}", dir.display()))?;
             note(format!("Its keys are kept in {}.", kept.display()));
         }
@@ -187,7 +187,8 @@ pub struct CloudCheckArgs {
 impl CloudCheckArgs {
     async fn run(self) -> Result<()> {
         let cloud = self.cluster.settings_from_flags()?;
-        let (provider, machine_type) = (connect(&cloud)?, up::machine_type(self.node_type.as_deref(), &cloud)?);
+        let provider = connect(&cloud)?;
+        let machine_type = up::machine_type(self.node_type.as_deref(), &cloud)?;
         note(format!(
             "If this is interrupted, `hactl cloud down --delete-disks --id {}` with the same flags removes its \
              resources.",

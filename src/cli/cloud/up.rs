@@ -105,7 +105,8 @@ impl CloudUpArgs {
             ));
             return Ok(saved);
         }
-        let (cloud, defaults) = (self.cluster.settings_from_flags()?, control::Settings::default());
+        let cloud = self.cluster.settings_from_flags()?;
+        let defaults = control::Settings::default();
         ensure!((16..=24).contains(&self.cidr.prefix_len()), "--cidr must be from /16 to /24");
         for taken in [defaults.cluster_cidr, defaults.service_cidr, "172.17.0.0/16".parse()?] {
             ensure!(!taken.contains(&self.cidr), "--cidr overlaps {taken}, which pods, Services or Docker use");
@@ -118,8 +119,8 @@ impl CloudUpArgs {
             zones: spec.zones.clone(),
             ssh_from,
         };
-        let ((key_pem, request_pem), secret) =
-            (rpc::pki::signing_request()?, format!("{:032x}", rand::random::<u128>()));
+        let (key_pem, request_pem) = rpc::pki::signing_request()?;
+        let secret = format!("{:032x}", rand::random::<u128>());
         Ok(CloudClusterConfigFile {
             cloud,
             network,
@@ -134,16 +135,18 @@ impl CloudUpArgs {
     async fn spec(&self, cloud: &CloudSettings) -> Result<CloudClusterSpec> {
         ensure!([1, 3, 5, 7].contains(&self.masters), "--masters must be 1, 3, 5 or 7");
         ensure!(self.max_nodes.is_none_or(|most| most >= self.nodes), "--max-nodes is less than --nodes");
-        let (provider, image) = (connect(cloud)?, self.image.clone().unwrap_or_default());
+        let provider = connect(cloud)?;
+        let image = self.image.clone().unwrap_or_default();
         self.check_download()?;
-        let (master_type, node_type) =
-            (machine_type(self.master_type.as_deref(), cloud)?, machine_type(self.node_type.as_deref(), cloud)?);
+        let master_type = machine_type(self.master_type.as_deref(), cloud)?;
+        let node_type = machine_type(self.node_type.as_deref(), cloud)?;
         let shape = async |name| {
             retry_transient(STEP_TIMEOUT, || provider.shape(name))
                 .await
                 .with_context(|| format!("cannot ask {} for machine types in {}", cloud.provider, cloud.region))
         };
-        let (master, node) = (shape(&master_type).await?, shape(&node_type).await?);
+        let master = shape(&master_type).await?;
+        let node = shape(&node_type).await?;
         ensure!(
             master.arm == node.arm && (!node.arm || self.image.is_some()),
             "for Arm, --master-type, --node-type, --image and --download must all be Arm"
@@ -227,7 +230,8 @@ impl CloudUpArgs {
 
     /// Creates the cluster, or resumes an interrupted creation, and waits until all machines are ready.
     pub async fn run(self) -> Result<()> {
-        let (saved, dir) = (self.load_or_build().await?, self.cluster.dir()?);
+        let saved = self.load_or_build().await?;
+        let dir = self.cluster.dir()?;
         std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = dir.join(FILE);
         base::fs::replace(&path, serde_json::to_vec_pretty(&saved)?, 0o600)
@@ -260,7 +264,8 @@ async fn ensure_resource(
 
 /// Retries an operation until it succeeds or the step times out, and shows its last error as progress.
 async fn wait<T>(what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let (mut progress, since) = (ProgressLine::start(format!("waiting for {what}")), Instant::now());
+    let mut progress = ProgressLine::start(format!("waiting for {what}"));
+    let since = Instant::now();
     loop {
         match tokio::time::timeout(2 * REQUEST_TIMEOUT, attempt()).await.context("no response").flatten() {
             Err(error) if since.elapsed() < STEP_TIMEOUT => progress.update(&error.to_string()),
@@ -380,7 +385,8 @@ mod tests {
     async fn machines_download_the_release_for_their_architecture_by_default() {
         let dir = tempfile::tempdir().expect("a directory");
         let release = dir.path().to_str().expect("UTF-8");
-        let (listed, given) = ("a".repeat(64), "b".repeat(64));
+        let listed = "a".repeat(64);
+        let given = "b".repeat(64);
         std::fs::write(dir.path().join("SHA256SUMS"), format!("{listed}  hactl-linux-arm64\n")).expect("a file");
         let parse = |line: &str| {
             let matches = CloudUpArgs::augment_args(clap::Command::new("up")).try_get_matches_from(line.split(' '));

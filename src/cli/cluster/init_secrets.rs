@@ -40,7 +40,8 @@ pub async fn create_token(access: &KubeconfigFlags, master: bool, description: &
 /// # Errors
 /// Returns the last error if no attempt succeeded within a minute.
 pub async fn create_recovery_key(access: &KubeconfigFlags) -> Result<()> {
-    let (key, deadline) = (SnapshotRecoveryKey::generate(), Instant::now() + STEP_TIMEOUT);
+    let key = SnapshotRecoveryKey::generate();
+    let deadline = Instant::now() + STEP_TIMEOUT;
     let mut is_shown = false;
     loop {
         let outcome = recovery_key::set(access, &key, true).await;

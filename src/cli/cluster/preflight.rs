@@ -37,7 +37,8 @@ impl PreflightFlags {
         InstalledMachineConfig::reject_existing(data_dir)?;
         let progress = ProgressLine::start("checking this machine");
         let findings = check(self.ignore_preflight_errors.clone()).await?;
-        let (errors, warnings) = (findings.messages(FindingStatus::Failed), findings.messages(FindingStatus::Warning));
+        let errors = findings.messages(FindingStatus::Failed);
+        let warnings = findings.messages(FindingStatus::Warning);
         progress.done(if errors.is_empty() { "passed" } else { "failed" });
         for warning in warnings {
             print_warning(warning);

@@ -60,7 +60,9 @@ pub async fn wait(
 
 async fn wait_until_ready(reader: &OwnNodeObjectReader) -> Result<Value> {
     let mut progress = ProgressLine::start("waiting until the node is Ready");
-    let (started, mut last, mut unchanged_since) = (Instant::now(), String::new(), Instant::now());
+    let started = Instant::now();
+    let mut last = String::new();
+    let mut unchanged_since = Instant::now();
     loop {
         let (reason, is_reported) = match reader.get().await {
             Ok(node) if json::condition_status(&node, "Ready") == "True" => {
@@ -93,7 +95,8 @@ async fn watch_problems(reader: &OwnNodeObjectReader, node: &Value, duration: Du
     if duration.is_zero() {
         return found;
     }
-    let (mut progress, started) = (ProgressLine::start("waiting for the node's network checks"), Instant::now());
+    let mut progress = ProgressLine::start("waiting for the node's network checks");
+    let started = Instant::now();
     while started.elapsed() < duration {
         tokio::time::sleep(POLL_INTERVAL).await;
         match reader.get().await {

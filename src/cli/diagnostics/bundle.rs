@@ -252,7 +252,8 @@ impl SupportBundleArgs {
             async move { (name, files.await) }
         };
         let mut results = stream::iter(names.clone()).map(fetch).buffer_unordered(MAX_CONCURRENT_MACHINES);
-        let (deadline, mut pending) = (Instant::now() + TOTAL_TIMEOUT, BTreeSet::from_iter(names));
+        let deadline = Instant::now() + TOTAL_TIMEOUT;
+        let mut pending = BTreeSet::from_iter(names);
         while bundle.bytes < MAX_TOTAL_BYTES
             && let Ok(Some((name, files))) = tokio::time::timeout_at(deadline, results.next()).await
         {
@@ -297,7 +298,8 @@ async fn fetch_machine(
 
 /// Joins the chunks of one machine's files, within the limits for a machine.
 async fn receive(mut chunks: LocalBoxStream<'static, Result<pb::FileChunk>>) -> Result<MachineFiles> {
-    let (mut files, mut bytes) = (MachineFiles::new(), 0);
+    let mut files = MachineFiles::new();
+    let mut bytes = 0;
     while let Some(pb::FileChunk { name, data }) = chunks.try_next().await? {
         bytes += name.len() + data.len();
         files.entry(name).or_default().extend_from_slice(&data);
@@ -336,7 +338,8 @@ mod tests {
     #[tokio::test]
     async fn a_machine_cannot_send_without_limit() {
         let chunk = |name: usize, data: &bytes::Bytes| Ok(pb::FileChunk { name: name.to_string(), data: data.clone() });
-        let (small, large) = (bytes::Bytes::from("ab"), bytes::Bytes::from(vec![0_u8; 1 << 20]));
+        let small = bytes::Bytes::from("ab");
+        let large = bytes::Bytes::from(vec![0_u8; 1 << 20]);
         let files = receive(stream::iter([chunk(1, &small), chunk(1, &small)]).boxed_local()).await;
         assert_eq!(files.expect("within the limits")["1"], b"abab");
         assert!(receive(stream::iter(0..).map(move |name| chunk(name, &small)).boxed_local()).await.is_err());

@@ -134,10 +134,12 @@ fn evaluate_status(status: Result<pb::ClusterStatusResponse>, findings: &mut Pre
 
 fn print(report: &DoctorReport, as_json: bool) -> Result<()> {
     let count = |status| report.findings.messages(status).len();
-    let (failures, warnings) = (count(FindingStatus::Failed), count(FindingStatus::Warning));
+    let failures = count(FindingStatus::Failed);
+    let warnings = count(FindingStatus::Warning);
     let text = if as_json {
         let describe = |finding: &PreflightFinding| {
-            let (check, status) = (finding.check.to_string(), finding.status.to_string());
+            let check = finding.check.to_string();
+            let status = finding.status.to_string();
             json!({ "check": check, "status": status, "message": finding.message })
         };
         let findings = Vec::from_iter(report.findings.all().into_iter().map(describe));

@@ -112,7 +112,8 @@ async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<LocalApiForwar
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let ports = masters.ports.read().clone();
         let probes = ports.into_iter().map(|port| {
-            let (kubeconfig, known) = (layout.kubeconfig(), clients.remove(&port));
+            let kubeconfig = layout.kubeconfig();
+            let known = clients.remove(&port);
             async move {
                 let probes = tokio::time::timeout(PROBE_TIMEOUT, is_ready(&kubeconfig, port, known));
                 probes.await.ok().flatten().map(|(client, ready)| (port, client, ready))

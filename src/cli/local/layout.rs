@@ -247,7 +247,8 @@ mod tests {
         let (first, kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 0).expect("plan");
         drop(kept);
         std::fs::write(first.kubeconfig(), "").expect("write");
-        let (lost, moved) = (&first.spec.masters[0], &first.spec.masters[1]);
+        let lost = &first.spec.masters[0];
+        let moved = &first.spec.masters[1];
         let mut forwarder = super::super::ports::ReservedPortSockets::default();
         assert!(forwarder.reserve_shared(lost.api) && forwarder.reserve_shared(lost.peer));
         let taken = std::net::TcpListener::bind(("127.0.0.1", moved.api)).expect("free");

@@ -100,7 +100,8 @@ impl LocalClusterStatusArgs {
         }
         print!("{}", render(&status));
         if status.leader().is_none() {
-            let (all, living) = (status.masters.len(), status.masters.iter().filter(|one| one.pid.is_some()).count());
+            let all = status.masters.len();
+            let living = status.masters.iter().filter(|one| one.pid.is_some()).count();
             let needed = all / 2 + 1;
             println!(
                 "\nThere is no leader: {living} of {} {}, {needed} {} needed (`hactl local start NAME`).",

@@ -127,7 +127,8 @@ fn delete(layout: &LocalClusterLayout, delete_volumes: bool) -> Result<()> {
         has_unknown_files |= !kept.others.is_empty();
         print!("{kept}");
     }
-    let (mut others, mut keys) = (PathsKeptByCleanup::default(), Vec::new());
+    let mut others = PathsKeptByCleanup::default();
+    let mut keys = Vec::new();
     for path in cleanup::children(&layout.dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if layout::is_recovery_key(&name) {
@@ -235,7 +236,8 @@ pub fn kill(layout: &LocalClusterLayout, name: &str) -> Result<bool> {
 /// Fails with the process's last error if it exits or times out.
 pub async fn start_and_wait(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     let process = layout.process(name);
-    let (log_offset, since) = (process.log_length(), Instant::now());
+    let log_offset = process.log_length();
+    let since = Instant::now();
     let mut progress = ProgressLine::start(format!("starting {name}"));
     start(layout, name)?;
     let master = layout.spec.masters.iter().find(|master| master.name == name);

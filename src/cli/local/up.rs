@@ -70,7 +70,8 @@ impl LocalClusterUpArgs {
         let dir = self.dir.path();
         let current = if local_dir::has_cluster(&dir) { Some(LocalClusterLayout::load(&dir)?) } else { None };
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
-        let (masters, nodes) = (size(self.masters, 3), size(self.nodes, 2));
+        let masters = size(self.masters, 3);
+        let nodes = size(self.nodes, 2);
         if nodes > 0 || current.as_ref().is_some_and(|layout| !layout.spec.nodes.is_empty()) {
             self.select_docker(current.as_ref())?;
             check_docker(&self.flags).await?;
@@ -281,7 +282,8 @@ impl LocalClusterUpArgs {
         let all = layout.spec.masters.len();
         let processes: Vec<BackgroundProcess> =
             layout.spec.masters.iter().map(|master| layout.process(&master.name)).collect();
-        let (who, predicate) = (pluralize(all, "master"), if all == 1 { "votes" } else { "vote" });
+        let who = pluralize(all, "master");
+        let predicate = if all == 1 { "votes" } else { "vote" };
         self.wait(&format!("waiting until {who} {predicate}"), &processes, async || {
             let response = match admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
                 Ok(response) => response,
@@ -322,7 +324,8 @@ impl LocalClusterUpArgs {
         }
         let processes: Vec<BackgroundProcess> = names.iter().map(|name| layout.process(name)).collect();
         let client = KubeconfigFlags::from_path(layout.kubeconfig()).kube_client().await?;
-        let (who, predicate) = (pluralize(names.len(), "node"), if names.len() == 1 { "is" } else { "are" });
+        let who = pluralize(names.len(), "node");
+        let predicate = if names.len() == 1 { "is" } else { "are" };
         self.wait(&format!("waiting until {who} {predicate} Ready"), &processes, async || {
             let missing = match unready(&client, &names).await {
                 Ok(missing) => missing,

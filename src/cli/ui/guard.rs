@@ -39,7 +39,8 @@ pub enum ConsoleRoute {
 /// # Errors
 /// The reason why the request is forbidden.
 pub fn check(request: &request::Parts) -> Result<ConsoleRoute, &'static str> {
-    let (headers, path) = (&request.headers, request.uri.path());
+    let headers = &request.headers;
+    let path = request.uri.path();
     let host = loopback_host(request).ok_or("the Host header must be 127.0.0.1:PORT or localhost:PORT")?;
     let is_read = request.method == Method::GET || request.method == Method::HEAD;
     match path {

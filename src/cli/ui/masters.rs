@@ -130,7 +130,8 @@ impl MasterSelector {
         configured.extend(addresses.into_iter().filter(|other| can_verify && *other != address));
         let selected = SelectedMaster { address, replaced: CancellationToken::new() };
         let selection = Mutex::new(MasterSelection { selected, learned: Vec::new() });
-        let (suspected, checked) = (Notify::new(), Notify::new());
+        let suspected = Notify::new();
+        let checked = Notify::new();
         Ok(Self { server_url, configured, server_clients, other_clients, selection, suspected, checked })
     }
 

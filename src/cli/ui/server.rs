@@ -69,7 +69,8 @@ impl ConsoleProxy {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    let (proxy, permit) = (self.clone(), permits.clone().acquire_owned().await?);
+                    let proxy = self.clone();
+                    let permit = permits.clone().acquire_owned().await?;
                     base::task::spawn("console-connection", async move {
                         // Browsers and replaced masters break connections all the time.
                         if let Err(error) = proxy.serve_connection(stream, Arc::new(permit)).await {
@@ -90,7 +91,8 @@ impl ConsoleProxy {
         mut stream: TcpStream,
         permit: Arc<OwnedSemaphorePermit>,
     ) -> io::Result<()> {
-        let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
+        let client = stream.peer_addr()?;
+        let server = stream.local_addr()?;
         let owner = base::task::blocking(move || peer::socket_owner(client, server)).await;
         let owner = owner.inspect_err(|error| print_warning(format!("cannot read /proc/net/tcp: {error}")))?;
         if !owner.is_some_and(peer::is_trusted) {
@@ -101,7 +103,8 @@ impl ConsoleProxy {
         }
         stream.set_nodelay(true)?;
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            let (proxy, permit) = (self.clone(), permit.clone());
+            let proxy = self.clone();
+            let permit = permit.clone();
             async move { Ok::<_, Infallible>(proxy.respond(request, permit).await) }
         });
         let mut builder = http1::Builder::new();

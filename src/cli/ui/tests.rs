@@ -125,7 +125,8 @@ fn only_listed_headers_pass() {
 
 #[test]
 fn only_an_open_socket_has_an_owner() {
-    let (client, server) = (SocketAddr::from(([127, 0, 0, 1], 0xA000)), SocketAddr::from(([127, 0, 0, 1], 0x50)));
+    let client = SocketAddr::from(([127, 0, 0, 1], 0xA000));
+    let server = SocketAddr::from(([127, 0, 0, 1], 0x50));
     let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
     let v4 = word([127, 0, 0, 1]);
     let v6 = format!("{:016}{}{v4}", 0, word([0, 0, 255, 255]));
@@ -169,11 +170,15 @@ impl FakeMaster {
         let credential = CertifiedKeyPem { certificate_pem: certificate.expect("a certificate"), key_pem };
         let tls = rpc::tls::web_server(&credential).expect("a configuration");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let (master, address) = (Arc::new(Self::default()), listener.local_addr().expect("an address").to_string());
-        let (shared, masters) = (master.clone(), format!("{address},{masters}"));
+        let master = Arc::new(Self::default());
+        let address = listener.local_addr().expect("an address").to_string();
+        let shared = master.clone();
+        let masters = format!("{address},{masters}");
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (master, masters, tls) = (shared.clone(), masters.clone(), tls.clone());
+                let master = shared.clone();
+                let masters = masters.clone();
+                let tls = tls.clone();
                 let stream = stream.into_std().expect("a socket");
                 std::thread::spawn(move || master.serve(stream, tls, &masters));
             }
@@ -221,7 +226,8 @@ impl TestProxy {
         let create = |id: &str| {
             CertificateAuthorities::create(id, &CertificateLifetimes::default(), rpc::pki::unix_now()).expect("CAs")
         };
-        let (own, foreign) = (create("own"), create("foreign"));
+        let own = create("own");
+        let foreign = create("foreign");
         let (second, address) = FakeMaster::start(if is_second_genuine { &own } else { &foreign }, String::new()).await;
         let (first, address) = FakeMaster::start(&own, address).await;
         let ca_pem = own.bundles().client;

@@ -57,7 +57,8 @@ impl AutoscaleArgs {
             self.what.insert(0, "deployment".into());
         }
         let client = self.scope.client().await?;
-        let (catalog, namespace) = (DiscoveredApiResources::load(&client).await?, self.scope.namespace(&client));
+        let catalog = DiscoveredApiResources::load(&client).await?;
+        let namespace = self.scope.namespace(&client);
         let (resource, name) = catalog.resolve_object(&self.what)?;
         let target = read(&client, &resource.object_path(namespace, name)).await?;
         anyhow::ensure!(target["spec"]["replicas"].is_number(), "{} cannot be scaled", resource.display_name(name));

@@ -132,7 +132,8 @@ impl DiscoveredApiResources {
     /// Finds the resource that matches a manifest's `apiVersion` and `kind`.
     pub fn for_manifest(&self, object: &Value) -> Result<&DiscoveredResource> {
         let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
-        let (api, kind) = (text("apiVersion"), text("kind"));
+        let api = text("apiVersion");
+        let kind = text("kind");
         if api.is_empty() || kind.is_empty() {
             bail!("a manifest needs `apiVersion` and `kind`");
         }
@@ -148,7 +149,8 @@ impl DiscoveredApiResources {
 }
 
 fn resources(group: &str, version: &str, list: APIResourceList) -> impl Iterator<Item = DiscoveredResource> {
-    let (group, version) = (group.to_owned(), version.to_owned());
+    let group = group.to_owned();
+    let version = version.to_owned();
     list.resources.into_iter().filter(|row| !row.name.contains('/')).map(move |row| resource(&group, &version, row))
 }
 

@@ -98,7 +98,8 @@ mod tests {
         });
         assert_eq!(response.await.expect("in time").expect("an answer"), 2);
 
-        let (limit, silence) = (Duration::from_millis(1), std::future::pending::<Result<(), kube::Error>>);
+        let limit = Duration::from_millis(1);
+        let silence = std::future::pending::<Result<(), kube::Error>>;
         let error =
             retry_until_timeout(limit, async || Err::<(), _>(api_error(503, "no leader"))).await.expect_err("never");
         assert_eq!(error.to_string(), "gave up after 0 s: no leader");

@@ -44,7 +44,8 @@ impl SetImageArgs {
         let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         for (resource, name) in catalog.resolve_objects(&words)? {
-            let (path, label) = (resource.object_path(&namespace, name), resource.display_name(name));
+            let path = resource.object_path(&namespace, name);
+            let label = resource.display_name(name);
             let object = read(&client, &path).await.with_context(|| format!("cannot change {label}"))?;
             let at = template_path(&resource.plural);
             let patch = patch(&object, at, &images).with_context(|| format!("cannot change {label}"))?;

@@ -62,7 +62,8 @@ impl AwsCredentialChainCache {
     }
 
     async fn chain(&self) -> Result<DefaultCredentialsChain> {
-        let (proxy, context) = (proxy_config()?, tls_context(self.ca_bundle.as_deref()).await?);
+        let proxy = proxy_config()?;
+        let context = tls_context(self.ca_bundle.as_deref()).await?;
         let client = aws_smithy_http_client::Builder::new().build_with_connector_fn(move |settings, components| {
             let mut builder = Connector::builder().proxy_config(proxy.clone());
             builder.set_connector_settings(settings.cloned());

@@ -24,7 +24,8 @@ impl AwsProvider {
             "" => self.find_or_create(&VOLUME, name, desired).await?,
             id => self.find_volume(name, disk).await?.ok_or_else(|| disk_deleted_error(id))?,
         };
-        let (id, instance) = (text(&volume, VOLUME.id_field), last_segment(&disk.instance));
+        let id = text(&volume, VOLUME.id_field);
+        let instance = last_segment(&disk.instance);
         self.detach(&volume, instance, disk.force).await?;
         let attachment = &volume["attachmentSet"][0];
         let state = match (text(&volume, "status"), text(attachment, "status")) {

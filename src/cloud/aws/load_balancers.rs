@@ -30,7 +30,8 @@ fn take_owned(all: &mut ElbResourcesByName, word: &str, name: &str) -> Result<Op
 impl AwsProvider {
     /// Lists every `LoadBalancer` or `TargetGroup` whose name starts with `prefix`.
     async fn list_elb_resources(&self, noun: &str, prefix: &str) -> Result<ElbResourcesByName> {
-        let (name, arn) = (format!("{noun}Name"), format!("{noun}Arn"));
+        let name = format!("{noun}Name");
+        let arn = format!("{noun}Arn");
         let mut all = self.list(ELB, &format!("Describe{noun}s"), json!({}), &format!("{noun}s")).await?;
         all.retain(|one| text(one, &name).starts_with(prefix));
         let mut named = ElbResourcesByName::new();
@@ -135,8 +136,8 @@ impl AwsProvider {
         let balancer = match current {
             Some(current) => current,
             None => {
-                let (subnets, shared) =
-                    (self.list_owned(&SUBNET).await?, self.require_id(&SECURITY_GROUP, "-balancers").await?);
+                let subnets = self.list_owned(&SUBNET).await?;
+                let shared = self.require_id(&SECURITY_GROUP, "-balancers").await?;
                 let new = json!({
                     "Name": name,
                     "Type": if options.application { "application" } else { "network" },

@@ -17,8 +17,9 @@ use crate::{CLUSTER_TAG, POOL_TAG, Result, ignore_not_owned, last_segment};
 const DEBIAN_ACCOUNT_ID: &str = "136693071363";
 
 pub(super) fn parse_instance(found: &Value) -> CloudInstance {
-    let (id, zone, state) =
-        (text(found, "instanceId"), text(found, "placement.availabilityZone"), text(found, "instanceState.name"));
+    let id = text(found, "instanceId");
+    let zone = text(found, "placement.availabilityZone");
+    let state = text(found, "instanceState.name");
     CloudInstance {
         id: format!("aws:///{zone}/{id}"),
         name: Some(tag(found, "hactl-master")).filter(|name| !name.is_empty()).unwrap_or(id).into(),
@@ -140,7 +141,8 @@ impl AwsProvider {
             self.find_or_create(&LAUNCH_TEMPLATE, name, desired).await?;
         }
         let Some(group) = group else { return if pool.size > 0 { self.create_pool(name, pool).await } else { Ok(()) } };
-        let (mut desired, mut staying) = (number(&group, "DesiredCapacity"), 0);
+        let mut desired = number(&group, "DesiredCapacity");
+        let mut staying = 0;
         for member in
             items(&group, "Instances").iter().filter(|one| !text(one, "LifecycleState").starts_with("Terminat"))
         {

@@ -19,7 +19,8 @@ impl AwsProvider {
         let cluster = self.cluster();
         self.ensure_role().await?;
         let vpc = self.find_or_create(&VPC, cluster, json!({"CidrBlock": network.cidr})).await?;
-        let (vpc, gateway) = (text(&vpc, VPC.id_field), self.find_or_create(&GATEWAY, cluster, json!({})).await?);
+        let vpc = text(&vpc, VPC.id_field);
+        let gateway = self.find_or_create(&GATEWAY, cluster, json!({})).await?;
         if items(&gateway, "attachmentSet").is_empty() {
             self.call(
                 EC2,
@@ -104,7 +105,8 @@ impl AwsProvider {
     }
 
     pub(super) async fn ensure_route(&self, route: &PodCidrRoute) -> Result<()> {
-        let ((route_key, current), instance) = (self.route(&route.cidr).await?, last_segment(&route.target.id));
+        let (route_key, current) = self.route(&route.cidr).await?;
+        let instance = last_segment(&route.target.id);
         let action = match current {
             Some(current) if current["instanceId"] == instance => return Ok(()),
             Some(current) if !targets_instance(&current) => {

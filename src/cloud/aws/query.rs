@@ -67,7 +67,8 @@ impl AwsProvider {
         headers: &[(&str, &str)],
     ) -> Result<http::Request<String>> {
         let region = if service == IAM { "us-east-1" } else { &self.settings.region };
-        let (url, identity) = (self.url(service), credentials.into());
+        let url = self.url(service);
+        let identity = credentials.into();
         let signer = aws_sigv4::sign::v4::SigningParams::builder()
             .identity(&identity)
             .region(region)
@@ -175,7 +176,8 @@ fn parse_error(service: AwsService, action: &str, status: u16, text: &str) -> Cl
             .find(|one| one.tag_name().name() == name)
             .and_then(|one| one.text())
     };
-    let (code, message) = (element_text("Code").unwrap_or("no code"), element_text("Message").unwrap_or_default());
+    let code = element_text("Code").unwrap_or("no code");
+    let message = element_text("Message").unwrap_or_default();
     let cause = match CAUSES.iter().find(|(_, parts)| parts.iter().any(|part| code.contains(part))) {
         Some((cause, _)) => *cause,
         // A new instance profile becomes visible to EC2 seconds after IAM has created it.

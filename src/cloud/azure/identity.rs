@@ -125,7 +125,8 @@ impl AzureProvider {
     /// Returns the root certificates of this machine.
     async fn roots(&self) -> Result<&RootCertStore> {
         let load = || {
-            let (found, mut roots) = (rustls_native_certs::load_native_certs(), RootCertStore::empty());
+            let found = rustls_native_certs::load_native_certs();
+            let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(found.certs);
             if roots.is_empty() {
                 return Err(

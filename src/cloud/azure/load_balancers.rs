@@ -142,7 +142,8 @@ impl AzureProvider {
         name: &str,
         CloudLoadBalancer { options, listeners, targets }: &CloudLoadBalancer,
     ) -> Result<CloudAssignedAttributes> {
-        let (id, (frontend, public)) = (self.shared_balancer_id(name, options), self.frontend(name, options).await?);
+        let id = self.shared_balancer_id(name, options);
+        let (frontend, public) = self.frontend(name, options).await?;
         let _one = self.network_lock.lock().await;
         let (probes, rules) = listeners.iter().map(|listener| probe_and_rule(&id, name, listener)).unzip();
         let parts = [vec![json!({"name": name, "properties": frontend})], vec![json!({"name": name})], probes, rules];
@@ -187,8 +188,8 @@ impl AzureProvider {
 
 /// Returns the health probe and the load balancing rule for a listener.
 fn probe_and_rule(balancer: &str, frontend: &str, listener: &LoadBalancerListener) -> (Value, Value) {
-    let (name, path) =
-        (format!("{frontend}-{}", listener.name()), Some(&listener.health_path).filter(|path| !path.is_empty()));
+    let name = format!("{frontend}-{}", listener.name());
+    let path = Some(&listener.health_path).filter(|path| !path.is_empty());
     let probe = json!({
         "protocol": if path.is_some() { "Http" } else { "Tcp" }, "port": listener.health_port, "requestPath": path,
         "intervalInSeconds": listener.health_seconds, "probeThreshold": 2,

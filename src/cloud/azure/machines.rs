@@ -113,7 +113,8 @@ impl AzureProvider {
         name: &str,
         machine: &CloudMachineSpec,
     ) -> Result<CloudAssignedAttributes> {
-        let (id, mut properties) = (self.id(MACHINES, name), self.profile(name, "computerName", machine)?);
+        let id = self.id(MACHINES, name);
+        let mut properties = self.profile(name, "computerName", machine)?;
         properties["hardwareProfile"] = json!({"vmSize": machine.machine_type});
         let identity = json!({"type": "UserAssigned", "userAssignedIdentities": {self.singleton_id("ManagedIdentity/userAssignedIdentities"): {}}});
         if has_failed(
@@ -134,10 +135,8 @@ impl AzureProvider {
         for id in &pool.to_terminate {
             self.delete(id).await?;
         }
-        let (id, sku) = (
-            self.id("Compute/virtualMachineScaleSets", name),
-            json!({"name": pool.machine.machine_type, "capacity": pool.size}),
-        );
+        let id = self.id("Compute/virtualMachineScaleSets", name);
+        let sku = json!({"name": pool.machine.machine_type, "capacity": pool.size});
         let profile = self.profile(name, "computerNamePrefix", &pool.machine)?;
         let properties =
             json!({"orchestrationMode": "Flexible", "platformFaultDomainCount": 1, "virtualMachineProfile": profile});

@@ -274,7 +274,8 @@ impl CloudProvider for AzureProvider {
     }
 
     async fn inventory(&self) -> Result<CloudInventory> {
-        let (mut all, (ours, is_shared)) = (CloudInventory::new(), self.list_resource_group().await?);
+        let mut all = CloudInventory::new();
+        let (ours, is_shared) = self.list_resource_group().await?;
         let group = self.get(&self.resource_group_id()).await?.filter(|group| self.is_owned(group) && !is_shared);
         for one in ours.iter().chain(&group) {
             let kind = if one["tags"][CLAIM_TAG].is_null() { last_segment(text(one, "type")) } else { "disk" };

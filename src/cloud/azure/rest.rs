@@ -39,7 +39,8 @@ const VERSIONS: &[(&str, &str)] = &[
 ];
 
 fn parse_error(status: u16, error: &Value) -> CloudError {
-    let (code, message) = (text(error, "code"), text(error, "message"));
+    let code = text(error, "code");
+    let message = text(error, "message");
     let has = |parts: &[&str]| parts.iter().any(|part| code.contains(part));
     let cause = match code {
         "NotFound"
@@ -164,7 +165,8 @@ impl AzureProvider {
 
     /// Lists all pages of a collection. The list is empty if the resource group does not exist.
     pub(super) async fn list(&self, collection: &str) -> Result<Vec<Value>> {
-        let (mut all, mut next) = (Vec::new(), collection.to_owned());
+        let mut all = Vec::new();
+        let mut next = collection.to_owned();
         while !next.is_empty() {
             let page = self.get(&next).await?.unwrap_or_default();
             all.extend_from_slice(items(&page, "value"));

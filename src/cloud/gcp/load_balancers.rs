@@ -121,7 +121,8 @@ impl GcpProvider {
         backends: &[Value],
     ) -> Result<()> {
         let [rules, services, checks, firewalls, ..] = self.balancer_collections();
-        let (scheme, ports) = (if options.internal { "INTERNAL" } else { "EXTERNAL" }, [listener.port.to_string()]);
+        let scheme = if options.internal { "INTERNAL" } else { "EXTERNAL" };
+        let ports = [listener.port.to_string()];
         let allowed = json!({"IPProtocol": listener.protocol.to_lowercase(), "ports": ports});
         let firewall = json!({"network": self.network(), "sourceRanges": listener.sources, "destinationRanges": [address], "allowed": [allowed]});
 

@@ -14,12 +14,10 @@ use crate::{CLUSTER_TAG, POOL_TAG, Result, last_segment};
 
 impl GcpProvider {
     pub(super) fn parse_instance(&self, found: &Value) -> CloudInstance {
-        let (name, zone, state, interface) = (
-            text(found, "name"),
-            last_segment(text(found, "zone")),
-            text(found, "status"),
-            &found["networkInterfaces"][0],
-        );
+        let name = text(found, "name");
+        let zone = last_segment(text(found, "zone"));
+        let state = text(found, "status");
+        let interface = &found["networkInterfaces"][0];
         CloudInstance {
             id: format!("gce://{}/{zone}/{name}", self.settings.project),
             name: name.into(),

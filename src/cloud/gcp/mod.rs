@@ -107,7 +107,8 @@ impl GcpProvider {
             ("health", json!(HEALTH_CHECK_CIDRS), json!({"IPProtocol": "tcp", "ports": checked})),
             ("ssh", json!(network.ssh_from), json!({"IPProtocol": "tcp", "ports": ["22"]})),
         ] {
-            let (firewalls, name) = (self.global("firewalls"), format!("{name}-{suffix}"));
+            let firewalls = self.global("firewalls");
+            let name = format!("{name}-{suffix}");
             // A firewall rule without sources would allow all sources.
             if sources == json!([]) {
                 self.delete(&firewalls, &name).await?;
@@ -126,7 +127,8 @@ impl GcpProvider {
 
     async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudAssignedAttributes> {
         let disks = self.zonal(&desired.zone, "disks");
-        let (id, size) = (format!("{disks}/{name}"), desired.gib.to_string());
+        let id = format!("{disks}/{name}");
+        let size = desired.gib.to_string();
         let disk = if desired.id.is_empty() {
             let kind =
                 format!("diskTypes/{}", if desired.disk_type.is_empty() { "pd-balanced" } else { &desired.disk_type });

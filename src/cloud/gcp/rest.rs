@@ -128,7 +128,8 @@ impl GcpProvider {
 
     /// Lists all pages of a collection. For an aggregated list, returns the items of all zones of the region.
     pub(super) async fn list(&self, method: &str, link: &str, filter: &str) -> Result<Vec<Value>> {
-        let (mut all, mut next) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut next = String::new();
         loop {
             let pairs = [("filter", filter), ("pageToken", &next)].into_iter().filter(|(_, value)| !value.is_empty());
             let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();

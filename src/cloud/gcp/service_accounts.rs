@@ -128,7 +128,8 @@ impl GcpProvider {
             }
         }
         self.ensure_role().await?;
-        let (role, members) = (self.role_path(), [format!("serviceAccount:{}", self.account_email(MASTERS))]);
+        let role = self.role_path();
+        let members = [format!("serviceAccount:{}", self.account_email(MASTERS))];
         let binding = json!({"role": role, "members": members, "condition": self.own_resources_condition()});
         self.bind(&PROJECTS, &self.project_path(), &role, Some(binding)).await?;
         // Masters may give new machines these two accounts, and no other.

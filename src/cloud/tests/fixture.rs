@@ -53,7 +53,8 @@ struct FakeCloudControllerDependencies(AtomicI64);
 #[async_trait::async_trait]
 impl CloudControllerDependencies for FakeCloudControllerDependencies {
     fn context(&self) -> ReconcileContext {
-        let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControllerAndAdmissionConfig::default());
+        let now_ms = self.0.fetch_add(1, Relaxed);
+        let mut settings = control::ControllerAndAdmissionConfig::default();
         settings.network.mode = "cloud".into();
         ReconcileContext::new(
             &state::State::default(),
@@ -109,8 +110,11 @@ impl CloudProviderTestFixture {
             endpoint,
         };
         let (replica, controls) = replica::memory::start_controlled(state::State::default());
-        let (controls, calls_left) = (Arc::new(controls), Arc::new(AtomicUsize::new(0)));
-        let (leadership, killer, left) = (replica.leadership(), controls.clone(), calls_left.clone());
+        let controls = Arc::new(controls);
+        let calls_left = Arc::new(AtomicUsize::new(0));
+        let leadership = replica.leadership();
+        let killer = controls.clone();
+        let left = calls_left.clone();
         let dead = Arc::new(Notify::new());
         let notify_deposed = dead.clone();
         let calls = CloudApiClient::with_lease(move || {
@@ -123,10 +127,8 @@ impl CloudProviderTestFixture {
             }
             leads
         });
-        let (provider, clock) = (
-            from_config(&settings, calls.clone()).unwrap(),
-            Arc::new(FakeCloudControllerDependencies(1_800_000_000_000.into())),
-        );
+        let provider = from_config(&settings, calls.clone()).unwrap();
+        let clock = Arc::new(FakeCloudControllerDependencies(1_800_000_000_000.into()));
         Self {
             settings,
             provider,
@@ -230,8 +232,9 @@ impl CloudProviderTestFixture {
     /// Journals a resource or its deletion and runs the controller until the effect is done. Returns whether the leader
     /// was deposed at call number `fatal`; 0 disables that.
     pub async fn execute_effect(&mut self, name: &str, desired: Option<&DesiredCloudResource>, fatal: usize) -> bool {
-        let (state, cx, term) =
-            (self.replica.local_state(), self.clock.context(), self.replica.leadership().borrow().term);
+        let state = self.replica.local_state();
+        let cx = self.clock.context();
+        let term = self.replica.leadership().borrow().term;
         let intent = desired.map_or_else(
             || journal::mark_for_deletion(&state, name, &cx),
             |resource| journal::ensure(&state, name, resource.clone(), &cx),

@@ -43,8 +43,10 @@ impl CloudIdentityTestCluster {
 pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudProviderTestFixture) {
     let cluster = CloudIdentityTestCluster::new(rig).await;
     let CloudIdentityTestCluster { rig, nodes, .. } = &cluster;
-    let (first, second) = (cluster.prove(&nodes[0], "none").await, cluster.prove(&nodes[1], "none").await);
-    let (one, other) = (cluster.verify(&first).await.unwrap(), cluster.verify(&second).await.unwrap());
+    let first = cluster.prove(&nodes[0], "none").await;
+    let second = cluster.prove(&nodes[1], "none").await;
+    let one = cluster.verify(&first).await.unwrap();
+    let other = cluster.verify(&second).await.unwrap();
     assert_eq!((one.name.as_str(), one.pool.as_str()), (nodes[0].as_str(), "test-pool"));
     assert_ne!(one.unique_id, other.unique_id);
     let master = cluster.verify(&cluster.prove("test-master", "none").await).await.unwrap();
@@ -85,7 +87,8 @@ async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_
     let rig = CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await;
     let before = rig.server_state().await["bindings"].take();
     let CloudIdentityTestCluster { rig, nodes, .. } = CloudIdentityTestCluster::new(rig).await;
-    let (shown, masters) = (rig.server_state().await, "test-masters@p.iam.gserviceaccount.com");
+    let shown = rig.server_state().await;
+    let masters = "test-masters@p.iam.gserviceaccount.com";
     assert_eq!(shown["machines"]["test-master"]["account"], masters);
     assert_eq!(shown["machines"][&nodes[0]]["account"], "test-nodes@p.iam.gserviceaccount.com");
     let added = &shown["bindings"].as_array().unwrap()[1..];

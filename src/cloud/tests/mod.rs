@@ -57,8 +57,8 @@ for_each_provider!(
 async fn the_contract_holds_with_a_flaky_api(rig: CloudProviderTestFixture) {
     rig.control_server("set?rough=yes").await;
     let CloudProviderTestFixture { provider, machine_type, .. } = &rig;
-    let (instance_identity, limit) =
-        (crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity(), Duration::from_secs(60));
+    let instance_identity = crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity();
+    let limit = Duration::from_secs(60);
     CloudProviderContractTest {
         provider: &**provider,
         cluster: "test",
@@ -75,8 +75,8 @@ async fn the_contract_holds_with_a_flaky_api(rig: CloudProviderTestFixture) {
 
 #[tokio::test]
 async fn the_contract_holds_through_grpc() {
-    let (mut rig, dir) =
-        (CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await, tempfile::tempdir().unwrap());
+    let mut rig = CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await;
+    let dir = tempfile::tempdir().unwrap();
     let socket = tokio_stream::wrappers::UnixListenerStream::new(
         tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap(),
     );
@@ -134,11 +134,14 @@ async fn check_failover_at_every_call(mut rig: CloudProviderTestFixture, fault_m
         vec![pool(1), pool(2)],
         vec![DesiredCloudResource::Machine(machine.clone())],
     ];
-    let (before, mut deaths) = (outline(rig.server_state().await), 0);
+    let before = outline(rig.server_state().await);
+    let mut deaths = 0;
     for (life, steps) in lives.into_iter().enumerate() {
         let mut undisturbed = Vec::new();
         for call in 0.. {
-            let (name, mut seen, earlier) = (format!("test-{life}{call:03}x"), Vec::new(), deaths);
+            let name = format!("test-{life}{call:03}x");
+            let mut seen = Vec::new();
+            let earlier = deaths;
             rig.control_server(if call == 0 { "set" } else { fault_mode }).await;
             for step in steps.iter().map(Some).chain([None]) {
                 deaths += usize::from(rig.execute_effect(&name, step, call).await);
@@ -214,8 +217,8 @@ async fn resources_of_other_owners_are_not_modified(rig: CloudProviderTestFixtur
     };
     rig.provider.ensure("test-web", &balancer(listener("TCP", 80))).await.unwrap();
     rig.control_server("disown").await;
-    let (before, other) =
-        (rig.server_state().await, balancer(LoadBalancerListener { sticky: true, ..listener("TCP", 81) }));
+    let before = rig.server_state().await;
+    let other = balancer(LoadBalancerListener { sticky: true, ..listener("TCP", 81) });
     assert_eq!(rig.provider.ensure("test-web", &other).await.unwrap_err().cause, CloudErrorKind::NotOurs);
     rig.provider.remove("test-web", &other).await.unwrap();
     rig.provider.remove("test", &DesiredCloudResource::Network(Default::default())).await.unwrap();

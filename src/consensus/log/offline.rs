@@ -39,7 +39,8 @@ pub fn inspect(
         Some(bytes) => Some(wire::decode_stored_vote(&bytes.into()).map_err(damaged)?),
         None => None,
     };
-    let (committed, purged) = (id(COMMITTED_KEY)?, id(PURGED_KEY)?);
+    let committed = id(COMMITTED_KEY)?;
+    let purged = id(PURGED_KEY)?;
     let last = check_entries(db.as_ref(), &dir, purged)?.last;
     let synced = RaftLogFsyncWatermark::open(storage, &data_dir.join("log.synced"))?.next();
     if next_index(last) < synced {

@@ -136,7 +136,8 @@ impl RaftClock {
 
     /// Changes the scale from now on. Sleeps and timeouts that have begun keep their deadline in real time.
     pub fn set_scale(&self, scale: u32) {
-        let (mut rate, scale) = (self.rate(), scale.max(REAL_TIME));
+        let mut rate = self.rate();
+        let scale = scale.max(REAL_TIME);
         if rate.scale != scale {
             *rate = ClockRate { origin: rate.now(), scale };
         }

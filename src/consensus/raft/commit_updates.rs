@@ -109,7 +109,8 @@ mod tests {
         let mut sent = awaited.coalesce(requests.boxed()).map(|request| request.leader_commit);
         let send = |entry: Option<u64>, commit: u64| {
             let entry = entry.map(|index| RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Blank });
-            let (vote, leader_commit) = (RaftVote::new(1, 1), Some(log_id(1, commit)));
+            let vote = RaftVote::new(1, 1);
+            let leader_commit = Some(log_id(1, commit));
             let request = AppendRequest { vote, prev_log_id: None, leader_commit, entries: Vec::from_iter(entry) };
             sender.unbounded_send(request).expect("the stream is open");
         };

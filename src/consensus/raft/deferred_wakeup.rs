@@ -49,8 +49,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn all_ready_tasks_run_before_the_wakeup() {
-        let (wakeup, queued) = (DeferredWakeup::default(), Arc::new(AtomicUsize::new(0)));
-        let (notifier, counter) = (wakeup.clone(), queued.clone());
+        let wakeup = DeferredWakeup::default();
+        let queued = Arc::new(AtomicUsize::new(0));
+        let notifier = wakeup.clone();
+        let counter = queued.clone();
         tokio::spawn(async move {
             notifier.notify_when_idle();
             // This task is queued behind any task that an immediate notification would have woken.

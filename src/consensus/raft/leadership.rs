@@ -107,7 +107,8 @@ impl LeadershipWatcher {
             let wake = {
                 let metrics = metrics.borrow_and_update();
                 // Measured here, so that a write wakes no further task.
-                let (last, applied) = (metrics.last_log_index, metrics.last_applied.map(|id| id.index));
+                let last = metrics.last_log_index;
+                let applied = metrics.last_applied.map(|id| id.index);
                 self.published.commit_latency.observe(metrics.current_term, last.unwrap_or(0), applied.unwrap_or(0));
                 self.evaluate(&metrics, &mut recovered)
             };

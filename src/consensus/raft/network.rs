@@ -134,7 +134,8 @@ impl RaftPeerConnection {
         &self,
         call: impl Future<Output = Result<Bytes, Status>> + Send + 'static,
     ) -> UncancellableRaftRpc<Result<Bytes, Status>> {
-        let (timers, peer) = (self.timers.clone(), self.to.id);
+        let timers = self.timers.clone();
+        let peer = self.to.id;
         let sent = timers.begin_call(peer);
         let measured = async move {
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
@@ -192,9 +193,11 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         request: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
-        let (term, sent) = (request.vote.leader_id.term, tokio::time::Instant::now());
+        let term = request.vote.leader_id.term;
+        let sent = tokio::time::Instant::now();
         let body = wire::encode_heartbeat(request, self.timers.round_trip());
-        let (transport, to) = (self.transport.clone(), self.to.clone());
+        let transport = self.transport.clone();
+        let to = self.to.clone();
         let call = self.measure(async move { transport.heartbeat(&to, body).await });
         let response = self.with_timeout(self.timeout(&option), call).await?;
         let response = wire::decode_heartbeat_response(response).map_err(malformed)?;
@@ -265,7 +268,9 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
         self.timers.record_candidacy(RaftPreVoteCandidateRank::from_request(&request));
-        let (transport, to, body) = (self.transport.clone(), self.to.clone(), wire::encode_vote(&request, true));
+        let transport = self.transport.clone();
+        let to = self.to.clone();
+        let body = wire::encode_vote(&request, true);
         let call = self.measure(async move { transport.vote(&to, body).await });
         let response = self.with_timeout(self.timeout(&option), call).await?;
         wire::decode_vote_response(response).map_err(malformed)

@@ -65,7 +65,8 @@ impl RaftPeerService {
     /// renews the lease, provided that the leader's vote is already on disk.
     pub async fn heartbeat(&self, body: Bytes) -> Result<Bytes, Status> {
         let (request, round_trip) = wire::decode_heartbeat(body).map_err(malformed)?;
-        let (vote, previous) = (request.vote, request.prev_log_id);
+        let vote = request.vote;
+        let previous = request.prev_log_id;
         let inner = self.0.current();
         let metrics = inner.raft.metrics();
         let is_current = vote.leader_id.term >= metrics.borrow_watched().current_term;

@@ -157,7 +157,8 @@ async fn run(
     let mut rounds = FuturesUnordered::new();
     let mut schedule = ReadIndexSchedule { last_start: Instant::now(), last_end: Instant::now(), last_readers: 0 };
     loop {
-        let (now, waiting) = (Instant::now(), queue.len());
+        let now = Instant::now();
+        let waiting = queue.len();
         let start = schedule.next_start(waiting, rounds.len());
         if start.is_some_and(|start| start <= now) {
             let readers: Vec<_> = std::iter::from_fn(|| queue.try_recv().ok()).take(MAX_QUEUED_READS).collect();

@@ -173,7 +173,8 @@ impl AdaptiveRaftTimers {
     /// Records that a request is sent to `peer`, and returns the send time. A new peer starts with the current
     /// round-trip time, so that a new leader keeps its predecessor's timers until it has measured.
     pub fn begin_call(&self, peer: u64) -> Instant {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let samples = [state.round_trip; SAMPLES];
         let peer = state.peers.entry(peer).or_insert(RaftPeerRttSamples {
             samples,
@@ -228,7 +229,8 @@ impl AdaptiveRaftTimers {
     /// Returns the remaining real time of this member's lease as the leader of `term`. `acked` is the send time of the
     /// last request that a quorum acknowledged. `voter_sets` has two sets during joint consensus.
     pub fn remaining_lease(&self, term: u64, acked: RaftInstant, voter_sets: &[BTreeSet<u64>]) -> Duration {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let granted_by = |id: &u64| match state.peers.get(id).and_then(|peer| peer.grant) {
             _ if *id == self.id => Duration::MAX,
             Some((granted_term, until)) if granted_term == term => until.saturating_duration_since(now),
@@ -362,7 +364,8 @@ mod tests {
     async fn a_leader_counts_only_on_the_lease_that_a_quorum_granted() {
         let timers = AdaptiveRaftTimers::new(&config());
         measure(&timers, millis(300), 3).await;
-        let (sent, acked) = (timers.begin_call(2), now(&timers).await);
+        let sent = timers.begin_call(2);
+        let acked = now(&timers).await;
         let remaining = |term, voters: &[u64]| timers.remaining_lease(term, acked, &[voters.iter().copied().collect()]);
         timers.record_lease_grant(2, 7, sent, None);
         assert_eq!(remaining(7, &[2, 3, 4]), millis(200), "a follower of an earlier build");

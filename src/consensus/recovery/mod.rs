@@ -86,7 +86,8 @@ fn read_offline_state_from(
     }
     let mut state = loaded.state;
     let applied_revision = state.revision();
-    let (mut last, mut membership) = (loaded.applied, loaded.membership.membership().clone());
+    let mut last = loaded.applied;
+    let mut membership = loaded.membership.membership().clone();
     offline::entries(storage, data_dir, loaded.applied, &mut |entry| {
         let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
         state.skip(at);

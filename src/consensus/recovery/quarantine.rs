@@ -37,7 +37,8 @@ pub fn mark(storage: &dyn RaftStorageBackend, data_dir: &Path, member: &RaftMemb
 
 /// Returns the instructions for replacing a quarantined member.
 fn remedy(data_dir: &Path, member: &RaftMember) -> String {
-    let (name, dir) = (&member.name, data_dir.display());
+    let name = &member.name;
+    let dir = data_dir.display();
     format!(
         "What it acknowledged may be lost, so it takes no part any more, and a new member takes its place: `hactl cluster replace \
          {name} --data-dir {dir}` on this machine, or `hactl cluster replace {name} --from <host:port of a healthy master> --token \

@@ -193,7 +193,8 @@ impl RaftSnapshotStore {
         let dir = self.fresh_dir(meta.last_log_id);
         let received = self.receive_files(&dir, first, chunks).await;
         if let Err(status) = received {
-            let (storage, dir) = (self.storage.clone(), dir.clone());
+            let storage = self.storage.clone();
+            let dir = dir.clone();
             let _ = self.blocking(move || storage.remove_directory(&dir)).await;
             return Err(status);
         }
@@ -220,7 +221,8 @@ impl RaftSnapshotStore {
             validate_chunk(&chunk, file.1)?;
             file.1 += chunk.data.len() as u64;
             let last = chunk.last;
-            let (storage, path) = (self.storage.clone(), dir.join("data").join(&chunk.file));
+            let storage = self.storage.clone();
+            let path = dir.join("data").join(&chunk.file);
             let data = std::mem::take(&mut chunk.data);
             let appended = self.blocking(move || storage.append(&path, &data)).await;
             appended.map_err(|error| Status::internal(error.to_string()))?;

@@ -759,7 +759,8 @@ mod tests {
         let sim = SimulatedDisk::non_blocking();
         let dir = Path::new("/d");
         let open = |sim: &SimulatedDisk| sim.mount().database(dir, RaftDatabaseKind::Log).expect("a database");
-        let (db, mounted) = (open(&sim), sim.mount());
+        let db = open(&sim);
+        let mounted = sim.mount();
         sim.schedule_power_cut(SimDiskOperationKind::Write(RaftDatabaseKind::Log), 1, 1);
         let hits = sim.power_cuts();
         sim.replace(Path::new("/f"), b"not aimed at").expect("replaced");

@@ -120,7 +120,8 @@ impl InMemoryRaftPeerTransport {
         to: u64,
         stream: BoxStream<'static, T>,
     ) -> BoxStream<'static, Result<T, Status>> {
-        let (net, from) = (self.net.clone(), self.from);
+        let net = self.net.clone();
+        let from = self.from;
         let is_slow = !net.round_trips.lock().is_empty();
         let stream = if is_slow {
             let net = net.clone();

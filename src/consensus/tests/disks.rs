@@ -91,13 +91,16 @@ async fn a_snapshot_that_fills_the_disk_is_aborted() {
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
-    let (peers, inner) = (cluster.members[&1].peers(), cluster.members[&1].inner());
+    let peers = cluster.members[&1].peers();
+    let inner = cluster.members[&1].inner();
     let sim = cluster.sims[&1].clone();
     let of_the_test = sim.clone();
     let header =
         crate::raft::wire::encode_snapshot_meta(&Default::default(), Some(&crate::raft::types::RaftVote::new(9, 9)));
     let chunks = futures::stream::iter(0..100_u64).then(move |number| {
-        let (sim, header, inner) = (sim.clone(), header.clone(), inner.clone());
+        let sim = sim.clone();
+        let header = header.clone();
+        let inner = inner.clone();
         async move {
             if number == 1 {
                 sim.set_free(MIB);
@@ -203,7 +206,8 @@ async fn the_state_database_is_reopened_after_a_failed_write() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, snapshots).await.expect("snapshots are taken again");
-    let (revision, hash) = (cluster.state(1).revision(), cluster.state(1).hash());
+    let revision = cluster.state(1).revision();
+    let hash = cluster.state(1).hash();
     cluster.sims[&1].crash();
     cluster.kill(1).await;
     cluster.start(1).await.expect("starts from what was written");
@@ -222,7 +226,8 @@ async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
         cluster.join(id).await;
     }
     let leader = cluster.leader().await;
-    let (full, other) = (another(leader), 6 - leader - another(leader));
+    let full = another(leader);
+    let other = 6 - leader - another(leader);
     accepted(cluster.replica(full).propose(create("before")).await);
     cluster.sims[&full].set_free(10 * MIB);
     let reason = cluster.wait_for_disk_problem(full, true).await;

@@ -18,7 +18,8 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
     let writers: Vec<_> = (1..=3u64)
         .filter(|id| *id != leader)
         .map(|id| {
-            let (replica, stop) = (cluster.replica(id), stop.clone());
+            let replica = cluster.replica(id);
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut acknowledged = Vec::new();
                 for n in 0.. {

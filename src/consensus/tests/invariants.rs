@@ -40,7 +40,8 @@ fn random_command(random: &mut StdRng, now: Revision) -> Command {
 
 /// Replays a stopped member's whole log on an empty state. Returns the final state and the state at each revision.
 fn replay_log(storage: &dyn RaftStorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
-    let (mut state, mut roots) = (State::default(), BTreeMap::new());
+    let mut state = State::default();
+    let mut roots = BTreeMap::new();
     offline::entries(storage, data_dir, None, &mut |entry| {
         let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
         assert!(at.index <= state.applied().index + 1, "a snapshot replaced the log before entry {}", at.index);

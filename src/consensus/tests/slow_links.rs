@@ -56,7 +56,8 @@ async fn assert_stable(cluster: &RaftTestCluster) {
 
 /// Partitions the leader and returns the time until another member leads. The two must never lead simultaneously.
 async fn fail_over(cluster: &mut RaftTestCluster) -> Duration {
-    let (old, start) = (cluster.leader().await, Instant::now());
+    let old = cluster.leader().await;
+    let start = Instant::now();
     cluster.net.set_cut(old, true);
     cluster.leader().await;
     let took = start.elapsed();

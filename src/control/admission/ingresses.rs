@@ -35,7 +35,8 @@ fn annotation(ingress: &Ingress, old: Option<&Ingress>, state: &State) -> Option
     // An Ingress of another class has claimed nothing.
     let old = old.filter(|old| network::is_builtin_ingress(state, old));
     let initial = old.map_or(now, |old| recorded(old).get(OTHER_NAMES).copied().unwrap_or(UNRECORDED));
-    let (before, mut all) = (old.map(claims).unwrap_or_default(), claims(ingress));
+    let before = old.map(claims).unwrap_or_default();
+    let mut all = claims(ingress);
     for (name, revision) in &mut all {
         *revision = before.get(name).copied().unwrap_or(now);
     }
@@ -52,7 +53,8 @@ fn annotation(ingress: &Ingress, old: Option<&Ingress>, state: &State) -> Option
 /// Gives new host claims the revision of the namespace's earlier claims, so that a namespace keeps a host while it
 /// replaces an Ingress.
 fn inherit(all: &mut IngressClaims, now: Revision, namespace: &str, state: &State) {
-    let (mut earliest, mut bytes) = (IngressClaims::new(), 0);
+    let mut earliest = IngressClaims::new();
+    let mut bytes = 0;
     for (_, sibling) in state.list(network::GROUP, "ingresses", Some(namespace)) {
         bytes += sibling.body.len();
         if bytes > MAX_SEARCHED_BYTES {

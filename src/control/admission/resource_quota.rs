@@ -53,6 +53,8 @@ pub fn quota_exceeded_message(exceeded: &QuotaExceeded) -> String {
             exceeded.limits.iter().map(|part| format!("{}={}", part.name, quota::quantity(&part.name, amount(part))));
         parts.collect::<Vec<_>>().join(",")
     };
-    let (requested, used, limit) = (list(|part| part.requested), list(|part| part.used), list(|part| part.limit));
+    let requested = list(|part| part.requested);
+    let used = list(|part| part.used);
+    let limit = list(|part| part.limit);
     format!("exceeded quota: {}, requested: {requested}, used: {used}, limited: {limit}", exceeded.quota_name)
 }

@@ -38,8 +38,10 @@ pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Res
 /// operator configures which ones are allowed. A port of an allowed address belongs to one namespace, and addresses
 /// that hactl assigns are reserved.
 pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
-    let (service, network) = (&*request.object, &request.settings.network);
-    let (addresses, ports) = (external_addresses(service), port_numbers(service));
+    let service = &*request.object;
+    let network = &request.settings.network;
+    let addresses = external_addresses(service);
+    let ports = port_numbers(service);
     let (old_addresses, old_ports) =
         request.old.map(|old| (external_addresses(old), port_numbers(old))).unwrap_or_default();
     if addresses.is_empty() || (addresses.is_subset(&old_addresses) && ports.is_subset(&old_ports)) {
@@ -81,7 +83,8 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
             continue;
         };
         let theirs = port_numbers(&other);
-        let (shares_any, shares_new) = (!theirs.is_disjoint(&ports), !theirs.is_disjoint(&new_ports));
+        let shares_any = !theirs.is_disjoint(&ports);
+        let shares_new = !theirs.is_disjoint(&new_ports);
         let collides = |address: &&str| if old_addresses.contains(address) { shares_new } else { shares_any };
         taken.extend(external_addresses(&other).into_iter().filter(collides).map(str::to_owned));
     }
@@ -164,7 +167,8 @@ fn keep_node_ports(service: &mut Value, old: &Value) {
     let numbers = |service: &Value| -> BTreeSet<i64> {
         meta::list(service, &["spec", "ports"]).iter().filter_map(node_port).collect()
     };
-    let (before, now) = (numbers(old), numbers(service));
+    let before = numbers(old);
+    let now = numbers(service);
     if has_node_ports(old) && !has_node_ports(service) && now.is_subset(&before) {
         for port in ports_mut(service) {
             meta::remove(port, &["nodePort"]);
@@ -230,8 +234,8 @@ fn set_ip_families(service: &mut Value, old: Option<&Value>) -> Result<(), Admis
     reject(std::mem::take(&mut errors))?;
 
     let policy = meta::text(service, POLICY).to_owned();
-    let (ips, mut families) =
-        (meta::list(service, &["spec", "clusterIPs"]), meta::list(service, &["spec", "ipFamilies"]).to_vec());
+    let ips = meta::list(service, &["spec", "clusterIPs"]);
+    let mut families = meta::list(service, &["spec", "ipFamilies"]).to_vec();
     if policy == "SingleStack" {
         if old.is_some_and(|old| meta::list(old, &["spec", "ipFamilies"]) == families) {
             families.truncate(1);
@@ -271,7 +275,8 @@ fn set_ip_families(service: &mut Value, old: Option<&Value>) -> Result<(), Admis
 }
 
 fn allocate_cluster_ip(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
-    let (service, cidr) = (&mut *request.object, request.settings.service_cidr);
+    let service = &mut *request.object;
+    let cidr = request.settings.service_cidr;
     // Validation rejects a change of the address.
     let has_address = request.old.is_some_and(|old| !meta::text(old, &["spec", "clusterIP"]).is_empty());
     if service_type(service) == "ExternalName" || has_address {
@@ -313,7 +318,8 @@ fn static_band(size: u32) -> u32 {
 /// derived from the seed.
 fn allocation_order(size: u32, seed: u64) -> impl Iterator<Item = u32> {
     let band = static_band(size);
-    let (upper, start) = (size - band, mix_seed(seed));
+    let upper = size - band;
+    let start = mix_seed(seed);
     let rotate =
         move |n: u32, base: u32| (0..n).map(move |i| base + ((start % u64::from(n.max(1))) as u32 + i) % n.max(1));
     rotate(upper, band).chain(rotate(band, 0))

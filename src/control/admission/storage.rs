@@ -27,7 +27,8 @@ pub(super) fn add_protection_finalizer(
 pub(super) fn set_phase_transition_time(request: &mut AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
     const TIME: &str = "status.lastPhaseTransitionTime";
     let Some(old) = request.old.filter(|_| request.subresource == "status") else { return Ok(()) };
-    let (sent, stored) = (json::text(request.object, TIME), json::text(old, TIME));
+    let sent = json::text(request.object, TIME);
+    let stored = json::text(old, TIME);
     if sent.is_empty() || sent == stored {
         let changes_phase = json::text(request.object, "status.phase") != json::text(old, "status.phase");
         let time = if changes_phase { objects::meta::format_time(request.now) } else { stored.to_owned() };

@@ -178,7 +178,8 @@ fn pods_get_the_token_of_their_account() {
         (json!({"serviceAccountName": "robot", "automountServiceAccountToken": false}), false),
     ] {
         let pod = created(spec.clone());
-        let (volume, mount) = (&pod["spec"]["volumes"][0], &pod["spec"]["containers"][0]["volumeMounts"][0]);
+        let volume = &pod["spec"]["volumes"][0];
+        let mount = &pod["spec"]["containers"][0]["volumeMounts"][0];
         assert_eq!(volume["name"].is_string(), mounted, "{spec}");
         assert_eq!((&volume["name"], mount["mountPath"] == token_dir), (&mount["name"], mounted), "{spec}");
         if mounted {
@@ -640,10 +641,8 @@ fn create_is_rejected_when_the_service_cidr_is_full() {
 
 #[test]
 fn a_node_cannot_change_its_spec_finalizers_or_owners() {
-    let (world, old) = (
-        ControllerTestHarness::with_nodes(1),
-        json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}}),
-    );
+    let world = ControllerTestHarness::with_nodes(1);
+    let old = json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}});
     for (path, value, is_allowed) in [
         (["metadata", "annotations"], json!({"a": "b"}), true),
         (["metadata", "finalizers"], json!(["a.example/stay"]), false),
@@ -660,8 +659,8 @@ fn a_node_cannot_change_its_spec_finalizers_or_owners() {
 
 #[test]
 fn only_its_node_can_create_a_mirror_pod() {
-    let (world, mut pod) =
-        (ControllerTestHarness::with_nodes(1), crate::harness::pod("p", json!({"nodeName": "node-1"})));
+    let world = ControllerTestHarness::with_nodes(1);
+    let mut pod = crate::harness::pod("p", json!({"nodeName": "node-1"}));
     pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "the uid of another's pod"});
     let may = |user| admit(&world, &user, AdmissionOperation::Create, ("", "pods"), pod.clone(), None, 1).is_ok();
     assert_eq!([UserIdentity::node("node-1"), UserIdentity::node("node-2"), admin()].map(may), [true, false, false]);
@@ -687,7 +686,8 @@ fn a_node_can_set_only_kubelet_labels() {
         ("node-restriction.kubernetes.io/pci", false),
         ("example.com.node-restriction.kubernetes.io/pci", false),
     ] {
-        let (with, without) = (labelled(json!({label: "node-1"})), labelled(json!({})));
+        let with = labelled(json!({label: "node-1"}));
+        let without = labelled(json!({}));
         let is_admitted = |user: &UserIdentity, operation, object: &Value, old: Option<&Value>| {
             admit(&world, user, operation, ("", "nodes"), object.clone(), old, 1).is_ok()
         };

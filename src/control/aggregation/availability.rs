@@ -85,7 +85,8 @@ impl ApiServiceAvailability {
 /// Describes each aggregated API server whose `Available` condition is false, for `hactl cluster status`.
 pub fn problems(state: &State) -> Vec<String> {
     let describe = |api: RemoteApiService| {
-        let (key, path) = (api.key(), api.path());
+        let key = api.key();
+        let path = api.path();
         let object = record::parse(state.get(&key)?).ok()?;
         let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
         let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));

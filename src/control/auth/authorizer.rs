@@ -368,7 +368,8 @@ mod tests {
             },
         });
         world.create("", "pods", pod);
-        let (own, other) = (UserIdentity::node("node-1"), UserIdentity::node("node-2"));
+        let own = UserIdentity::node("node-1");
+        let other = UserIdentity::node("node-2");
         for (user, verb, path, expected) in [
             (&own, "get", "|secrets||default|s", true),
             (&own, "get", "|secrets||default|registry", true),

@@ -117,7 +117,8 @@ pub fn issue_certificate(
 ) -> Result<String, CsrError> {
     check_subject(request, signer)?;
     let has = |usage: &str| items(&spec.usages).iter().any(|one| one == usage);
-    let (digital_signature, key_encipherment) = ("digital signature", "key encipherment");
+    let digital_signature = "digital signature";
+    let key_encipherment = "key encipherment";
     let allowed = [CLIENT_AUTH, digital_signature, key_encipherment];
     if let Some(other) = items(&spec.usages).iter().find(|usage| !allowed.contains(&usage.as_str())) {
         return Err(CsrError::InvalidUsage(other.clone()));

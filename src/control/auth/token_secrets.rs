@@ -48,7 +48,8 @@ pub fn reconcile(
     id: String,
 ) -> ServiceAccountTokenSecretAction {
     let annotation = |key| typed::annotation(&secret.metadata, key).unwrap_or_default();
-    let (account, uid) = (annotation(ACCOUNT_NAME_ANNOTATION), annotation(ACCOUNT_UID_ANNOTATION));
+    let account = annotation(ACCOUNT_NAME_ANNOTATION);
+    let uid = annotation(ACCOUNT_UID_ANNOTATION);
     let namespace = text(&secret.metadata.namespace);
     let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
     if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {

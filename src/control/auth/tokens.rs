@@ -536,7 +536,8 @@ mod tests {
             assert!(rejection.contains(text), "{rejection}");
         }
         let pod = uid(&world, "pods", "p");
-        let (own, other) = (UserIdentity::node("node-1"), UserIdentity::node("node-2"));
+        let own = UserIdentity::node("node-1");
+        let other = UserIdentity::node("node-2");
         for (wanted, node, text) in [
             (token_request(None), &own, "not bound to a pod"),
             (token_request(Some(("Secret", "s", ""))), &own, "not bound to a pod"),

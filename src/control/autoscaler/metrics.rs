@@ -278,7 +278,8 @@ impl HpaScaleTargetWithMetrics<'_> {
             (false, true) => sample.used.or(Some(0.0)),
             (false, false) => sample.used.or(Some(sample.assumed)),
         });
-        let (ratio, desired) = (adjusted / adjusted_target, (adjusted * counted / adjusted_target).ceil() as i64);
+        let ratio = adjusted / adjusted_target;
+        let desired = (adjusted * counted / adjusted_target).ceil() as i64;
         let replicas = match scales_up {
             _ if self.is_within_tolerance(ratio) || (ratio > 1.0) != scales_up => self.replicas,
             true => desired.max(self.replicas),

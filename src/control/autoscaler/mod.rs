@@ -255,7 +255,8 @@ impl<'a> SingleHpaReconciler<'a> {
         let replicas = kind.replicas(&scaled);
         let selector = LabelSelector::parse(meta::text(&kind.scale(&scaled), &["status", "selector"]))
             .unwrap_or_else(|_| LabelSelector::nothing());
-        let (state, namespace) = (self.state, self.namespace);
+        let state = self.state;
+        let namespace = self.namespace;
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
@@ -288,7 +289,8 @@ impl<'a> SingleHpaReconciler<'a> {
             kind.set_replicas(&mut scaled, desired);
             let message = format!("the HPA controller was able to update the target scale to {desired}");
             self.set_condition("AbleToScale", true, "SucceededRescale", &message);
-            let (source, message) = ((COMPONENT, "SuccessfulRescale"), format!("New size: {desired}; reason: {why}"));
+            let source = (COMPONENT, "SuccessfulRescale");
+            let message = format!("New size: {desired}; reason: {why}");
             let recorded = event::record_normal_event(state, self.autoscaler.raw(), source, &message, self.cx);
             let update = write::update_spec(&key, current, &mut scaled, self.cx);
             self.add_write(update);
@@ -308,7 +310,9 @@ impl<'a> SingleHpaReconciler<'a> {
             self.report_failure("ScalingActive", FAILED, UNABLE, &cause);
             return None;
         }
-        let (mut statuses, mut recommendations, mut first_failure) = (Vec::new(), Vec::new(), None);
+        let mut statuses = Vec::new();
+        let mut recommendations = Vec::new();
+        let mut first_failure = None;
         for (index, metric) in metrics.iter().enumerate() {
             match target.evaluate(metric, self.remote.get(index).and_then(Option::as_ref)) {
                 Ok(HpaReplicaRecommendation { replicas, status, name }) => {

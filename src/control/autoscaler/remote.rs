@@ -144,7 +144,8 @@ fn path_in_namespace(metric: &MetricSpec, pods: &str, kinds: &ServedKindSet) -> 
         }
         "Object" => {
             let source = metric.object.as_ref()?;
-            let (object, name) = (&source.described_object, segment(&source.metric.name)?);
+            let object = &source.described_object;
+            let name = segment(&source.metric.name)?;
             let query = format!("metricLabelSelector={}", labels(&source.metric));
             match kinds.by_api_version(object.api_version.as_deref().unwrap_or(""), &object.kind)? {
                 kind if kind.resource() == ("", "namespaces") => format!("metrics/{name}?{query}"),

@@ -17,7 +17,8 @@ struct HpaFixture {
 
 impl HpaFixture {
     fn new(spec: Value) -> Self {
-        let (mut world, mut web) = (ControllerTestHarness::with_nodes(1), deployment("web", 4));
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let mut web = deployment("web", 4);
         web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
         world.create("apps", "deployments", web);
         world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
@@ -37,7 +38,8 @@ impl HpaFixture {
     /// the number of pods.
     fn after(&mut self, seconds: u64, load: f64) -> usize {
         self.world.advance(Duration::from_secs(seconds));
-        let (pods, mut cx) = (self.world.pods(), self.world.cx());
+        let pods = self.world.pods();
+        let mut cx = self.world.cx();
         let each = load / pods.len().max(1) as f64;
         let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
         let flows = served.map(|pod| NodeToPodTrafficRate {
@@ -141,7 +143,8 @@ fn an_autoscaler_follows_an_installed_metrics_server() {
     available["status"] = json!({"conditions": [{"type": "Available", "status": "True"}]});
     world.put(&available, &api);
 
-    let (servers, mut cx) = (remote::InstalledMetricsServers::new(&world.state), world.cx());
+    let servers = remote::InstalledMetricsServers::new(&world.state);
+    let mut cx = world.cx();
     let request = servers.requests(&world.state, &key, &cx.kinds).pop().flatten().expect("a request");
     assert_eq!(
         request.path.expect("a path"),

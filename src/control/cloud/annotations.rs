@@ -242,7 +242,8 @@ impl LoadBalancerAnnotationParser {
         meaning: LoadBalancerAnnotationKind,
         value: &str,
     ) -> Result<(), LoadBalancerAnnotationValueError> {
-        let (options, listener) = (&mut self.spec.options, &mut self.listener_template);
+        let options = &mut self.spec.options;
+        let listener = &mut self.listener_template;
         match meaning {
             LoadBalancerAnnotationKind::SharedName => self.spec.shared_name = value.into(),
             LoadBalancerAnnotationKind::Internal(keywords) => {
@@ -313,8 +314,9 @@ pub fn parse_service(
     rules: &CloudLoadBalancerCapabilities,
     service: &Service,
 ) -> Result<LoadBalancerSpec, LoadBalancerSpecError> {
-    let (no_spec, metadata, mut parser) =
-        (ServiceSpec::default(), &service.metadata, LoadBalancerAnnotationParser::default());
+    let no_spec = ServiceSpec::default();
+    let metadata = &service.metadata;
+    let mut parser = LoadBalancerAnnotationParser::default();
     let spec = service.spec.as_ref().unwrap_or(&no_spec);
     parser.spec.options.address = text(&spec.load_balancer_ip).into();
     parser.listener_template.service = format!("{}/{}", text(&metadata.namespace), text(&metadata.name));

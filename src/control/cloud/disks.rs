@@ -87,7 +87,8 @@ pub(super) fn reconcile(
     observed: &ObservedCloudState,
     cx: &mut ReconcileContext,
 ) -> Vec<PreAdmissionWriteBatch> {
-    let (known, mut writes) = (journal::all(state, "disk"), Vec::new());
+    let known = journal::all(state, "disk");
+    let mut writes = Vec::new();
     let mut budget = NamespaceCloudDiskBudget::new(state, &known);
     for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
         let name = format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid));

@@ -160,7 +160,8 @@ impl CloudNodeGroupMember<'_> {
             set_taint(node, TAINT, true);
             set_annotation(&mut node.metadata, DRAINED_SINCE, cx.time());
         })?;
-        let (source, message) = ((COMPONENT, "ScaleDown"), format!("The node is drained and removed: {why}"));
+        let source = (COMPONENT, "ScaleDown");
+        let message = format!("The node is drained and removed: {why}");
         Some(tainted.and(event::record_normal_event(self.state, self.object.raw(), source, &message, cx)))
     }
 
@@ -228,7 +229,8 @@ pub(super) fn reconcile(
         return Vec::new();
     };
     let fleet = &node_groups::fleet(state, observed);
-    let (mut nodes, mut writes) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut writes = Vec::new();
     for pool_state in fleet.values() {
         for &instance in &pool_state.instances {
             let Some(current) = state.get(&Key::node(&instance.name)) else { continue };
@@ -298,8 +300,8 @@ impl NodeScaleDownPlanner<'_> {
         node: &CloudNodeGroupMember<'_>,
         cx: &mut ReconcileContext,
     ) -> Vec<PreAdmissionWriteBatch> {
-        let (is_current, has_group) =
-            (node.pool_state.is_up_to_date(self.spec), self.spec.groups.contains_key(node.group()));
+        let is_current = node.pool_state.is_up_to_date(self.spec);
+        let has_group = self.spec.groups.contains_key(node.group());
         Vec::from_iter(match (node.age_ms(DRAINED_SINCE, cx), node.required_ready_nodes()) {
             _ if node.scale_down_blocker().is_some() => node.cancel_drain(cx),
             (None, _) if is_current || !has_group => node.cancel_drain(cx),
@@ -342,7 +344,9 @@ impl NodeScaleDownPlanner<'_> {
         });
         let mut nodes = Vec::from_iter(nodes);
         nodes.sort_by_key(|(node, group, percent)| (node.age_ms(IDLE_SINCE, cx).is_none(), group.priority, *percent));
-        let (mut writes, mut budget, mut evicts) = (Vec::new(), MAX_IDLE_CANDIDATES, false);
+        let mut writes = Vec::new();
+        let mut budget = MAX_IDLE_CANDIDATES;
+        let mut evicts = false;
         for (node, group, percent) in nodes {
             let spare = spare.entry(node.group()).or_default();
             let may_go = *spare > 0

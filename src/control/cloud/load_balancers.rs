@@ -63,9 +63,12 @@ pub(super) fn reconcile(
 ) -> Vec<PreAdmissionWriteBatch> {
     let mut known = journal::all(state, "load balancer");
     let api = known.remove(&masters::api_name(&observed.cloud));
-    let (by_namespace, limits) = (by_namespace(&known), NamespaceCloudResourceLimits::from_state(state));
+    let by_namespace = by_namespace(&known);
+    let limits = NamespaceCloudResourceLimits::from_state(state);
     let mut all = LoadBalancerPlanner { observed, api, known, desired: BTreeMap::new(), by_namespace, limits };
-    let (mut writes, mut services, mut served) = (Vec::new(), Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut services = Vec::new();
+    let mut served = Vec::new();
     for (key, current) in state.list("", "services", None).filter(|(_, service)| is_managed(service)) {
         match read_or_warn::<Service>(state, current, &mut writes, cx) {
             Some(service) => services.push((key, current, service)),
@@ -119,7 +122,8 @@ fn belongs_to(listener: &LoadBalancerListener, key: &Key) -> bool {
 impl LoadBalancerPlanner<'_> {
     /// Adds a Service's ports to its desired load balancer, and returns that load balancer's name.
     fn add_service(&mut self, service: &Service) -> Result<String, CloudError> {
-        let (cloud, rules) = (&self.observed.cloud, &self.observed.load_balancer_rules);
+        let cloud = &self.observed.cloud;
+        let rules = &self.observed.load_balancer_rules;
         let namespace = text(&service.metadata.namespace);
         let mut requested =
             annotations::parse_service(rules, service).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;

@@ -69,7 +69,8 @@ pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) ->
 
 /// Returns the desired machine for a master in `zone`.
 pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> DesiredCloudResource {
-    let (machine_type, image) = (spec.masters.machine_type.clone(), spec.masters.image.clone());
+    let machine_type = spec.masters.machine_type.clone();
+    let image = spec.masters.image.clone();
     DesiredCloudResource::Machine(CloudMachineSpec {
         zone: zone.into(),
         machine_type,

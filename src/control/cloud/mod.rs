@@ -124,7 +124,9 @@ impl ObservedCloudState {
     /// Returns the interval at which to list instances. It is shorter while machines are created or terminated, and
     /// shortest just after one has missed heartbeats.
     pub fn list_interval(&self, state: &State) -> Duration {
-        let (soonest, busy, idle) = (Duration::from_secs(2), Duration::from_secs(5), Duration::from_secs(60));
+        let soonest = Duration::from_secs(2);
+        let busy = Duration::from_secs(5);
+        let idle = Duration::from_secs(60);
         let is_busy = journal::all(state, "pool").values().any(|one| {
             one.is_wanted()
                 && (one.shortage_since_ms.is_some()

@@ -155,7 +155,8 @@ pub(super) fn repair_pools(
     }
     // If many nodes are unresponsive, the fault is more likely in the masters or the network.
     let repairs = observed.unresponsive_nodes.len() <= state.list("", "nodes", None).count().div_ceil(3);
-    let (spec, mut writes) = (CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty()), Vec::new());
+    let spec = CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty());
+    let mut writes = Vec::new();
     for (name, mut pool_state) in fleet(state, observed) {
         let listed = BTreeSet::from_iter(
             observed.instances.values().filter(|(one, _)| one.pool == name).map(|(one, _)| &one.id),
@@ -302,8 +303,10 @@ impl NodeScaleUpPlanner<'_> {
     /// Adds machines for unschedulable pods, and returns the intents that record the pods' Events.
     fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
         let Self { state, spec, .. } = *self;
-        let (mut simulation, mut unschedulable_classes, mut events, mut budget) =
-            (None, BTreeSet::new(), Vec::new(), MAX_PENDING_PODS);
+        let mut simulation = None;
+        let mut unschedulable_classes = BTreeSet::new();
+        let mut events = Vec::new();
+        let mut budget = MAX_PENDING_PODS;
         let mut groups = Vec::from_iter(spec.groups.iter().map(|(name, group)| (name.as_str(), group)));
         groups.sort_by_key(|(_, group)| Reverse(group.priority));
         for (key, current) in pending_pods(state) {
@@ -374,7 +377,8 @@ impl NodeScaleUpPlanner<'_> {
                 })
             };
         let takes_spot = (count(&|one| one.spot) + 1) * 100 <= (count(&|_| true) + 1) * group.spot_percent;
-        let (mut zones, mut offers) = (self.spec.zones.clone(), Vec::new());
+        let mut zones = self.spec.zones.clone();
+        let mut offers = Vec::new();
         zones.sort_by_key(|zone| count(&|one| one.zone == *zone));
         for spot in [takes_spot, !takes_spot].into_iter().filter(|spot| !spot || group.spot_percent > 0) {
             for zone in &zones {

@@ -151,7 +151,8 @@ pub(super) fn apply_group(node: &mut Node, (name, group): (&str, &NodeGroupSpec)
     }
     for (key, value) in &group.taints {
         set_taint(node, key, false);
-        let (key, value) = (key.clone(), Some(value.clone()));
+        let key = key.clone();
+        let value = Some(value.clone());
         taints(node).push(Taint { key, value, effect: "NoSchedule".into(), time_added: None });
     }
 }
@@ -164,7 +165,9 @@ pub(super) fn reconcile_routes(
     if cx.settings.network.mode != "cloud" {
         return Vec::new();
     }
-    let (known, mut wanted, mut writes) = (journal::all(state, "route"), BTreeSet::new(), Vec::new());
+    let known = journal::all(state, "route");
+    let mut wanted = BTreeSet::new();
+    let mut writes = Vec::new();
     for (key, current) in state.list("", "nodes", None) {
         let cidr = NodeHeader::new(current).pod_cidr();
         if cidr.is_empty() || instance_id(current).is_empty() {

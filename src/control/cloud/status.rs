@@ -99,10 +99,8 @@ fn machine_summary(
     }
     let fleet = node_groups::fleet(state, observed);
     for (name, group) in &spec.groups {
-        let (ready, size) = (
-            sum_over_group(&fleet, name, |pool_state| pool_state.ready(state)),
-            sum_over_group(&fleet, name, |pool_state| pool_state.pool.size),
-        );
+        let ready = sum_over_group(&fleet, name, |pool_state| pool_state.ready(state));
+        let size = sum_over_group(&fleet, name, |pool_state| pool_state.pool.size);
         let outdated =
             match sum_over_group(
                 &fleet,

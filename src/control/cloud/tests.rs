@@ -75,7 +75,8 @@ impl FakeCloudCluster {
 
     fn launch(&mut self, name: &str, pool: &str, machine: &CloudMachineSpec) {
         self.launched += 1;
-        let (zone, machine_type) = (machine.zone.clone(), machine.machine_type.clone());
+        let zone = machine.zone.clone();
+        let machine_type = machine.machine_type.clone();
         self.instances.push(CloudInstance {
             id: name.into(),
             name: name.into(),
@@ -146,7 +147,8 @@ impl FakeCloudCluster {
     fn run_rounds(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.world.advance(Duration::from_secs(20));
-            let (mut cx, state) = (self.world.cx(), &self.world.state);
+            let mut cx = self.world.cx();
+            let state = &self.world.state;
             self.observed.unresponsive_nodes.retain(|name, _| state.get(&Key::node(name)).is_some());
             self.observed.record_instance_list(
                 state,
@@ -366,7 +368,8 @@ fn masters_are_replaced_one_at_a_time_and_keep_their_zones() {
 
 #[test]
 fn services_share_a_balancer_and_a_typo_changes_nothing() {
-    let (mut cluster, shared) = (FakeCloudCluster::with_nodes(1), json!({"hactl.io/load-balancer-name": "both"}));
+    let mut cluster = FakeCloudCluster::with_nodes(1);
+    let shared = json!({"hactl.io/load-balancer-name": "both"});
     let [web, mail, late] =
         [("web", 80), ("mail", 25), ("late", 80)].map(|(name, port)| cluster.expose(name, port, shared.clone()));
     assert!(cluster.has_event("has tcp-80 for default/web already"));
@@ -453,7 +456,8 @@ fn an_unresponsive_machine_is_not_terminated_while_its_pods_serve() {
 #[test]
 fn a_disk_stays_until_its_node_has_unmounted_it() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
-    let ([_, user], home) = (cluster.create_claim_and_pod("data"), Key::node(&cluster.names()[0]));
+    let [_, user] = cluster.create_claim_and_pod("data");
+    let home = Key::node(&cluster.names()[0]);
     let volume = cluster.world.state.list("", storage::VOLUMES, None).next().unwrap().1.header.uid.clone();
     cluster.world.remove(&user);
     for (in_use, instance) in [(json!([objects::kinds::disk_in_use(&volume)]), home.name.as_str()), (json!([]), "")] {
@@ -473,7 +477,8 @@ fn a_group_grows_for_a_disk_that_no_machine_can_attach() {
 #[test]
 fn a_dead_node_is_not_replaced_from_a_pool_with_stale_user_data() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
-    let (old, pool) = (cluster.names(), cluster.nodes(nodes::POOL));
+    let old = cluster.names();
+    let pool = cluster.nodes(nodes::POOL);
     cluster.update_spec("install.url", "https://example.com/renewed".into());
     cluster.run_rounds(4);
     assert_eq!(cluster.names(), old);
@@ -496,8 +501,9 @@ fn a_service_cannot_take_the_address_of_another_load_balancer() {
 #[test]
 fn turning_on_instance_identity_retires_old_tokens_and_keeps_the_nodes() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
-    let (nodes, pool, masters) =
-        (cluster.names(), cluster.nodes(nodes::POOL).remove(0), cluster.observed.members.clone());
+    let nodes = cluster.names();
+    let pool = cluster.nodes(nodes::POOL).remove(0);
+    let masters = cluster.observed.members.clone();
     let requirements = |cluster: &mut FakeCloudCluster, pool: &str| {
         let mut observed = cluster.observed.clone();
         let instance = CloudInstance { name: "new".into(), pool: pool.into(), ..CloudInstance::default() };

@@ -46,7 +46,8 @@ impl ExtremeValueTestCluster {
         {
             let entry = RaftEntryId { term: 1, index: self.state.applied().index + 1 };
             for event in self.state.apply(entry, command).events {
-                let (key, now) = (&event.key, self.context.now);
+                let key = &event.key;
+                let now = self.context.now;
                 let woken = self.run(format_args!("the write of {key} by {writer}"), |state, _| {
                     if let Some(written) = &event.new {
                         let kind = objects::ServedKindSet::builtin()
@@ -78,7 +79,8 @@ impl ExtremeValueTestCluster {
 
     /// Stores the object even if admission denies it: it may be older than the policy that denies it.
     fn create(&mut self, extreme: &ExtremeValueTestObject) {
-        let (kind, object) = (extreme.kind, &extreme.object);
+        let kind = extreme.kind;
+        let object = &extreme.object;
         let put = self.run(format_args!("the admission of {extreme}"), |state, context| {
             admit(extreme, AdmissionOperation::Create, None, state, context);
             admit(extreme, AdmissionOperation::Update, Some(object), state, context);
@@ -197,7 +199,8 @@ fn extreme_objects_break_no_controller() {
         scene.iter().for_each(|extreme| cluster.create(extreme));
         let pods = scene.iter().filter(|extreme| extreme.kind.plural == "pods");
         pods.for_each(|pod| cluster.inspect(meta::name(&pod.object)));
-        let (mut scheduler, mut autoscaler) = (Scheduler::default(), HpaController::default());
+        let mut scheduler = Scheduler::default();
+        let mut autoscaler = HpaController::default();
         for (round, seconds) in ROUNDS.into_iter().enumerate() {
             cluster.context.now += SignedDuration::from_secs(seconds);
             cluster.autoscale(&mut autoscaler, [100.0, 0.0, 1e18, 1.0][(round + seed as usize) % 4]);

@@ -249,7 +249,8 @@ impl ControllerTestHarness {
         (controller, key): &(usize, Key),
         rejection: Option<WriteAdmissionRejection>,
     ) -> ReconcilePlanAdmissionResult {
-        let (controller, mut cx) = (&ALL[*controller], ReconcileContext { rejection, ..self.cx() });
+        let controller = &ALL[*controller];
+        let mut cx = ReconcileContext { rejection, ..self.cx() };
         let uncached = INDEXED_CONTROLLERS
             .contains(&controller.name)
             .then(|| controller.reconcile_within_budget(&self.state, key, &mut cx.clone()));
@@ -267,7 +268,8 @@ impl ControllerTestHarness {
     /// Reconciles one key and applies the plan, twice if a write is rejected. Returns the number of commands.
     pub fn reconcile(&mut self, item: &(usize, Key)) -> usize {
         self.queue.remove(item);
-        let (mut plan, mut earlier) = (self.plan(item, None), 0);
+        let mut plan = self.plan(item, None);
+        let mut earlier = 0;
         if let Some(rejection) = plan.rejection {
             plan.commands.iter().for_each(|command| drop(self.apply(command)));
             earlier = plan.commands.len();
@@ -422,7 +424,8 @@ impl ControllerTestHarness {
 
     /// Records the restart of a kubelet process, or with `None` its end, and settles.
     pub fn announce_restart(&mut self, node: &str, instance: Option<&str>) {
-        let (key, cx) = (Key::node(node), self.cx());
+        let key = Key::node(node);
+        let cx = self.cx();
         let command = node_health::record_restart(&key, self.state.get(&key).expect("the node exists"), instance, &cx);
         self.write(command.expect("a valid Node").expect("a change"));
         self.settle();

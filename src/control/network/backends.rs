@@ -216,7 +216,8 @@ fn resolve(
 
 /// Returns whether two versions of a pod agree in all the header fields that endpoints use.
 fn is_same_backend(old: &Record, new: &Record) -> bool {
-    let (before, after) = (PodHeader::new(old), PodHeader::new(new));
+    let before = PodHeader::new(old);
+    let after = PodHeader::new(new);
     (before.pod_ip(), before.phase(), before.is_ready()) == (after.pod_ip(), after.phase(), after.is_ready())
         && (old.header.deletion_ms == 0) == (new.header.deletion_ms == 0)
         && old.header.node == new.header.node

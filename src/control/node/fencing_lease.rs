@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn a_pod_moves_after_lease_and_margin_and_a_new_leader_restarts_the_wait() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = FencingLeaseExpiryTracker::default();
         world.report_silence(&[(&node, 6000)]);
         assert_eq!(leases_for_node(&world.state, &node).count(), 0);
         assert!(!has_moved(&mut world, &mut fence, 0));
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn the_wait_restarts_when_a_node_returns_briefly() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = FencingLeaseExpiryTracker::default();
         world.report_silence(&[(&node, 6000)]);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(6));
@@ -300,7 +302,8 @@ mod tests {
 
     #[test]
     fn the_pods_of_a_deleted_node_are_waited_for_too() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = FencingLeaseExpiryTracker::default();
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.remove(&Key::node(node));
         assert!(!has_moved(&mut world, &mut fence, 0));
@@ -310,7 +313,8 @@ mod tests {
     #[test]
     fn an_extended_lease_is_waited_for_even_if_the_node_is_deleted_and_the_leader_changes() {
         for (delete_node, new_leader) in [(false, false), (false, true), (true, false), (true, true)] {
-            let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+            let (mut world, node) = cluster_with_dead_node();
+            let mut fence = FencingLeaseExpiryTracker::default();
             world.announce_restart(&node, Some("instance"));
             world.report_silence(&[(&node, 6000)]);
             assert!(!has_moved(&mut world, &mut fence, 0));
@@ -329,7 +333,8 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = FencingLeaseExpiryTracker::default();
         let cx = world.cx();
         let mut writes = assume_extended(&world.state, &cx).expect("the Nodes decode");
         assert_eq!(writes.len(), 1, "only the node with a fenced pod");
@@ -343,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_fenced_pod_moves_even_though_the_other_pods_of_its_silent_node_respond() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = FencingLeaseExpiryTracker::default();
         world.observe(&node, 6000, Some(true));
         assert!(!has_moved(&mut world, &mut fence, 0));
         assert!(!PodHeader::new(&world.pods()[0].1).is_ready(), "its guard has stopped it");

@@ -49,7 +49,8 @@ macro_rules! conditions {
             }
 
             fn spec(&self) -> StatusConditionFields<'_> {
-                let (reason, message) = (self.reason.as_deref().unwrap_or(""), self.message.as_deref().unwrap_or(""));
+                let reason = self.reason.as_deref().unwrap_or("");
+                let message = self.message.as_deref().unwrap_or("");
                 StatusConditionFields { kind: &self.type_, status: &self.status, reason, message }
             }
 

@@ -116,7 +116,8 @@ fn build(
     let base: String = meta::name(object).chars().take(200).collect();
     // kubectl sorts the Events of one second by name. The leading 0 puts `Scheduled` before the kubelet's Events, which
     // are named by time.
-    let (all, message) = (json::fnv32(identity.as_bytes()) >> 4, json::fnv32(spec.message.as_bytes()));
+    let all = json::fnv32(identity.as_bytes()) >> 4;
+    let message = json::fnv32(spec.message.as_bytes());
     let name = format!("{base}.0{all:07x}{message:08x}");
     let key = record::key(&builtin::EVENT, namespace, &name);
     if let Some(current) = state.get(&key) {

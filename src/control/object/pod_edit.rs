@@ -67,7 +67,8 @@ mod tests {
             conditions::set_on_pod(&mut json, &ready, Timestamp::UNIX_EPOCH);
         }
         let pod = Pod::from_json(&json).expect("a pod");
-        let (spec, status) = (pod.spec.expect("a spec"), pod.status.expect("a status"));
+        let spec = pod.spec.expect("a spec");
+        let status = pod.status.expect("a status");
         assert_eq!((spec.node_name.as_deref(), status.nominated_node_name.as_deref()), (Some("a"), Some("b")));
         assert_eq!((status.phase.as_deref(), pod.metadata.deletion_grace_period_seconds), (Some("Failed"), Some(0)));
         assert!(conditions::is_true(&status.conditions, "Ready"));

@@ -31,7 +31,8 @@ use crate::object::{encryption, quarantine};
 /// # Errors
 /// Fails if the object has no name, is namespaced but has no namespace, or is nested too deeply.
 pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
-    let (name, namespace) = (meta::name(object), meta::namespace(object));
+    let name = meta::name(object);
+    let namespace = meta::namespace(object);
     if name.is_empty() {
         return Err(FieldError::new("metadata.name", FieldErrorType::Required, "name or generateName is required"));
     }

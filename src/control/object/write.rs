@@ -313,7 +313,8 @@ pub fn put_internal(put: PutObjectOp) -> PreAdmissionWriteBatch {
 /// `current` is the stored record with its parsed object, if there is one.
 pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<PreAdmissionWriteBatch> {
     let key = record::key(kind, meta::namespace(&object), meta::name(&object));
-    let (encoded, (current, old)) = (admission::encode(kind, &object), current.unzip());
+    let encoded = admission::encode(kind, &object);
+    let (current, old) = current.unzip();
     let subresource = if kind.status && old.is_some() { "status" } else { "" };
     put_if_changed(&key, current, encoded, ObjectWriteCategory::NodeReport { subresource, excerpt: object, old })
 }

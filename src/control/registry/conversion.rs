@@ -165,9 +165,11 @@ fn review_uid(objects: &str) -> String {
 /// Checks a ConversionReview and takes its `convertedObjects`. For `v1beta1`, Kubernetes checks neither kind nor UID.
 fn converted_objects(mut review: Value, version: &str, uid: &str) -> Result<Vec<Value>, ConversionWebhookFailure> {
     let text = |path: &[&str]| meta::text(&review, path);
-    let (api_version, kind) = (text(&["apiVersion"]), text(&["kind"]));
+    let api_version = text(&["apiVersion"]);
+    let kind = text(&["kind"]);
     let expected = format!("{}/v1", objects::crd::GROUP);
-    let (status, message) = (text(&["response", "result", "status"]), text(&["response", "result", "message"]));
+    let status = text(&["response", "result", "status"]);
+    let message = text(&["response", "result", "message"]);
     let reason = if version == "v1" && (api_version != expected || kind != "ConversionReview") {
         format!("expected webhook response of {expected}, Kind=ConversionReview, got {api_version}, Kind={kind}")
     } else if !review["response"].is_object() {
@@ -195,7 +197,8 @@ fn accept_converted(
     mut converted: Value,
     target: &Kind,
 ) -> Result<Value, ConversionWebhookFailure> {
-    let (expected, received) = (target.api_version(), meta::text(&converted, &["apiVersion"]));
+    let expected = target.api_version();
+    let received = meta::text(&converted, &["apiVersion"]);
     if received != expected {
         let reason = format!("invalid groupVersion (expected {expected}, received {received})");
         return Err(ConversionWebhookFailure::InvalidObject(index, reason));
@@ -207,7 +210,8 @@ fn accept_converted(
         ("UID", &["metadata", "uid"]),
     ];
     for (field, path) in identity {
-        let (expected, received) = (meta::text(original, path), meta::text(&converted, path));
+        let expected = meta::text(original, path);
+        let received = meta::text(&converted, path);
         if received != expected {
             let reason = format!("must have the same {field}: {expected} != {received}");
             return Err(ConversionWebhookFailure::InvalidObject(index, reason));
@@ -229,7 +233,8 @@ fn accept_converted(
 
 /// Validates the `labels` or the `annotations` of a converted object.
 fn validate_metadata_map(object: &Value, field: &str) -> Vec<FieldError> {
-    let (root, mut errors) = (JsonFieldPathAndValue::root(object), FieldErrors::default());
+    let root = JsonFieldPathAndValue::root(object);
+    let mut errors = FieldErrors::default();
     let map = root.fields(&["metadata", field]);
     if map.is_set() && !map.value.as_object().is_some_and(|map| map.values().all(Value::is_string)) {
         errors.push(map.invalid("must be a map of strings"));

@@ -61,7 +61,8 @@ pub fn update(definition: &mut Value, old: Option<&Value>, state: &State, now: T
 
 /// Copies each free name of the spec to `accepted`. Returns the reason and the message of a conflict, if there is one.
 fn accept_names(definition: &Value, accepted: &mut Value, state: &State) -> Option<(&'static str, String)> {
-    let (group, key) = (meta::text(definition, &["spec", "group"]), definition_key(meta::name(definition)));
+    let group = meta::text(definition, &["spec", "group"]);
+    let key = definition_key(meta::name(definition));
     let requested = &definition["spec"]["names"];
     let mut conflict = None;
     for (field, reason, allocation) in NAME_FIELDS {

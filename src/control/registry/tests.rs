@@ -47,7 +47,8 @@ fn the_registry_follows_the_state_and_reuses_what_is_unchanged() {
 
     world.edit(&widgets, |definition| definition["spec"]["names"]["shortNames"] = json!(["w"]));
     world.settle();
-    let (old, new) = (resource(&first), resource(&kinds(&world)));
+    let old = resource(&first);
+    let new = resource(&kinds(&world));
     assert_eq!(new.storage().short_names, ["w"]);
     assert_eq!((old.fingerprint == new.fingerprint, old.schema_hash("v1")), (false, new.schema_hash("v1")));
 }

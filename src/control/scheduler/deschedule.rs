@@ -30,8 +30,9 @@ impl Scheduler {
             nodes.iter().enumerate().cycle().skip(cx.next_random() as usize % nodes.len().max(1)).take(nodes.len());
         let opted_in = rotated
             .flat_map(|(at, node)| node.pods.iter().filter(|pod| pod.deschedule).map(move |pod| (at, pod.clone())));
-        let (opted_in, mut is_stable, mut writes) =
-            (Vec::from_iter(opted_in.take(MAX_PODS_EXAMINED)), BTreeMap::new(), Vec::new());
+        let opted_in = Vec::from_iter(opted_in.take(MAX_PODS_EXAMINED));
+        let mut is_stable = BTreeMap::new();
+        let mut writes = Vec::new();
         let mut cost = 0;
         for (node, pod) in opted_in {
             let key = pod.key();
@@ -99,7 +100,8 @@ impl Scheduler {
     /// that changes constantly.
     fn find_better_node(&mut self, pod: &PodBeingScheduled<'_>, node: usize) -> Option<usize> {
         let mut fits = self.find_feasible_nodes(pod);
-        let (cluster, here) = (&self.cache, (node, NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[node])));
+        let cluster = &self.cache;
+        let here = (node, NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[node]));
         match filters::all_failures(pod, cluster, node).next() {
             // The user who cordoned the node decides when to drain it.
             Some(filters::SchedulerFilterFailure::Cordoned) => return None,

@@ -29,7 +29,8 @@ impl Scheduler {
     }
 
     fn place_replicas(&mut self, state: &State, replicas: &[(&Key, &Record)]) -> Option<Vec<String>> {
-        let (&(key, current), mut nodes) = (replicas.first()?, Vec::new());
+        let &(key, current) = replicas.first()?;
+        let mut nodes = Vec::new();
         self.cache.limit_assumed(MAX_ASSUMED_PODS);
         let mut pod = match PodBeingScheduled::from_record(state, &mut self.cache, key, current) {
             Ok(pod) => pod,

@@ -45,7 +45,8 @@ pub struct SchedulerFilterExplanation {
 /// Explains a pod's scheduling state and checks the pod against every node. The cost is proportional to the number of
 /// pods in the cluster.
 pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanation {
-    let (header, mut nodes) = (PodHeader::new(current), BTreeMap::new());
+    let header = PodHeader::new(current);
+    let mut nodes = BTreeMap::new();
     let summary = if !current.header.node.is_empty() {
         format!("It is on node {}; `hactl describe` shows its status.", current.header.node)
     } else if header.has_scheduling_gates() {
@@ -114,7 +115,8 @@ impl UnschedulableSummary {
             .filter(|at| cluster.nodes[**at].exists);
         let nodes = named.map_or_else(|| Vec::from_iter(cluster.existing()), |at| vec![*at]);
         let has_lower_priorities = cluster.priorities.range(..pod.info.priority).next().is_some();
-        let (mut of_filters, mut of_preemption) = (BTreeMap::new(), BTreeMap::new());
+        let mut of_filters = BTreeMap::new();
+        let mut of_preemption = BTreeMap::new();
         let count = |counts: &mut BTreeMap<String, usize>, reason: &str| {
             *counts.entry(reason.to_owned()).or_default() += 1;
         };
@@ -293,7 +295,8 @@ fn describe_shortages(pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> String {
 }
 
 fn describe_unmet_selectors(spec: &PodSpec, node: &NodeInfo) -> String {
-    let (name, labels) = (node.name.as_str(), &node.properties.labels);
+    let name = node.name.as_str();
+    let labels = &node.properties.labels;
     let pairs = spec.node_selector.iter().flatten().filter(|(key, value)| labels.get(key) != Some(value.as_str()));
     let mut unmet = Vec::from_iter(pairs.map(|(key, value)| format!("{key}={value}")));
     let required = placement::required_nodes(spec);

@@ -120,7 +120,9 @@ pub fn insufficient_resources<'a>(
         requested,
         free: allocatable.saturating_sub(used),
     };
-    let (requested, allocatable, used) = (request.resources, properties.allocatable, totals.resources);
+    let requested = request.resources;
+    let allocatable = properties.allocatable;
+    let used = totals.resources;
     let standard = [
         compare("pods", 1, properties.pods, totals.pods),
         compare("cpu", requested.cpu_millis, allocatable.cpu_millis, used.cpu_millis),

@@ -228,7 +228,9 @@ impl Scheduler {
             }
         }
 
-        let (mut pass, mut placements, mut to_retry) = (SchedulerBatchState::default(), Vec::new(), Vec::new());
+        let mut pass = SchedulerBatchState::default();
+        let mut placements = Vec::new();
+        let mut to_retry = Vec::new();
         let mut bytes = 0;
         self.cache.cost = 0;
         self.queue.active.begin_pass();
@@ -287,7 +289,8 @@ impl Scheduler {
             .revision
             .filter(|revision| *revision <= state.revision() && self.deleted_nodes <= self.cache.nodes.len() / 2);
         if let Some(Ok(events)) = known.map(|revision| state.events_after(revision)) {
-            let (mut changes, mut concerns_all) = (PodPlacementChanges::default(), false);
+            let mut changes = PodPlacementChanges::default();
+            let mut concerns_all = false;
             for event in events.filter(|event| is_relevant(event)) {
                 concerns_all |= self.handle_event(state, event, &mut changes);
             }
@@ -319,7 +322,8 @@ impl Scheduler {
             return;
         }
 
-        let (mut cost, mut preemptions) = (0, PreemptionState::default());
+        let mut cost = 0;
+        let mut preemptions = PreemptionState::default();
         for (equivalence_class, key) in self.queue.unschedulable_classes() {
             // The rest are tried from the queue, which is fair between namespaces.
             if cost >= MAX_PASS_COST {
@@ -334,7 +338,8 @@ impl Scheduler {
             let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, &key, current) else { continue };
             cost += std::mem::take(&mut self.cache.cost);
 
-            let (preempts, cluster) = (self.may_preempt(&pod), &mut self.cache);
+            let preempts = self.may_preempt(&pod);
+            let cluster = &mut self.cache;
             let fits = |&node: &usize| {
                 filters::check_node(&pod.spec, &cluster.nodes[node]).is_none()
                     && (filters::check_against_pods(&pod, cluster, node).is_none()
@@ -431,7 +436,8 @@ impl Scheduler {
         (pod, object): (Arc<PodInfo>, &Value),
         (node, writes): (usize, PreAdmissionWriteBatch),
     ) -> (PodSchedulingOutcome, bool) {
-        let (key, is_parked) = (&queued.key, writes.is_empty());
+        let key = &queued.key;
+        let is_parked = writes.is_empty();
         if is_parked {
             let equivalence_class = pod::equivalence_class(&pod, object);
             self.queue.add_unschedulable(queued.clone(), &equivalence_class, Arc::default());
@@ -684,7 +690,8 @@ fn preempt(
     preemptor: &Record,
     cx: &mut ReconcileContext,
 ) -> Option<PreAdmissionWriteBatch> {
-    let (current, scheduler) = (state.get(victim)?, PodHeader::new(preemptor).scheduler_name());
+    let current = state.get(victim)?;
+    let scheduler = PodHeader::new(preemptor).scheduler_name();
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
     let condition = eviction::disruption_target("PreemptionByScheduler", &message);
     let mark = |pod: &mut Value| conditions::set_observed_on_pod(pod, &condition, current.header.generation, cx.now);

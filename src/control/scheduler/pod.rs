@@ -239,7 +239,8 @@ impl<'a> PodBeingScheduled<'a> {
     }
 
     fn read_affinity(&mut self, state: &State, cluster: &mut SchedulerCache) {
-        let (incoming, inter_pod) = (&self.info, &mut self.inter_pod);
+        let incoming = &self.info;
+        let inter_pod = &mut self.inter_pod;
         let weight_of = |term: &AffinityTerm| term.weight.unwrap_or(1) * if term.is_anti_affinity { -1 } else { 1 };
         let terms = cluster.affinity_terms(state, incoming);
         for term in terms.iter() {
@@ -308,7 +309,8 @@ impl<'a> PodBeingScheduled<'a> {
         };
         let self_match = i64::from(pods.matches(&self.info));
         let node_set_key = format!("{topologies:?} {by_affinity} {by_taints} {}", self.node_constraints_key);
-        let (counted, topology) = (TopologyPodCountSelector::SelectedActive(pods), &constraint.topology_key);
+        let counted = TopologyPodCountSelector::SelectedActive(pods);
+        let topology = &constraint.topology_key;
         SpreadConstraint {
             counts_index: cluster.topology_counts_index(state, counted, topology, &node_set_key, is_eligible),
             max_skew: constraint.max_skew.into(),

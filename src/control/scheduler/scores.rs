@@ -96,7 +96,8 @@ pub fn profile(pod: &Record) -> Option<&'static SchedulerProfile> {
 
 /// Returns the feasible node with the highest total score, or the first of several with the same score.
 pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<FeasibleNode> {
-    let (mut totals, mut scores) = (vec![0; fits.len()], Vec::with_capacity(fits.len()));
+    let mut totals = vec![0; fits.len()];
+    let mut scores = Vec::with_capacity(fits.len());
     for (weight, scale, score) in PREFERENCE_SCORES.iter().chain(pod.profile.scores) {
         scores.clear();
         scores.extend(fits.iter().map(|fit| score(pod, cluster, *fit)));
@@ -116,8 +117,10 @@ pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[Feasi
 
 /// Scores a node by the percentage of its CPU and memory that would remain free.
 fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let (node, requested) = (&cluster.nodes[node], pod.info.request.non_zero());
-    let (allocatable, used) = (node.properties.allocatable, node.requested.non_zero);
+    let node = &cluster.nodes[node];
+    let requested = pod.info.request.non_zero();
+    let allocatable = node.properties.allocatable;
+    let used = node.requested.non_zero;
     let free_percent = |total: i64, used: i64, requested: i64| (total - used - requested).max(0) * 100 / total.max(1);
     let cpu = free_percent(allocatable.cpu_millis, used.cpu_millis, requested.cpu_millis);
     let memory = free_percent(allocatable.memory_bytes, used.memory_bytes, requested.memory_bytes);
@@ -153,7 +156,8 @@ pub fn inter_pod_affinity(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache,
 }
 
 fn image_locality(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let ((least, most), there) = (IMAGE_LOCALITY_BYTES, &cluster.nodes[node].images);
+    let (least, most) = IMAGE_LOCALITY_BYTES;
+    let there = &cluster.nodes[node].images;
     let bytes = pod.images.iter().filter_map(|image| there.get(image)).fold(0, |sum, bytes| most.min(sum + bytes));
     (bytes - least).max(0) * 100 / (most - least)
 }

@@ -103,7 +103,8 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
         let Some(node) = self.scheduler.cache.by_name.get(name).map(|at| &self.scheduler.cache.nodes[*at]) else {
             return 0;
         };
-        let (used, allocatable) = (node.requested.resources, node.properties.allocatable);
+        let used = node.requested.resources;
+        let allocatable = node.properties.allocatable;
         let percent = |used: i64, allocatable: i64| used.saturating_mul(100) / allocatable.max(1);
         percent(used.cpu_millis, allocatable.cpu_millis).max(percent(used.memory_bytes, allocatable.memory_bytes))
     }
@@ -111,7 +112,8 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
     /// Tries to move the given pods to other nodes and remove the named node. Returns false and changes nothing unless
     /// all pods fit.
     pub fn try_remove_node(&mut self, name: &str, pods: Vec<(&Key, &Record)>) -> bool {
-        let (source, receiving_nodes) = (self.scheduler.cache.node_index(name), self.receiving_nodes.clone());
+        let source = self.scheduler.cache.node_index(name);
+        let receiving_nodes = self.receiving_nodes.clone();
         if receiving_nodes.contains(&source) {
             return false;
         }

@@ -146,7 +146,8 @@ fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
 
 #[test]
 fn a_removed_pod_reactivates_only_pods_that_fit_on_its_node() {
-    let (mut world, mut scheduler) = (ControllerTestHarness::with_nodes(1), Scheduler::default());
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let mut scheduler = Scheduler::default();
     for (name, cpu) in [("a", "4"), ("b", "3"), ("huge", "9")] {
         world.create("", "pods", pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
     }
@@ -285,7 +286,8 @@ fn attempts(world: &mut ControllerTestHarness, scheduler: &mut Scheduler) -> Vec
 
 #[test]
 fn a_waiting_pod_is_tried_again_only_for_pods_that_concern_it() {
-    let (mut world, mut scheduler) = (zoned("aa", 9), Scheduler::default());
+    let mut world = zoned("aa", 9);
+    let mut scheduler = Scheduler::default();
     let on_node = |name: &str, spec: Value| pod(name, with(spec, "nodeName", "n0".into()));
     let guard = world.create("", "pods", on_node("guard", apart("repelled", ZONE)));
     for (name, spec) in [("follower", near("db", ZONE)), ("repelled", json!({})), ("spread", spread("web", "rack"))] {
@@ -309,7 +311,9 @@ fn a_waiting_pod_is_tried_again_only_for_pods_that_concern_it() {
 
 #[test]
 fn a_node_is_decoded_only_when_a_part_that_the_scheduler_reads_changes() {
-    let (mut world, mut scheduler, key) = (zoned("a", 9), Scheduler::default(), Key::node("n0"));
+    let mut world = zoned("a", 9);
+    let mut scheduler = Scheduler::default();
+    let key = Key::node("n0");
     scheduler.sync_cache(&world.state);
     for (path, value, decodes) in [
         ("metadata.annotations", json!({"note": "1"}), 1),
@@ -321,7 +325,8 @@ fn a_node_is_decoded_only_when_a_part_that_the_scheduler_reads_changes() {
     ] {
         world.put(&with(world.object(&key), path, value), &key);
         scheduler.sync_cache(&world.state);
-        let (cached, rebuilt) = (&scheduler.cache.nodes[0], &SchedulerCache::from_state(&world.state).nodes[0]);
+        let cached = &scheduler.cache.nodes[0];
+        let rebuilt = &SchedulerCache::from_state(&world.state).nodes[0];
         assert_eq!(
             (cached.decodes, &cached.properties, &cached.images),
             (decodes, &rebuilt.properties, &rebuilt.images),
@@ -332,7 +337,8 @@ fn a_node_is_decoded_only_when_a_part_that_the_scheduler_reads_changes() {
 
 #[test]
 fn status_updates_and_pending_pods_of_other_schedulers_need_no_pass() {
-    let (mut world, mut scheduler) = (zoned("a", 9), Scheduler::default());
+    let mut world = zoned("a", 9);
+    let mut scheduler = Scheduler::default();
     let bound = world.create("", "pods", pod("bound", json!({"nodeName": "n0"})));
     scheduler.sync_cache(&world.state);
     let position = world.state.revision();
@@ -528,7 +534,8 @@ fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
     for (key, _) in world.pods() {
         world.put(&with(world.object(&key), "spec.hostname", "x".repeat(1 << 20).into()), &key);
     }
-    let (mut scheduler, mut cx) = (Scheduler::default(), world.cx());
+    let mut scheduler = Scheduler::default();
+    let mut cx = world.cx();
     assert_eq!((scheduler.schedule(&world.state, &mut cx).len(), scheduler.has_backlog()), (8, true));
     assert_eq!((scheduler.schedule(&world.state, &mut cx).len(), scheduler.has_backlog()), (2, false));
 }
@@ -551,7 +558,8 @@ fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
     let resources = node::CpuAndMemoryAmounts { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
     let request = node::PodResourceRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
     let properties = Arc::new(node::PodSchedulingProperties { request, ..Default::default() });
-    let (pod, mut load) = (PodInfo { properties, ..PodInfo::default() }, node::NodeResourceRequestTotals::default());
+    let pod = PodInfo { properties, ..PodInfo::default() };
+    let mut load = node::NodeResourceRequestTotals::default();
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));
         assert!(

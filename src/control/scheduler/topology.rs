@@ -71,7 +71,8 @@ pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[Affin
     let [affinity, anti_affinity] = serde_json::from_str::<[Value; 2]>(affinity).unwrap_or_default();
     let both = json!({"podAffinity": affinity, "podAntiAffinity": anti_affinity});
     let both = Affinity::from_json(&both).unwrap_or_default();
-    let (affinity, anti) = (both.pod_affinity.unwrap_or_default(), both.pod_anti_affinity.unwrap_or_default());
+    let affinity = both.pod_affinity.unwrap_or_default();
+    let anti = both.pod_anti_affinity.unwrap_or_default();
     let required = [
         affinity.required_during_scheduling_ignored_during_execution,
         anti.required_during_scheduling_ignored_during_execution,
@@ -155,7 +156,8 @@ pub struct TopologyDomainPodCounts {
 impl TopologyDomainPodCounts {
     /// Creates pod counts that are zero in every domain.
     pub fn new(counted: TopologyPodCountSelector, topology: &str, domains: Arc<TopologyDomains>) -> Self {
-        let (counts, levels) = (vec![0; domains.count], [(0, domains.count as i64)].into());
+        let counts = vec![0; domains.count];
+        let levels = [(0, domains.count as i64)].into();
         Self { counted, topology: topology.into(), domains, counts, levels }
     }
 

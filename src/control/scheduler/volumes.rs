@@ -61,8 +61,9 @@ impl TopologySegments {
     fn with_room_for(state: &State, claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Self> {
         let driver = state.get(&csi::key(csi::DRIVERS, &class.provisioner));
         driver.filter(|driver| CsiDriverHeader::new(driver).reports_capacity())?;
-        let (name, bytes, mut segments) =
-            (text(&class.metadata.name), storage::requested_bytes(claim), Self::default());
+        let name = text(&class.metadata.name);
+        let bytes = storage::requested_bytes(claim);
+        let mut segments = Self::default();
         for (_, capacity) in state.list(csi::CAPACITIES.0, csi::CAPACITIES.1, None) {
             if !StorageCapacityHeader::new(capacity).fits(name, bytes) {
                 continue;
@@ -211,8 +212,10 @@ pub fn choose<'a>(
     cluster: &SchedulerCache,
     node: usize,
 ) -> Result<Vec<Option<&'a CandidatePersistentVolume<'a>>>, (&'a str, VolumeNodeConflict)> {
-    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&CandidatePersistentVolume<'_>>>::new());
-    let (labels, mut by_driver) = (&node.properties.labels, BTreeMap::<&str, Vec<&SchedulerVolumeClaim<'_>>>::new());
+    let node = &cluster.nodes[node];
+    let mut chosen = Vec::<Option<&CandidatePersistentVolume<'_>>>::new();
+    let labels = &node.properties.labels;
+    let mut by_driver = BTreeMap::<&str, Vec<&SchedulerVolumeClaim<'_>>>::new();
     for claim in claims {
         let sharing = VolumeClaimSharingMode::from_claim(&claim.object);
         if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {

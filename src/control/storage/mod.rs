@@ -98,7 +98,8 @@ pub(crate) fn check_ephemeral_owner(pod: &Value, key: &Key, claim: &Record) -> R
     if query::controller_of(claim) == Some(meta::uid(pod)) {
         return Ok(());
     }
-    let (namespace, claim) = (key.namespace.clone(), key.name.clone());
+    let namespace = key.namespace.clone();
+    let claim = key.name.clone();
     Err(ForeignEphemeralClaim { namespace, claim, pod: meta::name(pod).to_owned() })
 }
 
@@ -329,7 +330,8 @@ pub(crate) fn candidate_volumes<'a>(
     key: &Key,
     claim: &PersistentVolumeClaim,
 ) -> Vec<CandidatePersistentVolume<'a>> {
-    let (named, class) = (named_volume(claim), class_name(claim));
+    let named = named_volume(claim);
+    let class = class_name(claim);
     let all = named.is_empty().then(|| state.list("", VOLUMES, None)).into_iter().flatten();
     let only = state.get(&volume_key(named)).and_then(|volume| Some((state.by_uid(&volume.header.uid)?, volume)));
     let mut matching = Vec::new();
@@ -407,7 +409,8 @@ pub(crate) fn provisioning_class(
     state: &State,
     claim: &PersistentVolumeClaim,
 ) -> Result<StorageClass, VolumeNotProvisionableReason> {
-    let (class, spec) = (class_of(state, class_name(claim))?, claim.spec.as_ref());
+    let class = class_of(state, class_name(claim))?;
+    let spec = claim.spec.as_ref();
     let has_parameters = class.parameters.as_ref().is_some_and(|parameters| !parameters.is_empty());
     match class.provisioner.as_str() {
         _ if !named_volume(claim).is_empty() => Err(VolumeNotProvisionableReason::NamesVolume),

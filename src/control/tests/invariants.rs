@@ -160,8 +160,8 @@ fn each_state_invariant_detects_its_violation() {
 
 #[test]
 fn each_quiescent_invariant_detects_its_violation() {
-    let (mine, gone) =
-        (|| owned_by("set"), json!({"deletionTimestamp": "2026-01-02T03:04:05Z", "finalizers": ["a/b"]}));
+    let mine = || owned_by("set");
+    let gone = json!({"deletionTimestamp": "2026-01-02T03:04:05Z", "finalizers": ["a/b"]});
     let both = |mut one: Value, other: &Value| {
         one.as_object_mut().expect("an object").extend(other.as_object().expect("an object").clone());
         one

@@ -14,7 +14,9 @@ mod counting;
 const MAX_RATIO: f64 = 2.5;
 /// Returns a running pod of a Deployment, with the fields that the scheduler and kubelet set.
 fn pod(i: usize) -> Value {
-    let (app, node, uid) = (format!("app-{}", i / 10), format!("node-{}", i % 100), objects::meta::uuid(i as u64, 7));
+    let app = format!("app-{}", i / 10);
+    let node = format!("node-{}", i % 100);
+    let uid = objects::meta::uuid(i as u64, 7);
     let condition = |kind: &str| json!({"type": kind, "status": "True", "lastTransitionTime": "2026-01-02T03:04:05Z"});
     let conditions = ["Initialized", "Ready", "ContainersReady", "PodScheduled"].map(condition);
     json!({

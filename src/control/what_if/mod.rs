@@ -306,7 +306,8 @@ fn describe_eviction_rate(
     settings: &ControllerAndAdmissionConfig,
 ) -> Option<String> {
     let nodes = failed.iter().filter(|node| state.on_node(node).next().is_some()).count();
-    let (limit, window_seconds) = (settings.eviction_nodes, RATE_WINDOW_MS as usize / 1000);
+    let limit = settings.eviction_nodes;
+    let window_seconds = RATE_WINDOW_MS as usize / 1000;
     let delay_seconds = nodes.saturating_sub(1).checked_div(limit)? * window_seconds;
     (delay_seconds > 0).then(|| {
         format!(

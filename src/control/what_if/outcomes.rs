@@ -110,7 +110,8 @@ pub struct OutcomeClassifier<'a> {
 impl<'a> OutcomeClassifier<'a> {
     /// Creates a classifier for the failure of these nodes.
     pub fn new(state: &'a State, failed: &'a BTreeSet<&'a str>, has_quorum: bool) -> Self {
-        let (workloads, accessible) = (BTreeMap::new(), BTreeMap::new());
+        let workloads = BTreeMap::new();
+        let accessible = BTreeMap::new();
         Self { state, failed, has_quorum, are_evictions_halted: false, workloads, accessible }
     }
 
@@ -121,7 +122,8 @@ impl<'a> OutcomeClassifier<'a> {
 
     /// Returns the prediction for a pod.
     pub fn predict(&mut self, pod: &AffectedPod<'a>) -> PodPrediction {
-        let (mut to, mut after) = (None, None);
+        let mut to = None;
+        let mut after = None;
         let verdict = match &pod.replacement {
             ReplacementProgress::Bound { .. } if self.stays_attached(pod.key, pod.record) => Some(STILL_ATTACHED),
             ReplacementProgress::Bound { node, after_seconds } if !self.failed.contains(node.as_str()) => {
@@ -152,7 +154,8 @@ impl<'a> OutcomeClassifier<'a> {
     }
 
     fn workload(&mut self, pod: &'a Record) -> &WorkloadProperties {
-        let (state, failed) = (self.state, self.failed);
+        let state = self.state;
+        let failed = self.failed;
         let uid = query::controller_of(pod).unwrap_or(&pod.header.uid);
         self.workloads.entry(uid).or_insert_with(|| WorkloadProperties::read(state, failed, pod))
     }
@@ -162,7 +165,8 @@ impl<'a> OutcomeClassifier<'a> {
         use PodOutcome::{DoesNotFit, Lost, NoQuorum, NodeBound, PinnedByVolume, WaitsForNode};
         let &WorkloadProperties { kind, tolerates_failure, awaits_termination, names_failed_node, .. } =
             self.workload(pod);
-        let (state, header) = (self.state, PodHeader::new(pod));
+        let state = self.state;
+        let header = PodHeader::new(pod);
         Some(if header.is_mirror() {
             (NodeBound, "A static pod runs only on its own node.")
         } else if kind == ControllerKind::DaemonSet {
@@ -198,11 +202,13 @@ impl<'a> OutcomeClassifier<'a> {
 
     /// Returns whether no surviving node can access one of the pod's volumes, as with a disk in a failed zone.
     fn has_inaccessible_volume(&mut self, key: &Key, pod: &Record) -> bool {
-        let (state, failed) = (self.state, self.failed);
+        let state = self.state;
+        let failed = self.failed;
         inherited_volumes(state, key, pod).into_iter().any(|(_, volume)| {
             // A damaged volume is reported by the scheduler.
             let Ok(decoded) = record::decode::<PersistentVolume>(volume) else { return false };
-            let (selector, zones) = (storage::required_nodes(&decoded), &volume.header.labels);
+            let selector = storage::required_nodes(&decoded);
+            let zones = &volume.header.labels;
             let is_accessible = || {
                 state.list("", "nodes", None).any(|(key, node)| {
                     !failed.contains(key.name.as_str())

@@ -77,7 +77,8 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
     for recovers in [false, true] {
         for (&(namespace, name), tally) in &tallies {
             if tally.lost > 0 && !tally.has_survivor && tally.has_replacement == recovers {
-                let (namespace, name) = (namespace.to_owned(), name.to_owned());
+                let namespace = namespace.to_owned();
+                let name = name.to_owned();
                 services.push(ServicePrediction { namespace, name, endpoints: tally.lost, recovers });
             }
         }

@@ -107,7 +107,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         affected: &'b mut Vec<AffectedPod<'a>>,
         settings: &ControllerAndAdmissionConfig,
     ) -> Self {
-        let (mut simulated_nodes, mut tracked) = (BTreeSet::new(), BTreeMap::new());
+        let mut simulated_nodes = BTreeSet::new();
+        let mut tracked = BTreeMap::new();
         for (at, pod) in affected.iter_mut().enumerate() {
             let record: &'a Record = pod.record;
             let is_full = at >= MAX_SIMULATED_PODS || simulated_nodes.len() >= MAX_SIMULATED_NODES;
@@ -156,11 +157,13 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         let fenced = self.affected.iter().filter(|pod| {
             pod.replacement != ReplacementProgress::NotSimulated && fencing_lease::duration(pod.record).is_some()
         });
-        let (fenced, mut tracker) = (Vec::from_iter(fenced.map(|pod| pod.key)), FencingLeaseExpiryTracker::default());
+        let fenced = Vec::from_iter(fenced.map(|pod| pod.key));
+        let mut tracker = FencingLeaseExpiryTracker::default();
         loop {
             self.settle();
             if !fenced.is_empty() {
-                let (now, mut cx) = (Duration::from_millis(self.elapsed_ms.unsigned_abs()), self.context());
+                let now = Duration::from_millis(self.elapsed_ms.unsigned_abs());
+                let mut cx = self.context();
                 self.work += fenced.len() as u64;
                 for intent in tracker.reconcile(&self.state, now, &mut cx) {
                     self.write(intent, &cx, false);
@@ -248,7 +251,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     }
 
     fn reconcile(&mut self, item: WorkItem) {
-        let (index, key) = (item.0, &item.1);
+        let index = item.0;
+        let key = &item.1;
         let is_skipped = match index {
             // It would go on to release the nodes that are not simulated.
             EVICTION_LIMITER => {
@@ -261,10 +265,12 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         if is_skipped {
             return;
         }
-        let (controller, revision) = (&CONTROLLERS[index], self.state.revision());
+        let controller = &CONTROLLERS[index];
+        let revision = self.state.revision();
         let dependents = self.state.get(key).map_or(0, |owner| self.state.owned_by(&owner.header.uid).count());
         self.work += BASE_WORK + 4 * dependents as u64;
-        let (mut rejection, mut delay_ms) = (None, None);
+        let mut rejection = None;
+        let mut delay_ms = None;
         // As on the leader, a rejection is handed to a second reconciliation.
         for _ in 0..2 {
             let mut cx = ReconcileContext { rejection: rejection.take(), ..self.context() };
@@ -295,7 +301,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     /// Runs one scheduling pass, and returns whether another is due.
     fn schedule(&mut self) -> bool {
-        let (mut cx, revision) = (self.context(), self.state.revision());
+        let mut cx = self.context();
+        let revision = self.state.revision();
         for outcome in self.scheduler.schedule(&self.state, &mut cx) {
             self.work += BASE_WORK;
             let progress = match outcome.decision {
@@ -371,7 +378,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     }
 
     fn observe_pod(&mut self, event: &ObjectChangeEvent, is_from_scheduler: bool) {
-        let (old, new) = (event.old.as_deref(), event.new.as_deref());
+        let old = event.old.as_deref();
+        let new = event.new.as_deref();
         let Some(new) = new.filter(|pod| PodHeader::new(pod).is_active()) else {
             if let Some(old) = old.filter(|pod| PodHeader::new(pod).is_active()) {
                 self.kubelet_queue.insert(event.key.clone());

@@ -61,7 +61,8 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
     }
     let bound = |world: &ControllerTestHarness| world.pods().into_iter().filter(|(_, pod)| !pod.header.node.is_empty());
     let mut seen = BTreeSet::from_iter(bound(world).map(|(_, pod)| pod.header.uid.clone()));
-    let (mut actual, mut fencing) = (Vec::new(), FencingLeaseExpiryTracker::default());
+    let mut actual = Vec::new();
+    let mut fencing = FencingLeaseExpiryTracker::default();
     world.dead_nodes.extend(report.failed_nodes.iter().cloned());
     world.advance(Duration::from_secs(5));
     world.report_silence(&Vec::from_iter(report.failed_nodes.iter().map(|node| (node.as_str(), 5001))));
@@ -114,7 +115,9 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
     let fenced = with(one("fenced", json!({})), "spec.template.metadata.annotations", json!({AT_MOST_ONCE: "true"}));
     let urgent = with(requesting("3"), "priorityClassName", "high".into());
     let picky = json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}});
-    let (deployments, sets, jobs) = (("apps", "deployments"), ("apps", "statefulsets"), ("batch", "jobs"));
+    let deployments = ("apps", "deployments");
+    let sets = ("apps", "statefulsets");
+    let jobs = ("batch", "jobs");
     let cases = [
         (deployments, one("web", json!({})), "Deployment/web", Moves),
         (deployments, one("urgent", urgent), "Deployment/urgent", Moves),
@@ -221,10 +224,12 @@ fn nothing_moves_without_quorum_or_without_ready_nodes() {
     add_node(&mut world, "node-1", "a");
     world.create("apps", "deployments", deployment("web", 1));
     world.settle();
-    let (node, zone) = (|name: &str| FailureTarget::Node(name.into()), |name: &str| FailureTarget::Zone(name.into()));
+    let node = |name: &str| FailureTarget::Node(name.into());
+    let zone = |name: &str| FailureTarget::Zone(name.into());
     let leader = MasterPlacement { leader: true, ..master("m1", Some("node-1")) };
     let healthy = [leader, master("m2", None), master("m3", None)];
-    let (mut degraded, mut with_learner) = (healthy.clone(), healthy.clone());
+    let mut degraded = healthy.clone();
+    let mut with_learner = healthy.clone();
     (degraded[2].reachable, with_learner[2].voter) = (false, false);
     let cases = [
         (node("node-1"), &healthy, ("m1", true, 0), Some(WaitsForNode)),

@@ -137,7 +137,8 @@ fn sources(data_dir: &Path, running: Option<ResolvedSettings>, commit: &str, log
 
 /// Removes the entries before `start` from the output of journalctl. Its own messages stay.
 fn entries_since(journal: &str, start: jiff::Timestamp) -> String {
-    let (start, mut is_recent) = (start.strftime("%Y-%m-%dT%H:%M:%S").to_string(), false);
+    let start = start.strftime("%Y-%m-%dT%H:%M:%S").to_string();
+    let mut is_recent = false;
     let keep = |line: &&str| {
         let starts_entry = line.starts_with(|letter: char| letter.is_ascii_digit());
         if starts_entry {
@@ -189,7 +190,9 @@ fn output(program: &'static str, arguments: &[&str]) -> BoxFuture<'static, io::R
 
 /// Reads the end of a file. Blocks.
 fn read_tail(path: &Path) -> io::Result<String> {
-    let (mut file, mut bytes, limit) = (std::fs::File::open(path)?, Vec::new(), MAX_FILE_BYTES as u64 + 1);
+    let mut file = std::fs::File::open(path)?;
+    let mut bytes = Vec::new();
+    let limit = MAX_FILE_BYTES as u64 + 1;
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(limit)))?;
     file.take(limit).read_to_end(&mut bytes)?;
     Ok(tail(&bytes))
@@ -222,7 +225,8 @@ mod tests {
     fn old_journal_entries_are_left_out_with_all_their_lines() {
         let old = "2030-01-01T09:59:59.9+0000 m1 hactl[1]: old\n    more\n-- Boot 1 --\n";
         let recent = "2030-01-01T10:00:00.1+0000 m1 hactl[1]: recent\n    more\n";
-        let (start, error) = ("2030-01-01T10:00:00Z".parse().expect("a time"), "journalctl failed\n");
+        let start = "2030-01-01T10:00:00Z".parse().expect("a time");
+        let error = "journalctl failed\n";
         assert_eq!(entries_since(&format!("{old}{recent}"), start), recent);
         assert_eq!(entries_since(&format!("{old}{error}"), start), error);
     }

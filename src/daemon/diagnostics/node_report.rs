@@ -59,7 +59,8 @@ async fn write(path: PathBuf, report: &NodeSelfReport) -> Result<()> {
 
 /// Writes the report whenever it changes. Never returns.
 pub(crate) async fn keep_writing(data_dir: PathBuf, link: Arc<KubeletKubeProxyChannels>) {
-    let (mut report, mut is_written) = (NodeSelfReport::default(), false);
+    let mut report = NodeSelfReport::default();
+    let mut is_written = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let current = observe(&link, &report);

@@ -54,7 +54,8 @@ pub(super) async fn check(
     findings: &mut PreflightFindings,
 ) -> Result<()> {
     let untested = if options.master.is_some() { master_ports(settings) } else { Vec::new() };
-    let (request, firewall) = (options.request(String::new()), proxy::firewall::detect().await);
+    let request = options.request(String::new());
+    let firewall = proxy::firewall::detect().await;
     let mut preflight = JoinPreflightContext { request, settings, firewall, untested, findings };
     let Some(cluster) = preflight.describe_cluster(ports_are_free).await else { return Ok(()) };
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
@@ -67,7 +68,8 @@ pub(super) async fn check(
         preflight.other_masters(&cluster.reachable_members).await;
         // A master of an earlier version does not send its settings.
         if let Some(pod_network) = fixed.get(setting!(pod_network).stored_name) {
-            let (routes, prefix) = (routes::read()?, rpc::link::interface_prefix(&cluster.cluster_id));
+            let routes = routes::read()?;
+            let prefix = rpc::link::interface_prefix(&cluster.cluster_id);
             ranges(&fixed, &routes, &prefix, preflight.findings);
             if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
                 host::tunnel(pod_network, preflight.findings).await;

@@ -38,7 +38,9 @@ fn page() -> String {
         page.push_str(&format!("\n## {title}\n\n| Setting | Variable | Default | Meaning |\n|---|---|---|---|\n"));
         for setting in section {
             let default = setting.default.map(|default| format!("`{default}`")).unwrap_or_default();
-            let (name, variable, help) = (setting.name, setting.variable(), &setting.help);
+            let name = setting.name;
+            let variable = setting.variable();
+            let help = &setting.help;
             page.push_str(&format!("| `--{name}` | `{variable}` | {default} | {help} |\n"));
         }
     }

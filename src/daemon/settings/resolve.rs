@@ -59,7 +59,8 @@ impl clap::Args for SettingFlags {
 
 impl clap::FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let (mut variables, mut flags) = (SettingValues::new(), SettingValues::new());
+        let mut variables = SettingValues::new();
+        let mut flags = SettingValues::new();
         for setting in definitions() {
             for name in &setting.names {
                 let Some(values) = matches.get_many::<String>(name.key) else { continue };
@@ -115,7 +116,8 @@ impl SettingFlags {
         for (setting, fixed) in saved.iter().filter_map(|(name, value)| Some((find(name)?, value))) {
             match self.given.get(setting.name) {
                 Some(given) if setting.is_immutable && given.text != *fixed => {
-                    let (value, fixed) = (given.text.clone(), fixed.clone());
+                    let value = given.text.clone();
+                    let fixed = fixed.clone();
                     return Err(SettingsError::ImmutableInSnapshot { name: setting.name, value, fixed });
                 }
                 Some(_) => {}
@@ -234,7 +236,9 @@ impl ResolvedSettings {
                 && let Some(UnparsedSettingValue { text, origin }) = self.explicit.get(setting.name)
                 && text != fixed
             {
-                let (origin, value, fixed) = (origin.clone(), text.clone(), fixed.clone());
+                let origin = origin.clone();
+                let value = text.clone();
+                let fixed = fixed.clone();
                 return Err(SettingsError::Immutable { origin, name: setting.name, value, fixed });
             }
         }

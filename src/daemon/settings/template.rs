@@ -66,7 +66,8 @@ pub(super) fn create(path: &Path, text: &str) -> io::Result<bool> {
 
 /// Returns the text of the file. `recorded` holds the settings in the data directory, by their stored names.
 pub(super) fn render(recorded: &BTreeMap<String, String>) -> String {
-    let (mut text, mut section) = (INTRODUCTION.to_owned(), "");
+    let mut text = INTRODUCTION.to_owned();
+    let mut section = "";
     for setting in definitions().iter().filter(|setting| setting.is_common) {
         if std::mem::replace(&mut section, setting.section) != setting.section {
             text.push_str(&format!("\n# ----- {section} -----\n"));

@@ -128,7 +128,8 @@ fn help_shows_common_flags_and_points_to_the_others() {
 
 #[test]
 fn immutable_settings_cannot_be_overridden() {
-    let (file, recorded) = ("log: info\nservice-cluster-ip-range: 10.97.0.0/16\n", [("service-cidr", "10.96.0.0/16")]);
+    let file = "log: info\nservice-cluster-ip-range: 10.97.0.0/16\n";
+    let recorded = [("service-cidr", "10.96.0.0/16")];
     let error = resolve_all(file, &[], &recorded).expect_err("another value").to_string();
     assert!(error.contains("hactl.yaml:2: service-cluster-ip-range = 10.97.0.0/16"), "{error}");
     assert!(error.contains("fixed it at 10.96.0.0/16"), "{error}");

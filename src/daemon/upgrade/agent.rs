@@ -73,7 +73,8 @@ impl InstalledBinary {
 
     /// Returns why the file at the installed path cannot serve as the previous binary, if it cannot.
     fn problem(&self) -> Result<Option<String>, Error> {
-        let (path, failed) = (self.path.display(), || format!("cannot read {}", self.path.display()));
+        let path = self.path.display();
+        let failed = || format!("cannot read {}", self.path.display());
         let installed = fs::symlink_metadata(&self.path).with_context(failed)?;
         if !installed.is_file() {
             return Ok(Some(format!("{path} is not a regular file; replace it with the binary itself")));
@@ -155,7 +156,8 @@ impl LocalMachineAgent {
         // An unreadable record is reported by `describe`.
         if agent.0.step().is_ok_and(|step| step.is_some_and(Step::is_in_progress)) {
             restart.keep_extended_leases(true);
-            let (agent, restart) = (agent.clone(), restart.clone());
+            let agent = agent.clone();
+            let restart = restart.clone();
             tasks.once("follow-upgrade", async move {
                 agent.follow_trial().await;
                 restart.keep_extended_leases(false);
@@ -169,7 +171,9 @@ impl LocalMachineAgent {
             Ok(binary) => UpgradeDirectory::beside(&binary.path),
             Err(_) => UpgradeDirectory::at(context.data_dir.join(DISTRIBUTION_DIR)),
         };
-        let (started, is_main_process, staging) = (Instant::now(), OnceLock::new(), tokio::sync::Mutex::new(()));
+        let started = Instant::now();
+        let is_main_process = OnceLock::new();
+        let staging = tokio::sync::Mutex::new(());
         Self(Arc::new(AgentState { context, directory, started, instance: rand::random(), is_main_process, staging }))
     }
 
@@ -260,7 +264,8 @@ impl AgentState {
     }
 
     fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
-        let (context, binary) = (&self.context, self.context.binary.as_ref().ok());
+        let context = &self.context;
+        let binary = self.context.binary.as_ref().ok();
         Ok(pb::MachineDescription {
             build: Some(context.build.clone().into()),
             sha256: binary.map(InstalledBinary::sha256).transpose()?.unwrap_or_default(),
@@ -304,12 +309,14 @@ impl MachineAgent for LocalMachineAgent {
             blocker => blocker.is_none(),
         };
         // The task outlives a cancelled call in order to clean up.
-        let (state, cancelled) = (self.0.clone(), tokio_util::sync::CancellationToken::new());
+        let state = self.0.clone();
+        let cancelled = tokio_util::sync::CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
         let content = content.take_until(cancelled.cancelled_owned()).boxed();
         let task = task::spawn("stage-binary", async move {
             let _turn = state.staging.lock().await;
-            let (directory, reserve) = (state.directory.clone(), state.context.settings.disk_reserve);
+            let directory = state.directory.clone();
+            let reserve = state.context.settings.disk_reserve;
             Staging { directory, host: &*state.context.host, request, reserve, may_execute }.run(content).await
         });
         task.await.context("a task of the agent failed")?

@@ -74,7 +74,8 @@ impl<'a> LeaderCall<'a> {
             return Ok(None);
         }
         let lock = directory.lock().map_err(|error| MachineError::unavailable(base::error::chain(&error)))?;
-        let (saved, leader) = (directory.load()?, (fence.epoch, fence.term));
+        let saved = directory.load()?;
+        let leader = (fence.epoch, fence.term);
         if saved.cluster_id == cluster_id && leader < saved.leader {
             let message = format!("the leader of term {} has been replaced", fence.term);
             return Err(MachineError { kind: MachineErrorKind::StaleLeader, message });
@@ -132,7 +133,8 @@ impl<'a> LeaderCall<'a> {
         }
         check_checksum(sha256)?;
         let (program, previous_sha256) = check()?;
-        let (is_current, staged) = (previous_sha256 == sha256, self.directory.staged_file(sha256));
+        let is_current = previous_sha256 == sha256;
+        let staged = self.directory.staged_file(sha256);
         if !is_current && !fs::metadata(&staged).is_ok_and(|file| file.permissions().mode() & 0o100 != 0) {
             return Err(not_staged(sha256));
         }

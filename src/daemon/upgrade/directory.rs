@@ -170,7 +170,8 @@ impl UpgradeDirectory {
     /// Takes the lock that every change of the record needs. Dropping the file releases it.
     pub fn lock(&self) -> Result<File> {
         let lock = || -> io::Result<File> {
-            let (directory, since) = (File::open(&self.0)?, Instant::now());
+            let directory = File::open(&self.0)?;
+            let since = Instant::now();
             loop {
                 match directory.try_lock() {
                     Err(TryLockError::WouldBlock) if since.elapsed() < LOCK_TIMEOUT => {
@@ -204,7 +205,8 @@ impl UpgradeDirectory {
 
     /// Writes the record to disk. The caller holds the lock.
     pub fn save(&self, record: &mut UpgradeRecord) -> Result<()> {
-        let (path, next) = (self.file(STATE), UpgradeRecord { sequence: record.sequence + 1, ..record.clone() });
+        let path = self.file(STATE);
+        let next = UpgradeRecord { sequence: record.sequence + 1, ..record.clone() };
         let write = || -> io::Result<()> {
             let mut json = serde_json::to_vec(&next)?;
             if json.len() > SLOT_BYTES - CHECKSUM_CHARS {

@@ -37,7 +37,8 @@ pub(super) fn check_checksum(sha256: &str) -> Result<(), MachineError> {
 
 /// Returns the checksum of a file's remaining content. Blocks.
 pub(super) fn hash(mut file: impl Read) -> io::Result<String> {
-    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; CHUNK_BYTES]);
+    let mut digest = Context::new(&SHA256);
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hex::encode(digest.finish())),
@@ -68,7 +69,8 @@ impl Staging<'_> {
     /// Stages the binary. It must not be cancelled, because it cleans up after a failure.
     pub async fn run(self, content: ByteStream) -> Result<pb::StagedBinary, MachineError> {
         check_checksum(&self.request.sha256)?;
-        let (staged, incoming) = (self.directory.staged_file(&self.request.sha256), self.directory.file(INCOMING));
+        let staged = self.directory.staged_file(&self.request.sha256);
+        let incoming = self.directory.file(INCOMING);
         let existing = staged.clone();
         if blocking(move || Ok(existing.exists())).await? {
             return self.verify(staged).await;
@@ -77,7 +79,8 @@ impl Staging<'_> {
         let result = async {
             self.receive(content).await?;
             let verified = self.verify(incoming.clone()).await?;
-            let (directory, incoming) = (directory.clone(), incoming.clone());
+            let directory = directory.clone();
+            let incoming = incoming.clone();
             blocking(move || {
                 for oldest in directory.staged()?.iter().rev().skip(MAX_STAGED - 1) {
                     remove_file(&directory.staged_file(oldest))?;
@@ -106,12 +109,15 @@ impl Staging<'_> {
 
     /// Writes the content to the incoming file, and checks its size and checksum.
     async fn receive(&self, mut content: ByteStream) -> Result<(), MachineError> {
-        let (directory, size, reserve) = (self.directory.clone(), self.request.size, self.reserve);
+        let directory = self.directory.clone();
+        let size = self.request.size;
+        let reserve = self.reserve;
         if size > MAX_BINARY_BYTES {
             return Err(MachineError::rejected(format!("the binary is larger than {} MiB", MAX_BINARY_BYTES / MIB)));
         }
         let mut writer = blocking(move || IncomingFile::create(directory, size, reserve)).await?;
-        let (mut received, mut is_complete) = (0, false);
+        let mut received = 0;
+        let mut is_complete = false;
         while !is_complete {
             let mut batch = Vec::with_capacity(BATCH_BYTES + CHUNK_BYTES);
             while batch.len() < BATCH_BYTES && !is_complete {
@@ -130,7 +136,8 @@ impl Staging<'_> {
         if received < size {
             return Err(MachineError::rejected(format!("the binary is truncated: {received} of {size} bytes arrived")));
         }
-        let (actual, wanted) = (hex::encode(writer.digest.finish()), &self.request.sha256);
+        let actual = hex::encode(writer.digest.finish());
+        let wanted = &self.request.sha256;
         if actual != *wanted {
             return Err(MachineError::rejected(format!("the binary has the checksum {actual}, not {wanted}")));
         }
@@ -150,8 +157,8 @@ impl Staging<'_> {
             Ok(read.with_context(|| format!("cannot read {}", file.display()))?)
         })
         .await?;
-        let (architecture, local) =
-            (machine::elf_architecture(&header).map_err(rejected)?, machine::local_architecture());
+        let architecture = machine::elf_architecture(&header).map_err(rejected)?;
+        let local = machine::local_architecture();
         let mut staged = pb::StagedBinary {
             sha256: self.request.sha256.clone(),
             size: metadata.len(),

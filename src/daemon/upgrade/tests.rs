@@ -129,7 +129,8 @@ impl UpgradeHost for FakeHost {
     fn pause(&self) -> Duration {
         self.maybe_lose_power();
         if self.state().running.starts_with("good") {
-            let (directory, fence) = (UpgradeDirectory::beside(&self.program), fence("a", 2));
+            let directory = UpgradeDirectory::beside(&self.program);
+            let fence = fence("a", 2);
             let call = LeaderCall::begin(&directory, self, "cluster", &fence).expect("begun").expect("staged");
             call.confirm(|_| Ok(())).expect("confirmed");
         }
@@ -156,7 +157,8 @@ struct LoopbackDialer(LocalMachineAgent);
 #[async_trait::async_trait]
 impl MachineDialer for LoopbackDialer {
     async fn dial(&self, request: pb::MachineRequest) -> Result<(FrameSender, FrameStream), MachineError> {
-        let ((to_agent, mut input), (output, mut frames)) = (mpsc::channel(1), mpsc::channel(1));
+        let (to_agent, mut input) = mpsc::channel(1);
+        let (output, mut frames) = mpsc::channel(1);
         let agent = self.0.clone();
         tokio::spawn(async move {
             let input = stream::poll_fn(move |cx| input.poll_recv(cx)).boxed();
@@ -209,7 +211,8 @@ impl TestMachine {
 
     /// Stages and activates a binary for the upgrade `a`.
     async fn activate(&self, behaviour: &str) {
-        let (agent, content) = (self.agent(), binary(behaviour));
+        let agent = self.agent();
+        let content = binary(behaviour);
         let staged = stage(&agent, &content, false).await.expect("staged");
         assert_eq!(staged.build.expect("executed").version, behaviour);
         for _ in 0..2 {
@@ -260,7 +263,8 @@ async fn check_outcome(behaviour: &str, phase: Phase, installed: &str, failure: 
         machine.activate(behaviour).await;
         let was_uninterrupted = machine.run_watchdog(Some(operations));
         assert!(machine.run_watchdog(None));
-        let (attempt, case) = (machine.attempt().await, format!("{behaviour}, power failure after {operations}"));
+        let attempt = machine.attempt().await;
+        let case = format!("{behaviour}, power failure after {operations}");
         assert_eq!((attempt.phase(), attempt.failure.as_str()), (phase, failure), "{case}");
         assert_eq!(behaviour_of(&machine.host.program), installed, "{case}");
         assert_eq!(machine.host.state().running, installed, "{case}");
@@ -353,7 +357,8 @@ async fn only_the_new_binary_with_a_working_dataplane_is_confirmed() {
 
 #[tokio::test]
 async fn late_calls_change_nothing() {
-    let (machine, good) = (TestMachine::new(), binary("good"));
+    let machine = TestMachine::new();
+    let good = binary("good");
     let agent = machine.agent();
     stage(&agent, &good, false).await.expect("staged");
     assert!(machine.directory.file(STATE).exists(), "a rollback must need no disk space");
@@ -389,7 +394,9 @@ async fn hactl_is_not_restarted_needlessly() {
 
 #[tokio::test]
 async fn a_wrong_binary_is_rejected_and_leaves_nothing_behind() {
-    let (good, size, default) = (binary("good"), binary("good").len() as u64, ("log", "info"));
+    let good = binary("good");
+    let size = binary("good").len() as u64;
+    let default = ("log", "info");
     let whole = |content: Vec<u8>| (sha256(&content), content.len() as u64, content);
     for (setting, (sha256, size, content), message) in [
         (default, (sha256(&good), size + 1, good.clone()), "truncated"),
@@ -442,12 +449,14 @@ async fn a_binary_that_was_replaced_by_hand_blocks_the_upgrade() {
 #[test]
 fn the_record_is_overwritten_in_place_and_survives_a_torn_write() {
     let machine = TestMachine::new();
-    let (directory, path) = (&machine.directory, machine.directory.file(STATE));
+    let directory = &machine.directory;
+    let path = machine.directory.file(STATE);
     directory.create().expect("created");
     let mut record = directory.load().expect("empty");
     let allocation = || fs::metadata(&path).map(|file| (file.ino(), file.len())).expect("written");
     directory.save(&mut record).expect("saved");
-    let (first, allocated) = (record.clone(), allocation());
+    let first = record.clone();
+    let allocated = allocation();
     record.closed.push("a".into());
     directory.save(&mut record).expect("saved");
     assert_eq!((directory.load().expect("read"), allocation()), (record, allocated));

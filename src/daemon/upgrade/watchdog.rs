@@ -39,7 +39,8 @@ pub(super) fn run(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
         Err(error) => Some(base::error::chain(&error)),
     };
     let late_failure = if failure.is_none() { observe_confirmed_binary(directory, host)? } else { None };
-    let (overrides_confirmation, failure) = (late_failure.is_some(), failure.or(late_failure));
+    let overrides_confirmation = late_failure.is_some();
+    let failure = failure.or(late_failure);
     // A failure that the agent has recorded needs its log too.
     let recorded = directory.load()?.attempt.filter(|attempt| attempt.step == Step::Restore);
     if failure.is_none() && recorded.is_none() {
@@ -117,7 +118,8 @@ fn try_new_binary(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
             }
         })?;
     }
-    let (started, mut last_exit) = (host.pause(), None);
+    let started = host.pause();
+    let mut last_exit = None;
     while step(directory)? == Some(Step::Verify) {
         if let Some(failure) = detect_crash_loop(host, MAX_EXITS, &mut last_exit) {
             return Ok(Some(failure));
@@ -135,7 +137,8 @@ fn try_new_binary(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Resul
 
 /// Returns the failure of a confirmed binary that ends up in a crash loop.
 fn observe_confirmed_binary(directory: &UpgradeDirectory, host: &dyn UpgradeHost) -> Result<Option<String>> {
-    let (mut started, mut last_exit) = (None, None);
+    let mut started = None;
+    let mut last_exit = None;
     while step(directory)? == Some(Step::Confirmed) {
         let now = host.pause();
         let failure = detect_crash_loop(host, MAX_EXITS_WHEN_CONFIRMED, &mut last_exit);

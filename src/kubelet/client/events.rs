@@ -127,7 +127,8 @@ impl KubeletEventRecorder {
             "reportingComponent": "kubelet",
             "reportingInstance": self.node,
         });
-        let (name, bytes) = (entry.name.clone(), Bytes::from(event.to_string()));
+        let name = entry.name.clone();
+        let bytes = Bytes::from(event.to_string());
         drop(state);
         self.outbox.push_event(name, bytes);
     }

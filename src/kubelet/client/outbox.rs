@@ -77,7 +77,8 @@ impl KubeletStatusUpdateQueue {
     /// Queues a pod's status, unless it is too large to be stored.
     pub fn push_pod_status(&self, status: pb::PodStatus) {
         if status.status_json.len() > MAX_STATUS_BYTES {
-            let (namespace, pod) = (&status.namespace, &status.name);
+            let namespace = &status.namespace;
+            let pod = &status.name;
             tracing::warn!(namespace, pod, limit_bytes = MAX_STATUS_BYTES, "the pod's status is too large to report");
             return;
         }

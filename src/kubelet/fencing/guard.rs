@@ -219,7 +219,8 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
     let _ = base::fs::write_kernel("/proc/self/oom_score_adj", "-1000");
     // SAFETY: `nice` takes and returns plain integers.
     unsafe { libc::nice(-20) };
-    let (guard, lock) = (PodFencingWatchdogProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let guard = PodFencingWatchdogProcess { dir };
+    let lock = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut deadlines = guard.read()?;
     loop {
         let kept = guard.enforce(deadlines);
@@ -241,7 +242,8 @@ pub struct HollowNodeFencingWatchdog {
 impl HollowNodeFencingWatchdog {
     /// Spawns the task that kills containers of the hollow runtime when their leases expire.
     pub fn start(runtime: Arc<HollowRuntime>) -> Self {
-        let (begun, (deadlines, mut reported)) = (Instant::now(), watch::channel(LeaseDeadlines::new()));
+        let begun = Instant::now();
+        let (deadlines, mut reported) = watch::channel(LeaseDeadlines::new());
         base::task::spawn("hollow-guard", async move {
             loop {
                 let now = begun.elapsed();

@@ -107,7 +107,8 @@ impl FencingLeaseManager {
     /// # Errors
     /// Fails if the guard cannot signal the sandbox's processes.
     pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), FencingLeaseError> {
-        let (guard, sandbox) = (self.guard.clone(), sandbox.to_owned());
+        let guard = self.guard.clone();
+        let sandbox = sandbox.to_owned();
 
         blocking::call(move || guard.can_kill(&sandbox))
             .await
@@ -219,7 +220,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_ordinary_renewal_shortens_an_extended_lease_only_until_the_extension_runs_out() {
         let guard = HollowNodeFencingWatchdog::start(Arc::new(HollowRuntime::new("c", "n")));
-        let (leases, seconds) = (FencingLeaseManager::new(Arc::new(guard)), Duration::from_secs);
+        let leases = FencingLeaseManager::new(Arc::new(guard));
+        let seconds = Duration::from_secs;
         let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
         leases.register_pod("pod", &[]).await.expect("registered");
         leases.renew(seconds(0), &grant, seconds(120)).await.expect("extended");

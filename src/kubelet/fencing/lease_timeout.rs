@@ -42,7 +42,8 @@ impl FencingLeaseRenewalTimeout {
     /// Records that a master did not respond in time. After more timeouts than half the number of masters, a slow link
     /// is the likelier cause and the timeout doubles.
     pub fn expired(&self, masters: usize) {
-        let (timeout, mut state) = (self.get(), self.state());
+        let timeout = self.get();
+        let mut state = self.state();
         state.expirations += 1;
         if state.expirations > masters / 2 {
             state.unclamped = 2 * timeout;

@@ -197,7 +197,10 @@ fn find_credentials(
     image: &str,
 ) -> (Result<Vec<RegistryCredentials>, ImagePullError>, Vec<String>) {
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-    let (mut names, mut found, mut missing, mut bytes) = (BTreeSet::new(), Vec::new(), Vec::new(), 0);
+    let mut names = BTreeSet::new();
+    let mut found = Vec::new();
+    let mut missing = Vec::new();
+    let mut bytes = 0;
     for name in references.map(|reference| &reference.name).filter(|name| !name.is_empty() && names.insert(*name)) {
         let Some(secret) = source.secret(name) else {
             missing.push(name.clone());
@@ -314,7 +317,8 @@ impl ImagePuller<'_> {
 
     /// Returns the id of the image once it is present and the pod may use it.
     async fn ensure_image(&self, policy: ImagePullPolicy) -> Result<String, ImagePullState> {
-        let (manager, image) = (self.manager, self.image);
+        let manager = self.manager;
+        let image = self.image;
         if let Err(reason) = reference::validate(image) {
             let text =
                 format!("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {reason}");
@@ -330,7 +334,9 @@ impl ImagePuller<'_> {
             return Err(self.failed("ErrImagePull", "the repository of the sandbox image is reserved"));
         }
         let existing = self.inspect().await?;
-        let (store, pod, name) = (manager.store.clone(), self.pod.clone(), image.to_owned());
+        let store = manager.store.clone();
+        let pod = self.pod.clone();
+        let name = image.to_owned();
         let found = blocking::call(move || find_credentials(&store.source(podspec::namespace(&pod)), &pod, &name));
         let (credentials, missing) = found.await.unwrap_or_else(|error| (Err(error.into()), Vec::new()));
         drop(slot);
@@ -378,7 +384,9 @@ impl ImagePuller<'_> {
         before: Option<RuntimeImage>,
         credentials: Vec<RegistryCredentials>,
     ) -> Result<String, ImagePullError> {
-        let (manager, image, repository) = (self.manager, self.image, registry::repository(self.image));
+        let manager = self.manager;
+        let image = self.image;
+        let repository = registry::repository(self.image);
         let requested_at = Instant::now();
         let slot = self.cancel.run_until_cancelled(manager.pulls.acquire(podspec::namespace(self.pod)));
         let _slot = slot.await.ok_or(ImagePullError::Cancelled)?;
@@ -405,7 +413,9 @@ impl ImagePuller<'_> {
             image_existed: was_known,
         };
         manager.store.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, Timestamp::now().as_second()));
-        let (took, whole, size) = (began.elapsed().as_millis(), requested_at.elapsed().as_millis(), now.size);
+        let took = began.elapsed().as_millis();
+        let whole = requested_at.elapsed().as_millis();
+        let size = now.size;
         let text = format!(
             "Successfully pulled image \"{image}\" in {took}ms ({whole}ms including waiting). Image size: {size} bytes."
         );
@@ -424,7 +434,8 @@ impl ImagePuller<'_> {
             candidates.push(None);
         }
         let mut errors: Vec<String> = Vec::new();
-        let (began, mut due) = (Instant::now(), FIRST_PROGRESS_DELAY);
+        let began = Instant::now();
+        let mut due = FIRST_PROGRESS_DELAY;
         let cancel = self.cancel.child_token();
         let mut progress = |done: u64, all: u64| {
             if done > MAX_DOWNLOAD_BYTES_UNDER_PRESSURE && self.manager.pressures.borrow().contains(&NodePressure::Disk)

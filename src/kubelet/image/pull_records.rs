@@ -124,7 +124,8 @@ mod tests {
     fn cached_private_image_requires_matching_credentials() {
         let mut pulled = ImagePullRecords::default();
         let image = RuntimeImage { id: "i".to_owned(), tags: vec!["mine:1".to_owned()], ..RuntimeImage::default() };
-        let (good, other) = (credentials("good"), credentials("other"));
+        let good = credentials("good");
+        let other = credentials("other");
         let pull = |with| CompletedImagePull {
             id: "i",
             name: "r/a:1",
@@ -180,7 +181,8 @@ mod tests {
             pulled.may_use(found, &crate::image::registry::repository(name), &[credentials("good")])
         };
         assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
-        let (with, repository) = (Some(&credentials("good")), "r.example/a");
+        let with = Some(&credentials("good"));
+        let repository = "r.example/a";
         pulled.add(
             &CompletedImagePull {
                 id: &found.id,

@@ -86,13 +86,15 @@ mod tests {
     #[test]
     fn only_the_distribution_grammar_is_accepted() {
         let digits = "0a".repeat(32);
-        let (id, pinned) = (format!("sha256:{digits}"), format!("r.example.com:5000/a/b:V1@sha256:{digits}"));
+        let id = format!("sha256:{digits}");
+        let pinned = format!("r.example.com:5000/a/b:V1@sha256:{digits}");
         for valid in
             ["nginx", "a__b/c--d.e_f:1.0-x_Y", "Registry.example/a", "[::1]:5000/a", "localhost:1/a", &id, &pinned]
         {
             assert_eq!(validate(valid), Ok(()), "{valid}");
         }
-        let (long_name, long_tag) = ("a".repeat(256), format!("a:{}", "b".repeat(129)));
+        let long_name = "a".repeat(256);
+        let long_tag = format!("a:{}", "b".repeat(129));
         let paths = ["../containers/1/logs?stdout=1#", "a/../b", "a/./b", "/a", "a/", "a//b", "a:1/../b", "..:1/a"];
         let escapes = ["a%2fb", "a?b", "a#", "a:1?x", "a b", "a\n", "a\\b", "é", "a@sha256:../x", "u@host/a"];
         let others = ["", "A", "a..b", "a___b", "a-", "a:", "a:-1", "a@sha256:00", &digits, &long_name, &long_tag];

@@ -137,8 +137,10 @@ fn covers(server_pattern: &str, repository: &str) -> bool {
         let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
         (name.to_owned(), port.to_owned(), path.to_owned())
     };
-    let ((name, port, path), (own_name, own_port, own_path)) = (split(server_pattern), split(repository));
-    let (parts, own_parts) = (name.split('.').collect::<Vec<_>>(), own_name.split('.').collect::<Vec<_>>());
+    let (name, port, path) = split(server_pattern);
+    let (own_name, own_port, own_path) = split(repository);
+    let parts = name.split('.').collect::<Vec<_>>();
+    let own_parts = own_name.split('.').collect::<Vec<_>>();
     port == own_port
         && own_path.starts_with(&path)
         && parts.len() == own_parts.len()
@@ -148,7 +150,8 @@ fn covers(server_pattern: &str, repository: &str) -> bool {
 /// Matches a glob in which `*` stands for any text and `?` for one character. Patterns are user input, so the time is
 /// limited to the product of both lengths.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut read) = (0, 0);
+    let mut at = 0;
+    let mut read = 0;
     // Position of the last `*`, and the end of the text that it matches so far.
     let mut star = None;
     while let Some(byte) = text.get(read) {

@@ -48,7 +48,8 @@ impl ImageUnpacker {
         data_dir: PathBuf,
         name_prefix: String,
     ) -> Self {
-        let (images, added_paths) = (services.images.clone(), services.runtime.profile().added_paths);
+        let images = services.images.clone();
+        let added_paths = services.runtime.profile().added_paths;
         Self {
             images,
             host,

@@ -167,7 +167,8 @@ mod tests {
             header.set_gid(6);
             tar.append_data(&mut header, name, bytes).expect("added");
         };
-        let (file, dir) = (tar::EntryType::Regular, tar::EntryType::Directory);
+        let file = tar::EntryType::Regular;
+        let dir = tar::EntryType::Directory;
         for name in ["./", "./dev/", "./dev/pts/", "./proc/", "./etc/", "./models/"] {
             add(name, dir, b"");
         }

@@ -115,7 +115,9 @@ pub fn overlapping_route(routes: &str, own_prefix: &str, subnet: Ipv4Net) -> Opt
         let words: Vec<&str> = line.split_whitespace().collect();
         let address =
             |at: usize| u32::from_str_radix(words.get(at)?, 16).ok().map(|raw| Ipv4Addr::from(raw.swap_bytes()));
-        let (interface, network, mask) = (*words.first()?, address(1)?, address(7)?);
+        let interface = *words.first()?;
+        let network = address(1)?;
+        let mask = address(7)?;
         let network = Ipv4Net::with_netmask(network, mask).ok()?;
         let ours = interface.starts_with(own_prefix);
         // A default route, which VPNs split in two, and a wider route through a gateway yield to the bridge's own.

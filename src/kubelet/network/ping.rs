@@ -70,7 +70,8 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
 fn specific_routes(table: &str) -> Vec<(Ipv4Addr, Ipv4Addr)> {
     let route = |line: &str| {
         let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
-        let (network, mask) = (column(1)?, column(7).filter(|mask| *mask != 0)?);
+        let network = column(1)?;
+        let mask = column(7).filter(|mask| *mask != 0)?;
         Some((network.to_ne_bytes().into(), mask.to_ne_bytes().into()))
     };
     table.lines().filter_map(route).collect()

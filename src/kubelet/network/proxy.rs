@@ -56,7 +56,8 @@ impl KubeletToKubeProxyClient {
     /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`
     /// without a proxy or an address.
     pub fn announce(&self, pod: &core::Pod, record: &KubeletPodCheckpoint) -> Option<Arc<LocalPodNetworkProperties>> {
-        let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
+        let link = self.0.as_ref()?;
+        let labels = pod.metadata.labels.clone().unwrap_or_default();
         let is_bound = record.status.as_ref().is_some_and(|status| {
             let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
             containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
@@ -97,7 +98,8 @@ impl KubeletToKubeProxyClient {
         let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
             return;
         };
-        let (namespace, labels) = (identity.namespace.clone(), identity.labels.clone());
+        let namespace = identity.namespace.clone();
+        let labels = identity.labels.clone();
         let pod =
             Arc::new(LocalPodNetworkProperties { namespace, labels, address: address.into(), host_ports: Vec::new() });
         link.pods.send_modify(|pods| {

@@ -160,7 +160,8 @@ impl NodeAddressTracker {
             Some(IpAddr::V4(address)) => Some(address),
             _ => None,
         };
-        let (local, debounce) = (checkpoint.parse().ok(), NodeAddressDebouncer::default());
+        let local = checkpoint.parse().ok();
+        let debounce = NodeAddressDebouncer::default();
         Self { host, uplink, configured, local, resolved: BTreeMap::new(), resolved_at: None, debounce }
     }
 
@@ -192,7 +193,8 @@ impl NodeAddressTracker {
                 Some((reason, message)) => problems.raise(NodeProblemType::Address, reason, message),
                 None => problems.clear(NodeProblemType::Address),
             }
-            let (previous, announced) = (host_ip.borrow().clone(), self.announced());
+            let previous = host_ip.borrow().clone();
+            let announced = self.announced();
             if previous != announced {
                 let message = format!("The node's address changed from {previous} to {announced}");
                 tracing::info!("{message}");
@@ -291,7 +293,8 @@ mod tests {
 
     #[test]
     fn selected_address_is_reachable_from_other_machines() {
-        let (public, on_link) = (("203.0.113.1", "10.0.2.15"), ("192.168.56.2", "192.168.56.5"));
+        let public = ("203.0.113.1", "10.0.2.15");
+        let on_link = ("192.168.56.2", "192.168.56.5");
         for (case, routes, current, expected) in [
             ("the link with a master wins", vec![public, on_link], Some("10.0.2.15"), "192.168.56.5"),
             ("a name that resolves to 127.0.1.1", vec![("127.0.1.1", "127.0.0.1")], None, "10.0.2.15"),
@@ -317,7 +320,8 @@ mod tests {
     #[test]
     fn only_a_switch_to_another_interface_is_delayed() {
         let [current, other, same] = ["192.168.56.5", "10.0.2.15", "192.168.56.100"].map(|text| Some(ip(text)));
-        let (mut debounce, start) = (NodeAddressDebouncer::default(), Instant::now());
+        let mut debounce = NodeAddressDebouncer::default();
+        let start = Instant::now();
         let mut select =
             |detected, delays: u32| debounce.select(&machine(), current, detected, start + delays * SWITCH_DELAY);
         assert_eq!(select(other, 0), current);

@@ -25,7 +25,8 @@ impl InterfaceAddresses {
     pub fn read() -> io::Result<Self> {
         let up = nix::ifaddrs::getifaddrs()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP));
         let addresses = up.filter_map(|one| {
-            let (address, netmask) = (one.address?.as_sockaddr_in()?.ip(), one.netmask?.as_sockaddr_in()?.ip());
+            let address = one.address?.as_sockaddr_in()?.ip();
+            let netmask = one.netmask?.as_sockaddr_in()?.ip();
             // An alias such as `eth0:1` is an address of `eth0`.
             let name = one.interface_name.split(':').next()?.to_owned();
             Some((name, Ipv4Net::with_netmask(address, netmask).ok()?))

@@ -184,7 +184,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_rejection_does_not_prove_a_copy() {
-        let (claim, mut since) = (claim("id", "new"), None);
+        let claim = claim("id", "new");
+        let mut since = None;
         assert!(!claim.rejected(Kind::Checking, &mut since) && !claim.is_blocked());
         assert!(!claim.rejected(Kind::Duplicate, &mut since) && claim.is_blocked());
         tokio::time::advance(CONFIRMATION_TIME).await;

@@ -323,7 +323,8 @@ impl EvictionManager {
         if is_disk(resource) {
             // Free the space before the next check, or another pod is evicted. Writable layers are freed only by
             // removing their containers.
-            let (storage, uid) = (self.storage.clone(), first.uid.clone());
+            let storage = self.storage.clone();
+            let uid = first.uid.clone();
             wait_for_removal(async move {
                 let mut removed = Ok(());
                 for container in storage.runtime.list_containers(Some(&uid)).await? {

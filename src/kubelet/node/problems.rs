@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn only_changes_produce_events_and_transitions() {
-        let (problems, mut conditions) = (NodeProblemRegistry::default(), NodeProblemConditions::default());
+        let problems = NodeProblemRegistry::default();
+        let mut conditions = NodeProblemConditions::default();
         let mut step = |second| {
             let now = Timestamp::from_second(second).expect("a time");
             let events = conditions.update(&problems.subscribe().borrow(), now);

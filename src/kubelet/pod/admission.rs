@@ -59,7 +59,8 @@ pub fn admit(
             message,
         ));
     }
-    let (uid, allocation) = (podspec::uid(pod), PodResourceAllocation::from_pod(pod));
+    let uid = podspec::uid(pod);
+    let allocation = PodResourceAllocation::from_pod(pod);
     let mut capacity = fit.extended_resources.clone();
     capacity.insert(EPHEMERAL_STORAGE.to_owned(), store.allocatable.disk_bytes);
     let mut requested = requests(pod);
@@ -189,7 +190,8 @@ mod tests {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true});
         let owned: core::Pod =
             serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).expect("a pod");
-        let (mut back_off, mut now) = (PodRejectionBackOff::default(), Instant::now());
+        let mut back_off = PodRejectionBackOff::default();
+        let mut now = Instant::now();
         let mut delays = Vec::new();
         for _ in 0..13 {
             let since = now;

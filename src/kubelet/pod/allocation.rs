@@ -87,7 +87,8 @@ impl PodResourceAllocation {
         pods: u32,
     ) -> Result<(), InsufficientResource> {
         for (at, capacity) in [node.cpu_millis, node.memory_bytes, pods.into()].into_iter().enumerate() {
-            let (resource, requested) = (RESOURCE_NAMES[at], self.total[at]);
+            let resource = RESOURCE_NAMES[at];
+            let requested = self.total[at];
             let used = others.iter().fold(0_i64, |sum, other| sum.saturating_add(other[at]));
             if requested > previous[at] && requested > capacity - used {
                 let message = format!(

@@ -57,7 +57,8 @@ pub async fn run(
     static_pods: watch::Sender<Vec<KubeletCachedApiObject>>,
     config: Config,
 ) {
-    let (mut files, mut desired) = (None, store.objects_of(STATIC_PODS));
+    let mut files = None;
+    let mut desired = store.objects_of(STATIC_PODS);
     let mut mirrors = MirrorPodReconciler::default();
     loop {
         let found = match config.static_pods.clone() {
@@ -149,7 +150,8 @@ fn pods(
         Ok(files) => files,
         Err(reason) => return (before, vec![reason.to_string()]),
     };
-    let (mut pods, mut errors) = (Vec::<KubeletCachedApiObject>::new(), Vec::new());
+    let mut pods = Vec::<KubeletCachedApiObject>::new();
+    let mut errors = Vec::new();
     for (file, text) in files {
         let pod = text.clone().and_then(|text| pod(file, &text, config)).map(Some).unwrap_or_else(|reason| {
             errors.push(format!("static pod {file}: {reason}"));
@@ -229,7 +231,8 @@ impl MirrorPodReconciler {
             }
             self.0.retain(|(uid, _), _| uid.is_none() || *uid != seen.0);
             self.0.insert(seen, Instant::now());
-            let (namespace, name) = (named.namespace.clone(), named.name.clone());
+            let namespace = named.namespace.clone();
+            let name = named.name.clone();
             let pod_json = pod.map(|pod| pod.json.get().to_owned()).unwrap_or_default().into();
             outbox.push_mirror_pod(pb::Mirror { namespace: namespace.clone(), name: name.clone(), pod_json });
             // Resend the status, because the worker may have reported it before the mirror pod existed.

@@ -43,7 +43,8 @@ impl PodReferencedObjectSource for ExtremeValueTestObjectSource {
 /// Builds the sandbox and container configurations for a pod. An error is an acceptable result for an extreme pod.
 fn specs(pod: &core::Pod, scene: &ExtremeValueTestObjectSource) -> Vec<ContainerConfig> {
     let node = NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
-    let (facts, address) = (DownwardApiValues { node, ..DownwardApiValues::default() }, Some([10, 1, 0, 5].into()));
+    let facts = DownwardApiValues { node, ..DownwardApiValues::default() };
+    let address = Some([10, 1, 0, 5].into());
     drop((security::admit(pod, true), PodResourceAllocation::from_pod(pod)));
     drop((dns::hosts_file(pod, address, ""), dns::resolv_conf(pod, "", None, "")));
     let container = |desired: &core::Container| {
@@ -86,7 +87,9 @@ fn created(index: usize, spec: &ContainerConfig, state: RuntimeContainerState) -
 
 fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
     let grace_seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(pod));
-    let (memory, empty, previous) = (&PodWorkerState::default(), &BTreeMap::new(), pod.status.as_ref());
+    let memory = &PodWorkerState::default();
+    let empty = &BTreeMap::new();
+    let previous = pod.status.as_ref();
     let begun = previous.and_then(|status| status.start_time.as_ref()).map_or(NOW, |start| start.0);
     for order in [PodRunOrTerminateGoal::Run, PodRunOrTerminateGoal::Stop { grace_seconds, since: NOW }] {
         plan::compute_pod_actions(&PodSyncPlanInputs {

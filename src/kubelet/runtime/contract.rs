@@ -17,7 +17,8 @@ const MISSING_IMAGE: &str = "hactl.local/none:1";
 /// Derives a subnet from `of`, so that parallel tests do not share one. It lies in the range reserved for benchmarks.
 pub fn subnet(of: &str) -> ipnet::Ipv4Net {
     let digest = ring::digest::digest(&ring::digest::SHA256, of.as_bytes());
-    let (a, b) = (digest.as_ref()[0], digest.as_ref()[1]);
+    let a = digest.as_ref()[0];
+    let b = digest.as_ref()[1];
     format!("198.{}.{a}.{}/28", 18 + (b & 1), b & 0xf0).parse().expect("a network")
 }
 
@@ -49,7 +50,8 @@ pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
     assert!(matches!(missing, Err(Error::NotFound(_))), "{missing:?}");
     services.volumes.remove_volume("hactl-no-such-volume").await.expect("nothing to remove");
 
-    let (runtime, network) = (&*services.runtime, &*services.network);
+    let runtime = &*services.runtime;
+    let network = &*services.network;
     let bridge = crate::network::bridge(hash, hash, subnet(hash));
     network.ensure_bridge(&bridge).await.expect("a bridge");
     network.ensure_bridge(&bridge).await.expect("the same bridge");

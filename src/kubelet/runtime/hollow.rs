@@ -218,7 +218,8 @@ impl HollowRuntime {
             stop_signal: spec.stop_signal.clone().unwrap_or_default(),
         };
         let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
-        let (pod_uid, sandbox_id) = (container.label(label::POD_UID).to_owned(), spec.sandbox_id.clone());
+        let pod_uid = container.label(label::POD_UID).to_owned();
+        let sandbox_id = spec.sandbox_id.clone();
         state.containers.insert(id.clone(), HollowContainer { container, pod_uid, network, sandbox_id, command });
         Ok(id)
     }

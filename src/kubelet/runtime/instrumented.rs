@@ -18,7 +18,8 @@ struct Instrumented<T: ?Sized>(Arc<T>);
 
 /// Returns the same services, with the calls for containers and images recorded.
 pub fn instrument(services: ContainerRuntimeServices) -> ContainerRuntimeServices {
-    let (runtime, images) = (Arc::new(Instrumented(services.runtime)), Arc::new(Instrumented(services.images)));
+    let runtime = Arc::new(Instrumented(services.runtime));
+    let images = Arc::new(Instrumented(services.images));
     ContainerRuntimeServices { runtime, images, network: services.network, volumes: services.volumes }
 }
 

@@ -39,7 +39,8 @@ impl ContainerRuntimeConventions {
     /// Returns the call's error, or reports the runtime as unavailable after the timeout.
     pub async fn with_timeout<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::time::timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| {
-            let (Self { daemon, name, .. }, seconds) = (self, REQUEST_TIMEOUT.as_secs());
+            let Self { daemon, name, .. } = self;
+            let seconds = REQUEST_TIMEOUT.as_secs();
             Err(Error::Unavailable(format!(
                 "the {daemon} has not responded for {seconds} s: check its log (journalctl -u {name}) and restart it"
             )))

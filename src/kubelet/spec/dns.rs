@@ -122,7 +122,8 @@ impl ResolvConf {
             let mut seen = std::collections::BTreeSet::new();
             list.retain(|one| seen.insert(one.clone()));
         }
-        let (mut messages, searches) = (Vec::new(), self.searches.len());
+        let mut messages = Vec::new();
+        let searches = self.searches.len();
         // A line break would start another directive.
         if self.options.extract_if(.., |option| option.contains(char::is_control)).count() > 0 {
             messages.push("Options that contain control characters have been omitted".to_owned());

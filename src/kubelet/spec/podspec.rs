@@ -139,7 +139,8 @@ pub fn qos_class(pod: &core::Pod) -> &'static str {
     let mut guaranteed = !roles::main_containers(pod).is_empty();
     for container in roles::main_containers(pod).iter().chain(roles::init_containers(pod)) {
         let resources = container.resources.clone().unwrap_or_default();
-        let (limits, requests) = (resources.limits.unwrap_or_default(), resources.requests.unwrap_or_default());
+        let limits = resources.limits.unwrap_or_default();
+        let requests = resources.requests.unwrap_or_default();
         for name in ["cpu", "memory"] {
             let limit = limits.get(name).map(|q| quantity::milli(&q.0)).filter(|amount| *amount > 0);
             let request = requests.get(name).map(|q| quantity::milli(&q.0)).filter(|amount| *amount > 0);

@@ -128,7 +128,10 @@ pub fn primary_group(passwd: &str, user: &str) -> i64 {
     let user = if user.is_empty() { "0" } else { user };
     let found = passwd.lines().find_map(|line| {
         let mut words = line.split(':');
-        let (name, _, id, group) = (words.next()?, words.next()?, words.next()?, words.next()?);
+        let name = words.next()?;
+        let _password = words.next()?;
+        let id = words.next()?;
+        let group = words.next()?;
         (name == user || id == user).then(|| group.parse().ok()).flatten()
     });
     found.unwrap_or(0)
@@ -161,7 +164,8 @@ pub fn apply(
     inputs: SecurityContextInputs<'_>,
     spec: &mut ContainerConfig,
 ) -> Result<(), SecurityContextError> {
-    let (pod_context, own) = (pod_security_context(pod), container_security_context(desired));
+    let pod_context = pod_security_context(pod);
+    let own = container_security_context(desired);
     let verified_uid = verify_run_as_non_root(pod, desired, inputs.image_user)?;
     let specified = own.run_as_user.or(pod_context.run_as_user).is_some();
     let user = verified_uid.map_or_else(|| user(pod, desired, inputs.image_user), |uid| uid.to_string());
@@ -215,13 +219,17 @@ fn verify_run_as_non_root(
     desired: &core::Container,
     image_user: &str,
 ) -> Result<Option<i32>, SecurityContextError> {
-    let (pod_context, own) = (pod_security_context(pod), container_security_context(desired));
+    let pod_context = pod_security_context(pod);
+    let own = container_security_context(desired);
     if own.run_as_non_root.or(pod_context.run_as_non_root) != Some(true) {
         return Ok(None);
     }
     let reject = |violation| {
-        let (name, namespace, uid) = (podspec::name(pod), podspec::namespace(pod), podspec::uid(pod));
-        let (pod, container) = (format!("{name}_{namespace}({uid})"), desired.name.clone());
+        let name = podspec::name(pod);
+        let namespace = podspec::namespace(pod);
+        let uid = podspec::uid(pod);
+        let pod = format!("{name}_{namespace}({uid})");
+        let container = desired.name.clone();
         Err(SecurityContextError::RunAsNonRoot { violation, pod, container })
     };
     match own.run_as_user.or(pod_context.run_as_user) {

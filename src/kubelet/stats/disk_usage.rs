@@ -301,7 +301,9 @@ impl MountDiskUsageAttribution {
     fn by_id(&self, table: &str) -> BTreeMap<u64, DiskUsageChargeTarget> {
         let account = |line: &str| {
             let mut fields = line.split(' ');
-            let (id, source, target) = (fields.next()?.parse().ok()?, fields.nth(2)?, fields.next()?);
+            let id = fields.next()?.parse().ok()?;
+            let source = fields.nth(2)?;
+            let target = fields.next()?;
             let source = Path::new(source);
             let is_in_volumes = |path: &&Path| path.parent().is_some_and(|parent| parent.ends_with(&self.volumes));
             if let Some(volume) = source.ancestors().find(is_in_volumes) {

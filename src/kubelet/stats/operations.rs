@@ -73,7 +73,8 @@ pub fn csi(driver: &str, method: &'static str, code: tonic::Code, elapsed: Durat
 /// # Errors
 /// Fails if no response arrives.
 pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), HttpPostError> {
-    let (started, host) = (Instant::now(), rpc::tls::API_NAME);
+    let started = Instant::now();
+    let host = rpc::tls::API_NAME;
     let result = client::post(channel, path, json).await;
     let code = result.as_ref().map_or("<error>", |(status, _)| status.as_str()).to_owned();
     metrics::counter!("rest_client_requests_total", "code" => code, "host" => host, "method" => "POST").increment(1);

@@ -93,7 +93,8 @@ impl ProbeMetricsRegistry {
     /// Renders the response for `/metrics/probes`.
     pub fn render(&self) -> String {
         let all = Vec::from_iter(self.0.lock().iter().map(|(key, recorder)| (key.clone(), *recorder.0.lock())));
-        let (mut totals, mut durations) = (Vec::new(), Vec::new());
+        let mut totals = Vec::new();
+        let mut durations = Vec::new();
         for (key, counts) in &all {
             let results = [("successful", counts.successful), ("failed", counts.failed), ("unknown", counts.unknown)];
             for (result, count) in results.into_iter().filter(|(_, count)| *count > 0) {

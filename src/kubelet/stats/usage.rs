@@ -48,7 +48,8 @@ pub async fn run(
     // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
     let mut last: Option<NodeResourceCounterSample> = None;
-    let (mut samples, mut listed_at) = (0, None);
+    let mut samples = 0;
+    let mut listed_at = None;
     loop {
         let pause = if samples < INITIAL_SAMPLES { INITIAL_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
         tokio::time::sleep(pause).await;
@@ -144,7 +145,8 @@ fn usage_between(last: &NodeResourceCounterSample, now: &NodeResourceCounterSamp
         u64::try_from(spent / window.as_nanos().max(1)).unwrap_or(u64::MAX)
     };
     let used = |container: &RuntimeContainer| {
-        let (before, after) = (last.used.get(&container.id)?, now.used.get(&container.id)?);
+        let before = last.used.get(&container.id)?;
+        let after = now.used.get(&container.id)?;
         Some(pb::Used { cpu_nanos: rate(before.cpu, after.cpu), memory_bytes: after.memory_bytes })
     };
     let mut pods: BTreeMap<&str, pb::PodUsage> = BTreeMap::new();

@@ -124,7 +124,8 @@ pub fn list(store: &KubeletStateStore) -> Vec<PodVolumeStats> {
                     .map(|spec| plugin_name(&spec)),
             };
             let Some(plugin) = plugin else { continue };
-            let (pod_uid, namespace) = (object.uid.clone(), object.namespace.clone());
+            let pod_uid = object.uid.clone();
+            let namespace = object.namespace.clone();
             all.push(PodVolumeStats { pod_uid, namespace, name, plugin, claim, is_mounted, usage: None });
         }
     }
@@ -164,7 +165,8 @@ impl ClaimUsageMeter {
     }
 
     async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
-        let (pending, (sender, receiver)) = (self.0.clone(), tokio::sync::oneshot::channel());
+        let pending = self.0.clone();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         {
             let mut paths = self.0.lock();
             if paths.len() >= MAX_PENDING_MEASUREMENTS || paths.contains(&path) {
@@ -217,7 +219,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_file_system_that_has_not_responded_is_not_asked_again() {
-        let (dir, meter) = (tempfile::tempdir().expect("a directory"), ClaimUsageMeter::default());
+        let dir = tempfile::tempdir().expect("a directory");
+        let meter = ClaimUsageMeter::default();
         assert!(FileSystemUsage::measure(dir.path()).is_some_and(|usage| usage.capacity_bytes >= usage.used_bytes));
         meter.0.lock().insert(dir.path().to_owned());
         assert_eq!(meter.measure_one(dir.path().to_owned()).await, None);

@@ -205,7 +205,8 @@ pub fn remove_contents(path: &Path) -> io::Result<()> {
     let mut retries = 0;
     while retries < MAX_REMOVAL_RETRIES {
         let mut open = vec![(Dir::read_from(&root)?, c".".to_owned())];
-        let (mut was_empty, mut has_moved) = (true, false);
+        let mut was_empty = true;
+        let mut has_moved = false;
         loop {
             let depth = open.len();
             let Some((directory, _)) = open.last_mut() else { break };
@@ -217,7 +218,8 @@ pub fn remove_contents(path: &Path) -> io::Result<()> {
                 continue;
             };
             was_empty = false;
-            let (parent, name) = (directory.fd()?, entry.file_name());
+            let parent = directory.fd()?;
+            let name = entry.file_name();
             if unlink(parent, name)? {
                 continue;
             }
@@ -323,7 +325,8 @@ pub(crate) mod tests {
     #[test]
     fn links_pipes_and_mounts_are_not_entered() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (root, data) = (dir.path().join("root"), dir.path().join("data"));
+        let root = dir.path().join("root");
+        let data = dir.path().join("data");
         let mount_point = root.join("a/mounted");
         for path in [&mount_point, &data] {
             fs::create_dir_all(path).expect("created");

@@ -93,7 +93,8 @@ impl EphemeralStorageLimitEnforcer {
     }
 
     async fn monitor(self: Arc<Self>, uid: String, pod: watch::Receiver<JsonText>) {
-        let (mut obstructed_checks, mut is_freed) = (0, false);
+        let mut obstructed_checks = 0;
+        let mut is_freed = false;
         loop {
             let started = Instant::now();
             let result = if !self.is_finished(&uid) {
@@ -211,7 +212,8 @@ impl PodEphemeralStorageLimits {
     fn new(pod: &core::Pod, total: Option<Quantity>, containers: &[RuntimeContainer]) -> Self {
         let latest = plan::latest(containers);
         let of_containers = roles::long_running_containers(pod).filter_map(|container| {
-            let (name, limit) = (&container.name, &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0);
+            let name = &container.name;
+            let limit = &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0;
             Some(EphemeralStorageLimit {
                 account: DiskUsageChargeTarget::Container(latest.get(name.as_str())?.id.as_str().into()),
                 bytes: positive_bytes(limit)?,
@@ -250,7 +252,8 @@ fn positive_bytes(text: &str) -> Option<u64> {
 fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = EphemeralStorageLimit> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter(|volume| volumes::is_on_disk(volume)).filter_map(|volume| {
-        let (name, limit) = (&volume.name, &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0);
+        let name = &volume.name;
+        let limit = &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0;
         Some(EphemeralStorageLimit {
             account: DiskUsageChargeTarget::Volume(name.as_str().into()),
             bytes: positive_bytes(limit)?,

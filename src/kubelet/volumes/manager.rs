@@ -148,7 +148,10 @@ impl VolumeManager {
         recorder: Arc<KubeletEventRecorder>,
         node_uid: String,
     ) {
-        let (this, outbox, recorder, node_uid) = (&self, &outbox, &recorder, &node_uid);
+        let this = &self;
+        let outbox = &outbox;
+        let recorder = &recorder;
+        let node_uid = &node_uid;
         loop {
             let all = self.store.objects_of("persistentvolumes");
             let all = all.iter().filter_map(|object| object.parse::<core::PersistentVolume>().ok());
@@ -222,7 +225,9 @@ impl VolumeManager {
         pod: &Arc<core::Pod>,
         work: fn(&core::Pod, &PodDir, &dyn PodReferencedObjectSource) -> Result<(), VolumeError>,
     ) -> Result<(), VolumeError> {
-        let (store, pod_dir, mut pod) = (self.store.clone(), self.pod_dir(podspec::uid(pod)), pod.clone());
+        let store = self.store.clone();
+        let pod_dir = self.pod_dir(podspec::uid(pod));
+        let mut pod = pod.clone();
         if store.withheld_reason(&pod).is_some() {
             withheld::require_volume_sources(Arc::make_mut(&mut pod));
         }
@@ -277,7 +282,8 @@ mod tests {
     #[tokio::test]
     async fn a_published_volume_outlives_its_pod_and_only_a_provisioned_one_is_deleted() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (host, local) = (dir.path().join("host"), plugins::provisioned(dir.path()).join("pvc-1"));
+        let host = dir.path().join("host");
+        let local = plugins::provisioned(dir.path()).join("pvc-1");
         for (source, directory, is_provisioned) in [
             (json!({"hostPath": {"path": host}}), &host, false),
             (json!({"local": {"path": host}}), &host, false),

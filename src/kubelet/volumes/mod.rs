@@ -128,7 +128,8 @@ fn set_up_volume(
 ///
 /// As in Kubernetes and its quotas, only containers that run at the same time add up.
 pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
-    let (mut running, mut peak) = (0_i64, 0_i64);
+    let mut running = 0_i64;
+    let mut peak = 0_i64;
     let inits = roles::init_containers(pod).iter().map(|init| (init, roles::is_sidecar(init)));
     for (container, keeps_running) in inits.chain(roles::main_containers(pod).iter().map(|main| (main, true))) {
         let total = running.saturating_add(crate::spec::podspec::resources(container).memory?);
@@ -180,7 +181,8 @@ fn contents(
             .map(Some);
     }
     if let Some(secret) = &volume.secret {
-        let (name, optional) = (secret.secret_name.as_deref().unwrap_or_default(), secret.optional == Some(true));
+        let name = secret.secret_name.as_deref().unwrap_or_default();
+        let optional = secret.optional == Some(true);
         return projected::secret(name, secret.items.as_deref(), secret.default_mode, optional, source, budget)
             .map(Some);
     }
@@ -411,7 +413,8 @@ pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.files())?;
     // A pod without containers has no such directory.
     for name in names(&pod_dir.messages()).unwrap_or_default() {
-        let (path, shortened) = (pod_dir.messages().join(name), pod_dir.0.join("message.new"));
+        let path = pod_dir.messages().join(name);
+        let shortened = pod_dir.0.join("message.new");
         // Space may be allocated beyond the end of a file, so every log is replaced.
         let message = read_message(&path).map_err(io_context("reading", &path))?;
         if fs::write(&shortened, message).and_then(|()| fs::rename(&shortened, &path)).is_err() {
@@ -616,7 +619,8 @@ mod tests {
         let fixture = PodDirFixture::new();
         let volumes = json!([{"name": "v"}, {"name": "map", "configMap": {"name": "m"}}]);
         let of_volumes = json!([{"name": "v", "mountPath": "/a", "subPath": "a"}, {"name": "map", "mountPath": "/b", "subPath": "a.txt"}]);
-        let (pod, pod_dir) = (pod(json!({}), volumes, of_volumes), fixture.pod_dir());
+        let pod = pod(json!({}), volumes, of_volumes);
+        let pod_dir = fixture.pod_dir();
         prepare(&pod, &pod_dir, &FixedConfigMapSource).expect("prepared");
         let container = &pod.spec.as_ref().expect("a spec").containers[0];
         let made = mounts(&pod, container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");

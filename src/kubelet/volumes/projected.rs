@@ -320,7 +320,8 @@ mod tests {
             let pod = json!({"metadata": {"uid": "u"}, "spec": {"securityContext": context, "containers": [
                 {"name": "a"}, {"name": "b", "securityContext": second}]}});
             let volume = json!({"defaultMode": 0o644, "sources": [{"serviceAccountToken": {"path": "t"}}]});
-            let (pod, volume) = (serde_json::from_value(pod), serde_json::from_value(volume));
+            let pod = serde_json::from_value(pod);
+            let volume = serde_json::from_value(volume);
             let files =
                 projected(&pod.expect("a pod"), &volume.expect("a volume"), &FakeRootCaConfigMaps, &mut budget())
                     .expect("files");

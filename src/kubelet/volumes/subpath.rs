@@ -401,12 +401,15 @@ mod tests {
     #[test]
     fn concurrent_symlink_swaps_cannot_escape_the_volume() {
         let fixture = SubPathFixture::new();
-        let (volume, stop) = (fixture.volume(), Arc::new(AtomicBool::new(false)));
+        let volume = fixture.volume();
+        let stop = Arc::new(AtomicBool::new(false));
         let secret = fixture.0.path().join("outside");
         fs::create_dir(&secret).expect("a directory");
         fs::write(secret.join("secret"), "s").expect("a file");
         let swapper = std::thread::spawn({
-            let (path, secret, stop) = (volume.join("data"), secret.clone(), stop.clone());
+            let path = volume.join("data");
+            let secret = secret.clone();
+            let stop = stop.clone();
             move || {
                 while !stop.load(Ordering::Relaxed) {
                     let _ = fs::create_dir(&path);

@@ -85,7 +85,8 @@ async fn check(
     let current = leader.replica.local_state().get(&key).filter(|current| current.revision == api.revision).cloned();
     let intent = current.and_then(|current| availability.write(&key, &current, &leader.context()));
     if let Some(intent) = intent {
-        let (available, reason) = (availability.is_available, &availability.message);
+        let available = availability.is_available;
+        let reason = &availability.message;
         tracing::info!(apiservice = key.name, available, reason, "the availability of an APIService changed");
         if api.is_available && !available {
             let labels = [("name", key.name.to_string()), ("reason", availability.reason.to_owned())];
@@ -98,7 +99,8 @@ async fn check(
 }
 
 async fn probe(leader: &LeaderContext, api: &RemoteApiService) -> ApiServiceAvailability {
-    let (path, mut result) = (api.path(), Ok(()));
+    let path = api.path();
+    let mut result = Ok(());
     for _ in 0..PROBE_ATTEMPTS {
         result = apiserver::get_aggregated(&*leader.aggregation, api, &path, PROBE_TIMEOUT).await.map(drop);
         if result.is_ok() {

@@ -125,7 +125,8 @@ impl BackendHttpsClient {
             rpc::tls::backend_client(trust, credential.as_ref()).map_err(failed)
         });
         let tls = task::catch_panic("request", "backend TLS", tls).await.map_err(failed)??.into();
-        let (endpoint, proxied) = (key.endpoint.clone(), key.proxied);
+        let endpoint = key.endpoint.clone();
+        let proxied = key.proxied;
         let connector = BackendConnector { endpoint, server_name, proxied, tls, streams: self.streams.clone() };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
@@ -162,7 +163,8 @@ impl BackendHttpsClient {
         let mut call_left = call.timeout;
         for attempt in turn..turn + 2 {
             let Some(endpoint) = endpoints.get(attempt).or(endpoints.first()).cloned() else { break };
-            let (server_name, ca_bundle) = (server_name.clone(), Some(config.ca_bundle.clone()));
+            let server_name = server_name.clone();
+            let ca_bundle = Some(config.ca_bundle.clone());
             let key = ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, proxied: None };
             let pool = self.pool(key).await?;
 

@@ -150,7 +150,8 @@ async fn client_and_node() -> (Arc<BackendHttpsClient>, Arc<FakeNode>, Bytes) {
     let subject = ApiServerCertSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
     let certificate_pem = cas.issue_api(&request, &subject, HOUR, now).expect("a certificate");
     let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration");
-    let (node, replica) = (Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0) }), store().await);
+    let node = Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0) });
+    let replica = store().await;
     let created = front_proxy::plan(&replica.local_state(), &FakeEncryptor("a"), "a", "", jiff::Timestamp::now());
     replica.propose(created.expect("planned").expect("a command")).await.expect("proposed");
     let client = BackendHttpsClient::new(replica, node.clone(), Arc::new(FakeEncryptor("a")));
@@ -174,7 +175,8 @@ async fn a_webhook_is_called_on_a_ready_pod_over_a_verified_and_reused_connectio
     }
     assert!(node.connections.load(Ordering::Relaxed) < CALLS);
     let foreign = CertificateAuthorities::create("d", &CertificateLifetimes::default(), rpc::pki::unix_now());
-    let (foreign, garbage) = (Bytes::from(foreign.expect("CAs").bundles().client), Bytes::from("garbage"));
+    let foreign = Bytes::from(foreign.expect("CAs").bundles().client);
+    let garbage = Bytes::from("garbage");
     for (name, path, ca, error) in [
         ("hook", "/redirect", &ca, "status code 307"),
         ("hook", "/large", &ca, "larger than the limit of 100 bytes"),
@@ -296,7 +298,8 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
 
 #[tokio::test]
 async fn the_front_proxy_certificates_are_created_reencrypted_and_replaced() {
-    let (replica, start) = (replica::memory::start(), jiff::Timestamp::from_second(1_800_000_000).expect("a time"));
+    let replica = replica::memory::start();
+    let start = jiff::Timestamp::from_second(1_800_000_000).expect("a time");
     let mut previous_ca = None;
     for (active_key, cluster_ca, days, is_written, is_replaced) in [
         ("a", "first", 0, true, true),

@@ -42,7 +42,8 @@ pub fn with_audit_log(
     now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 ) -> axum::Router {
     router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-        let (audit, now) = (audit.clone(), now.clone());
+        let audit = audit.clone();
+        let now = now.clone();
         async move {
             let method = SERVICES.iter().find_map(|service| request.uri().path().strip_prefix(service));
             if method.is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {

@@ -150,7 +150,8 @@ pub async fn prune_joined_instances(
     listed: &BTreeSet<String>,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
-    let (state, time_ms) = (replica.local_state(), now.as_millisecond());
+    let state = replica.local_state();
+    let time_ms = now.as_millisecond();
     let mut command = Command { time_ms, system: true, ..Command::default() };
     for (key, record) in state.list(records::GROUP, JOINED_INSTANCES, None) {
         let is_in_use = listed.contains(&key.name) || state.get(&Key::node(&key.name)).is_some();

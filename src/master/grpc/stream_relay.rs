@@ -46,7 +46,8 @@ impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
                 }
             })
             .collect();
-        let (mut denied, mut timed_out) = (None, None);
+        let mut denied = None;
+        let mut timed_out = None;
         let mut overloaded = None;
         while let Some(response) = attempts.next().await {
             match response {

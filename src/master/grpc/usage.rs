@@ -39,7 +39,8 @@ impl ResourceUsageSource for ClusterResourceUsageCollector {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         let requested =
             pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), ..Default::default() };
-        let (all, now) = (self.gather(requested).await, (self.now)());
+        let all = self.gather(requested).await;
+        let now = (self.now)();
         all.into_values().filter_map(|cached| node_usage(cached, now)).collect()
     }
 

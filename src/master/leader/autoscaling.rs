@@ -54,11 +54,13 @@ impl HpaControllerRunner {
         samples: &HpaMetricSamples,
         remote: &[Option<RemoteMetricResult>],
     ) -> Option<PreAdmissionWriteBatch> {
-        let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
+        let started = Instant::now();
+        let spent = self.spent.entry(key.namespace.clone()).or_default();
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
             return None;
         }
-        let (state, mut context) = (leader.replica.local_state(), leader.context());
+        let state = leader.replica.local_state();
+        let mut context = leader.context();
         let intent = block_in_place(|| {
             let _scope = quarantine::suspect_at(&state, key).enter();
             let reconcile = || self.autoscaler.reconcile_with_remote(&state, key, samples, remote, &mut context);
@@ -141,7 +143,8 @@ async fn fetch_remote_samples(
     key: &Key,
 ) -> Option<Vec<Option<RemoteMetricResult>>> {
     let revision = || leader.replica.local_state().get(key).map(|autoscaler| autoscaler.revision);
-    let (before, deadline) = (revision(), Instant::now() + REMOTE_TIMEOUT);
+    let before = revision();
+    let deadline = Instant::now() + REMOTE_TIMEOUT;
     let requests = block_in_place(|| servers.requests(&leader.replica.local_state(), key, &leader.context().kinds));
     let mut samples = Vec::new();
     for request in requests {
@@ -158,7 +161,8 @@ async fn fetch_remote_metric(
     request: RemoteMetricRequest<'_>,
     deadline: Instant,
 ) -> RemoteMetricResult {
-    let (path, timeout) = (request.path?, deadline.saturating_duration_since(Instant::now()));
+    let path = request.path?;
+    let timeout = deadline.saturating_duration_since(Instant::now());
     let response = apiserver::get_aggregated(&*leader.aggregation, request.server, &path, timeout).await?;
     block_in_place(|| RemoteMetricSamples::decode(&response))
 }

@@ -69,7 +69,8 @@ struct MasterCloudControllerAdapter {
 
 impl MasterCloudControllerAdapter {
     async fn set_tokens(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) -> Result<(), tonic::Status> {
-        let (replica, now) = (&self.master.replica, Timestamp::now());
+        let replica = &self.master.replica;
+        let now = Timestamp::now();
         let mut stale = BTreeMap::from_iter(
             records::tokens(&replica.local_state())
                 .into_iter()
@@ -77,13 +78,14 @@ impl MasterCloudControllerAdapter {
                 .map(|one| (one.id.clone(), one)),
         );
         for (owner, JoinTokenAllowedMachines { master, instance_identity, names }) in awaited {
-            let (token, expires) =
-                (cloud::CloudControllerDependencies::join_token(self, &owner), now.as_second() + TOKEN_TTL_SECONDS);
+            let token = cloud::CloudControllerDependencies::join_token(self, &owner);
+            let expires = now.as_second() + TOKEN_TTL_SECONDS;
             if stale
                 .remove(&token.id)
                 .is_none_or(|has| has.names != names || expires - has.expires > TOKEN_TTL_SECONDS / 2)
             {
-                let (hash, description) = (token.hashed(), format!("for new machines of {owner}"));
+                let hash = token.hashed();
+                let description = format!("for new machines of {owner}");
                 let stored = records::JoinTokenRecord {
                     id: token.id,
                     hash,
@@ -118,7 +120,8 @@ impl MasterCloudControllerAdapter {
 #[tonic::async_trait]
 impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     fn context(&self) -> ReconcileContext {
-        let (state, now) = (self.master.replica.local_state(), self.started.0 + self.started.1.elapsed());
+        let state = self.master.replica.local_state();
+        let now = self.started.0 + self.started.1.elapsed();
         ReconcileContext::new(&state, now, rand::random(), self.master.settings.clone())
     }
 
@@ -134,10 +137,12 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     }
 
     async fn members(&self) -> Vec<ObservedMasterHealth> {
-        let (mut unresponsive, mut all) = (self.unresponsive_since.lock().await, Vec::new());
+        let mut unresponsive = self.unresponsive_since.lock().await;
+        let mut all = Vec::new();
         let before = std::mem::take(&mut *unresponsive);
         for info in self.master.members.current() {
-            let (id, leads) = (info.id, info.id == self.master.members.own_id());
+            let id = info.id;
+            let leads = info.id == self.master.members.own_id();
             if !leads && self.master.members.status(&info).await.is_none() {
                 unresponsive.insert(id, before.get(&id).copied().unwrap_or_else(Instant::now));
             }

@@ -166,7 +166,8 @@ mod tests {
             assert!(replica.local_state().history_bytes() > BOUND);
             tokio::time::sleep(CHECK_INTERVAL + Duration::from_millis(1)).await;
             let state = replica.local_state();
-            let (bytes, least) = (state.history_bytes(), BOUND - BOUND / HEADROOM_DIVISOR - 2 * VERSION as u64);
+            let bytes = state.history_bytes();
+            let least = BOUND - BOUND / HEADROOM_DIVISOR - 2 * VERSION as u64;
             assert!((least..=BOUND).contains(&bytes), "{bytes}");
         }
     }

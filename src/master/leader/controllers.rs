@@ -48,8 +48,9 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     let mut applied = leader.replica.applied_rate_limited();
     let mut settings = leader.settings.clone();
     let mut queue = ControllerWorkQueue::new(controllers);
-    let (mut batches, mut proposals, mut warnings) =
-        (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
+    let mut batches = FuturesUnordered::new();
+    let mut proposals = FuturesUnordered::new();
+    let mut warnings = FuturesUnordered::new();
     // The revision up to which events are queued; `None` while a resync is due.
     let mut position = None;
     // The rejected writes that have yet to be handed to their keys.
@@ -68,7 +69,8 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         while batches.len() < MAX_WORKERS
             && let Some(batch) = queue.take()
         {
-            let (leader, index_cache) = (leader.clone(), index_cache.clone());
+            let leader = leader.clone();
+            let index_cache = index_cache.clone();
             let rejected = batch.items.iter().filter_map(|item| Some((item.clone(), rejections.get(item)?.clone())));
             let rejected = rejected.collect();
             batches.push(offload(move || worker::run(controllers, &leader, &index_cache, batch, rejected)));
@@ -175,7 +177,8 @@ async fn execute_plan(
 ) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
     let Some(ReconcilePlanAdmissionResult { commands, requeue_after, rejection }) = plan.await else {
-        let (state, mut context) = (leader.replica.local_state(), leader.context());
+        let state = leader.replica.local_state();
+        let mut context = leader.context();
         let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));
         drop(state);
         // An Event that could not be written is retried after the object's next panic.
@@ -190,7 +193,8 @@ async fn execute_plan(
         };
     };
     let outcomes = leader.propose_all(term, commands).await;
-    let (mut failed, mut deposed) = (false, false);
+    let mut failed = false;
+    let mut deposed = false;
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
@@ -292,7 +296,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_panic_in_a_reconcile_a_mapping_or_a_resync_fails_one_object_with_an_event() {
         let counted = || {
-            let (text, series) = (crate::server::metrics::render(), "hactl_panics_total{component=\"controller\"} ");
+            let text = crate::server::metrics::render();
+            let series = "hactl_panics_total{component=\"controller\"} ";
             let count = text.lines().find_map(|line| line.strip_prefix(series));
             count.map_or(0, |count| count.parse::<u64>().expect("a count"))
         };

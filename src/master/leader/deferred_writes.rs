@@ -105,7 +105,8 @@ impl DeferringWriter {
     /// Returns the objects that cannot be written now: with `None` if a write is deferred, and otherwise with the end
     /// of the back-off. A state that is read afterwards has the outcomes of all other writes.
     pub fn held(&self) -> BTreeMap<Key, Option<Instant>> {
-        let (mut objects, now) = (self.objects(), Instant::now());
+        let mut objects = self.objects();
+        let now = Instant::now();
         objects.collect_ended(now);
         let backoffs = objects.backoffs.iter().filter(|(_, (until, _))| now < *until);
         let backoffs = backoffs.map(|(key, (until, _))| (key.clone(), Some(*until)));
@@ -124,14 +125,19 @@ impl DeferringWriter {
             return Vec::new();
         }
         block_in_place(|| {
-            let (mut objects, now, mut commands) = (self.objects(), Instant::now(), Vec::new());
+            let mut objects = self.objects();
+            let now = Instant::now();
+            let mut commands = Vec::new();
             objects.collect_ended(now);
-            let (state, mut context) = (self.leader.replica.local_state(), self.leader.context());
+            let state = self.leader.replica.local_state();
+            let mut context = self.leader.context();
             for intent in intents {
                 let Some(key) = intent.keys().next().filter(|key| !objects.is_held(key, now)).cloned() else {
                     continue;
                 };
-                let (bytes, component, state) = (intent.bytes().max(MIN_WRITE_BYTES), self.component, state.clone());
+                let bytes = intent.bytes().max(MIN_WRITE_BYTES);
+                let component = self.component;
+                let state = state.clone();
                 let mut context = ReconcileContext { seed: context.next_random(), ..context.clone() };
                 let mut admitting = async move {
                     let admitted = admission::admit_all(vec![intent], component, &state, &mut context).await;
@@ -171,8 +177,10 @@ impl DeferringWriter {
         admitting: impl Future<Output = AdmittedCommandsAndRejections> + Send + 'static,
         bytes: SharePermit,
     ) -> DeferredWrite {
-        let (leader, term, component, ended) =
-            (self.leader.clone(), self.term, self.component, self.write_ended.clone());
+        let leader = self.leader.clone();
+        let term = self.term;
+        let component = self.component;
+        let ended = self.write_ended.clone();
         let (sender, result) = tokio::sync::oneshot::channel();
         let task = task::spawn("deferred-write", async move {
             let admitted = poll_in_place(admitting).await;
@@ -204,7 +212,8 @@ mod tests {
         let (_sender, settings) =
             tokio::sync::watch::channel(Arc::new(FakePodAdmissionWebhooks { waits: true }.settings()));
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
-        let (writer, mut cx) = (DeferringWriter::new(&leader, 1, "test"), leader.context());
+        let writer = DeferringWriter::new(&leader, 1, "test");
+        let mut cx = leader.context();
         let namespace = write::create(("", "namespaces"), json!({"metadata": {"name": "a"}}), &mut cx);
         assert_eq!(writer.write_all(vec![namespace]).await.len(), 1, "no webhook matches");
 

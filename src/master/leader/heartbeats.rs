@@ -100,14 +100,17 @@ impl NodeHeartbeats {
 
     /// Ends a period of measurement, and returns the report for the leader about the nodes that are `connected` here.
     pub(crate) fn report(&self, connected: Vec<String>) -> pb::NodesAliveRequest {
-        let (now, map) = (Instant::now(), self.table());
-        let (mut nodes, mut late_nodes) = (Vec::with_capacity(connected.len()), 0);
+        let now = Instant::now();
+        let map = self.table();
+        let mut nodes = Vec::with_capacity(connected.len());
+        let mut late_nodes = 0;
         for name in connected {
             let Some(last) = map.get(&name) else { continue };
             let NodeSilence { age, stalled, .. } = last.silence(now);
             late_nodes += usize::from(age > LATE_AFTER);
             if age.saturating_sub(stalled) < MAX_REPORTED_SILENCE {
-                let (silent_ms, stalled_ms) = (milliseconds(age), milliseconds(stalled));
+                let silent_ms = milliseconds(age);
+                let stalled_ms = milliseconds(stalled);
                 let extra_interval_ms = last.at.saturating_duration_since(now).as_millis() as u32;
                 nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms, extra_interval_ms });
             }
@@ -120,7 +123,8 @@ impl NodeHeartbeats {
     /// Records another master's report.
     pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
         self.overload().observe_delay(Duration::from_millis(report.delay_ms));
-        let (now, mut map) = (Instant::now(), self.table());
+        let now = Instant::now();
+        let mut map = self.table();
         let max_extra_interval = Duration::from_secs(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS.into());
         for node in &report.nodes {
             let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(now);

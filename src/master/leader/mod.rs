@@ -89,7 +89,8 @@ impl LeaderContext {
         if intents.is_empty() {
             return AdmittedCommandsAndRejections::default();
         }
-        let (state, mut context) = (self.replica.local_state(), self.context());
+        let state = self.replica.local_state();
+        let mut context = self.context();
         let admitted = poll_in_place(admission::admit_all(intents, component, &state, &mut context));
         let admitted = admitted.await;
         admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));

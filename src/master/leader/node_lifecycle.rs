@@ -151,7 +151,8 @@ impl NodeMonitor {
 
         let reachability = heartbeats.reachability();
         let pods_reachable = reachability.update(state, &self.suspects(&nodes), settings);
-        let (is_overloaded, mut postponed) = (heartbeats.overload().is_overloaded(), 0_u32);
+        let is_overloaded = heartbeats.overload().is_overloaded();
+        let mut postponed = 0_u32;
         nodes.retain(|name, silence| {
             if silence.age <= grace {
                 return !silence.assumed;
@@ -205,7 +206,8 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let period = monitor_period(leader.context().settings.node_monitor_grace_period);
     let mut ticker = tokio::time::interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut fence, started) = (control::node::fencing_lease::FencingLeaseExpiryTracker::default(), Instant::now());
+    let mut fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default();
+    let started = Instant::now();
     let reachability = leader.heartbeats.reachability();
     // Results from before a lapse of the leader's lease are too old to act on.
     reachability.clear();
@@ -280,9 +282,12 @@ mod tests {
     /// Simulates a follower that holds all sessions, and of whose nodes node 0 is dead. Until second 20, the heartbeats
     /// of the first `late` nodes do not arrive either. Returns each node that is found silent, with the second.
     async fn verdicts(late: usize, is_follower_stalled: bool, do_pings_fail: bool) -> Vec<(String, u64)> {
-        let (state, settings) = (cluster(NODES), ControllerAndAdmissionConfig::default());
-        let (leader, follower) = (NodeHeartbeats::default(), NodeHeartbeats::default());
-        let (mut monitor, mut verdicts) = (NodeMonitor::default(), BTreeMap::new());
+        let state = cluster(NODES);
+        let settings = ControllerAndAdmissionConfig::default();
+        let leader = NodeHeartbeats::default();
+        let follower = NodeHeartbeats::default();
+        let mut monitor = NodeMonitor::default();
+        let mut verdicts = BTreeMap::new();
         let names = Vec::from_iter((0..NODES).map(|number| number.to_string()));
         names.iter().for_each(|name| follower.record(name, Duration::ZERO));
         leader.start_grace_period(&state);
@@ -322,9 +327,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn nodes_that_reconnect_slowly_stay_ready_while_their_number_falls() {
         const RECONNECTING: usize = 160;
-        let (state, settings) = (cluster(RECONNECTING + 1), ControllerAndAdmissionConfig::default());
-        let (heartbeats, mut monitor, mut verdicts) =
-            (NodeHeartbeats::default(), NodeMonitor::default(), BTreeMap::new());
+        let state = cluster(RECONNECTING + 1);
+        let settings = ControllerAndAdmissionConfig::default();
+        let heartbeats = NodeHeartbeats::default();
+        let mut monitor = NodeMonitor::default();
+        let mut verdicts = BTreeMap::new();
         heartbeats.start_grace_period(&state);
         // Two nodes return each second, for 80 s. Node 0 is dead.
         for second in 1..=120 {
@@ -342,7 +349,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_decides_nothing_during_the_grace_period_and_renews_leases_in_turns() {
-        let (state, heartbeats, mut monitor) = (cluster(NODES), NodeHeartbeats::default(), NodeMonitor::default());
+        let state = cluster(NODES);
+        let heartbeats = NodeHeartbeats::default();
+        let mut monitor = NodeMonitor::default();
         let settings = ControllerAndAdmissionConfig::default();
         heartbeats.start_grace_period(&state);
         tokio::time::advance(LATE_AFTER).await;

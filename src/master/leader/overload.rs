@@ -106,8 +106,8 @@ impl OverloadMonitor {
     /// heartbeat is older than [`LATE_AFTER`].
     pub fn finish_period(&self, late_nodes: usize) -> Duration {
         let mut state = self.state();
-        let (round_trips, write_waits) =
-            (std::mem::take(&mut state.round_trips), std::mem::take(&mut state.write_waits));
+        let round_trips = std::mem::take(&mut state.round_trips);
+        let write_waits = std::mem::take(&mut state.write_waits);
         drop(state);
         // Writes are meant to wait before heartbeats do, so their wait counts half.
         let write_delay = if round_trips.count < MIN_MEASURED_NODES { Duration::ZERO } else { write_waits.mean() / 2 };
@@ -127,7 +127,8 @@ impl OverloadMonitor {
 
     /// Takes note of a delay that this or another master has measured. The longest recent one stays in force.
     pub fn observe_delay(&self, delay: Duration) {
-        let (delay, mut state) = (delay.min(MAX_SAMPLE), self.state());
+        let delay = delay.min(MAX_SAMPLE);
+        let mut state = self.state();
         if delay >= state.current_delay().unwrap_or(OVERLOAD_DELAY) {
             state.delay = Some((delay, Instant::now()));
         }

@@ -101,7 +101,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_with_each_panic_of_the_same_object() {
-        let (mut backoff, key, mut now) = (PerObjectPanicBackoff::default(), Key::node("a"), Instant::now());
+        let mut backoff = PerObjectPanicBackoff::default();
+        let key = Key::node("a");
+        let mut now = Instant::now();
         for seconds in [10, 20, 40, 80, 160, 320, 600, 600] {
             backoff.record(key.clone(), now);
             assert!(backoff.is_waiting(&key, now) && !backoff.is_waiting(&Key::node("b"), now));

@@ -302,7 +302,8 @@ impl ControllerWorkQueue {
     pub fn done(&mut self, item: WorkItem, failed: bool, requeue_after: Option<Duration>, now: Instant) {
         let Some(entry) = self.entries.get_mut(&item) else { return };
         entry.in_flight = false;
-        let (commands, bytes) = (std::mem::take(&mut entry.commands), std::mem::take(&mut entry.bytes));
+        let commands = std::mem::take(&mut entry.commands);
+        let bytes = std::mem::take(&mut entry.bytes);
         entry.failures = if failed { entry.failures.saturating_add(1) } else { 0 };
         let dirty = std::mem::take(&mut entry.dirty);
         let backoff = failed.then(|| backoff::delay_after(entry.failures, INITIAL_BACKOFF, MAX_BACKOFF));
@@ -338,7 +339,8 @@ impl ControllerWorkQueue {
             if *at > now {
                 return;
             }
-            let (at, item) = (*at, item.clone());
+            let at = *at;
+            let item = item.clone();
             self.timers.remove(&(at, item.clone()));
             if let Some(entry) = self.entries.get_mut(&item) {
                 entry.timer = None;

@@ -61,7 +61,8 @@ impl PodReachabilityTracker {
     /// Records ping results and returns the targets to ping next. Results for nodes that are no longer suspected are
     /// ignored.
     pub fn exchange(&self, results: &[pb::PingResult]) -> Vec<pb::PingTarget> {
-        let (now, mut suspects) = (Instant::now(), self.suspects());
+        let now = Instant::now();
+        let mut suspects = self.suspects();
         for result in results {
             let Some(suspect) = suspects.get_mut(&result.node) else { continue };
             if result.reachable {
@@ -87,7 +88,8 @@ impl PodReachabilityTracker {
         heartbeat_age_ms: &BTreeMap<String, u64>,
         settings: &ControllerAndAdmissionConfig,
     ) -> BTreeMap<String, bool> {
-        let (now, mut suspects) = (Instant::now(), self.suspects());
+        let now = Instant::now();
+        let mut suspects = self.suspects();
         let mut previous = std::mem::take(&mut *suspects);
         let mut results = BTreeMap::new();
         for (name, heartbeat_age_ms) in heartbeat_age_ms {
@@ -145,7 +147,8 @@ mod tests {
     /// Reports each ping result at its time in milliseconds, and returns whether the pods count as reachable at
     /// `at_ms`.
     async fn reachable_at(results: &[(u64, bool)], at_ms: u64) -> Option<bool> {
-        let (reachability, start) = (PodReachabilityTracker::default(), Instant::now());
+        let reachability = PodReachabilityTracker::default();
+        let start = Instant::now();
         let suspect =
             SuspectedDownNode { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
         reachability.suspects().insert("node".into(), suspect);

@@ -73,7 +73,8 @@ impl PanicIsolatedScheduler {
 
 /// Returns the objects that are in panic back-off, and the Namespaces that have too many of them.
 fn excluded(backoff: &PerObjectPanicBackoff, now: Instant) -> BTreeSet<Key> {
-    let (mut excluded, mut counts) = (BTreeSet::new(), BTreeMap::<&str, usize>::new());
+    let mut excluded = BTreeSet::new();
+    let mut counts = BTreeMap::<&str, usize>::new();
     for (key, _) in backoff.waiting(now) {
         excluded.insert(key.clone());
         *counts.entry(&key.namespace).or_default() += 1;
@@ -87,7 +88,8 @@ fn excluded(backoff: &PerObjectPanicBackoff, now: Instant) -> BTreeSet<Key> {
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
     let mut applied = leader.replica.applied_rate_limited();
     let mut contained = PanicIsolatedScheduler::default();
-    let (mut position, mut deschedule_at) = (None, Instant::now() + DESCHEDULE_INTERVAL);
+    let mut position = None;
+    let mut deschedule_at = Instant::now() + DESCHEDULE_INTERVAL;
     let writer = DeferringWriter::new(&leader, term, COMPONENT);
     let pending_pods = PendingPodsGauge;
     // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
@@ -106,7 +108,8 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             // A rejected eviction is reconsidered in the next round.
             writer.write_all(evictions.unwrap_or_default()).await;
         }
-        let (unwritable, held_before) = (writer.held(), held.len());
+        let unwritable = writer.held();
+        let held_before = held.len();
         held.retain(|pod, node| {
             node.take_if(|_| unwritable.get(pod) != Some(&None));
             unwritable.contains_key(pod)
@@ -185,7 +188,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_namespace_is_paused_only_after_several_of_its_pods_caused_a_panic() {
-        let (mut backoff, now) = (PerObjectPanicBackoff::default(), Instant::now());
+        let mut backoff = PerObjectPanicBackoff::default();
+        let now = Instant::now();
         for (count, name) in (1..).zip(["a", "b", "c"]) {
             let pod = Key::new("", "pods", "tenant", name);
             backoff.record(pod.clone(), now);

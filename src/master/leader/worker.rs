@@ -81,7 +81,9 @@ pub fn run(
         resynced_at: None,
     };
     map_events(controllers, leader, &mut result);
-    let (mapped, mut commands, mut bytes) = (Instant::now(), 0, 0);
+    let mapped = Instant::now();
+    let mut commands = 0;
+    let mut bytes = 0;
     while let Some(item) = result.unfinished.items.pop_front() {
         // This reconcile sees the events that were just mapped.
         result.to_enqueue.remove(&item);
@@ -99,7 +101,8 @@ pub fn run(
 }
 
 fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut ReconcileBatchResult) {
-    let (started, state) = (Instant::now(), leader.replica.local_state());
+    let started = Instant::now();
+    let state = leader.replica.local_state();
     while let Some(revision) = result.unfinished.events.pop_front() {
         let Some(event) = state.events_after(revision - 1).ok().and_then(|mut events| events.next()) else {
             let flow = &result.unfinished.flow;
@@ -144,8 +147,11 @@ fn reconcile(
     item: WorkItem,
     rejection: Option<WriteAdmissionRejection>,
 ) -> ReconcileResult {
-    let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
-    let (name, key) = (controller.name, item.1.clone());
+    let started = Instant::now();
+    let state = leader.replica.local_state();
+    let mut context = leader.context();
+    let name = controller.name;
+    let key = item.1.clone();
     let suspect = quarantine::suspect_at(&state, &key);
     let _scope = suspect.enter();
     context.rejection = rejection;
@@ -157,7 +163,8 @@ fn reconcile(
         let plan = async { None }.boxed();
         return ReconcileResult { item, plan, is_waiting: false, commands: 0, bytes: 0, not_before: None };
     };
-    let (mut commands, mut bytes) = (plan.writes.len(), plan.writes.bytes());
+    let mut commands = plan.writes.len();
+    let mut bytes = plan.writes.bytes();
     let mut admitting = Box::pin(async move {
         let admitted = admission::admit_plan(plan, (name, &key), &state, &mut context);
         let admitted = AssertUnwindSafe(admitted).catch_unwind().await;

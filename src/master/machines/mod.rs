@@ -110,7 +110,8 @@ impl Machines {
 
     /// Passes a request to this machine's agent, and returns its frames. Dropping them cancels the call.
     fn serve_locally(&self, request: pb::MachineRequest, input: FrameStream) -> FrameStream {
-        let (agent, (output, frames)) = (self.config.agent.clone(), mpsc::channel(MAX_BUFFERED_FRAMES));
+        let agent = self.config.agent.clone();
+        let (output, frames) = mpsc::channel(MAX_BUFFERED_FRAMES);
         self.runtime.spawn(async move {
             let serve = rpc::machine::serve(agent.as_deref(), request, input, &output);
             tokio::select! {

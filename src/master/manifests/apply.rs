@@ -105,7 +105,8 @@ impl ManifestApplier {
     /// Checks all objects without writing. If `may_defer`, an object that needs a pending prerequisite from the same
     /// file is checked only as far as possible. Returns whether there was such an object.
     async fn dry_run(&self, manifest: &Manifest, may_defer: bool) -> Result<bool, ManifestError> {
-        let (mut pending, mut has_deferred) = (Vec::<&ManifestObject>::new(), false);
+        let mut pending = Vec::<&ManifestObject>::new();
+        let mut has_deferred = false;
         for object in &manifest.objects {
             let is_defined_by = |other: &&ManifestObject| {
                 other.defines.as_ref().is_some_and(|(group, kind)| group == object.group() && *kind == object.kind)

@@ -41,8 +41,8 @@ impl FileStamp {
         if metadata.len() > MAX_FILE_BYTES {
             return Err(ManifestError::Limit(MAX_FILE_BYTES >> 20, "MiB for a file; split it"));
         }
-        let (modified, changed) =
-            ((metadata.mtime(), metadata.mtime_nsec()), (metadata.ctime(), metadata.ctime_nsec()));
+        let modified = (metadata.mtime(), metadata.mtime_nsec());
+        let changed = (metadata.ctime(), metadata.ctime_nsec());
         Ok(Self { inode: metadata.ino(), bytes: metadata.len(), modified, changed })
     }
 

@@ -83,7 +83,9 @@ impl ManifestObject {
             }
             text => Ok(text.to_owned()),
         };
-        let (api_version, kind, name) = (required("apiVersion")?, required("kind")?, required("metadata.name")?);
+        let api_version = required("apiVersion")?;
+        let kind = required("kind")?;
+        let name = required("metadata.name")?;
         let namespace = match meta::at(&value, &["metadata", "namespace"]) {
             Some(given) if !given.is_null() && *given != "" => required("metadata.namespace")?,
             _ => "default".to_owned(),
@@ -117,8 +119,10 @@ pub(super) fn parse(name: &Path, bytes: &[u8], modified_ms: i64) -> Result<Manif
     }
     let text = str::from_utf8(bytes)?.trim_start_matches('\u{feff}');
     let mut remaining_bytes = text.len() * MAX_EXPANSION_FACTOR + EXPANSION_ALLOWANCE_BYTES;
-    let (mut objects, mut positions) = (Vec::new(), BTreeMap::new());
-    let (mut number, mut lines_before) = (0, 0);
+    let mut objects = Vec::new();
+    let mut positions = BTreeMap::new();
+    let mut number = 0;
+    let mut lines_before = 0;
     for document in split_json(text).unwrap_or_else(|| split_yaml(text)) {
         let first_line = lines_before;
         lines_before += document.matches('\n').count();
@@ -153,7 +157,8 @@ fn split_json(text: &str) -> Option<Vec<&str>> {
         return None;
     }
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<serde::de::IgnoredAny>();
-    let (mut documents, mut start) = (Vec::new(), 0);
+    let mut documents = Vec::new();
+    let mut start = 0;
     while let Some(value) = values.next() {
         value.ok()?;
         documents.push(text.get(start..values.byte_offset())?);
@@ -164,7 +169,9 @@ fn split_json(text: &str) -> Option<Vec<&str>> {
 
 /// Splits a YAML text before each document marker. YAML allows no other line to begin like one.
 fn split_yaml(text: &str) -> Vec<&str> {
-    let (mut documents, mut start, mut end) = (Vec::new(), 0, 0);
+    let mut documents = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
     for line in text.split_inclusive('\n') {
         if line.strip_prefix("---").is_some_and(|rest| rest.chars().next().is_none_or(char::is_whitespace)) {
             documents.extend(text.get(start..end));
@@ -220,7 +227,8 @@ mod tests {
 
     #[test]
     fn documents_and_lists_are_flattened_with_prerequisites_first() {
-        let (pod, namespace) = (object("Pod", "a"), object("Namespace", "b"));
+        let pod = object("Pod", "a");
+        let namespace = object("Namespace", "b");
         for (text, expected) in [
             ("# only a comment\n".to_owned(), ""),
             (format!("\u{feff}---\n# none\n--- # first\r\n{pod}\n---\n"), "document 1 (Pod a)"),

@@ -67,7 +67,8 @@ impl Updater {
         if self.replica.leadership().borrow().leading.is_some() {
             return Ok(self.consensus.add_learner(own.clone()).await?);
         }
-        let (transport, mut errors) = (GrpcPeerTransport::new(self.peers.clone()), Vec::new());
+        let transport = GrpcPeerTransport::new(self.peers.clone());
+        let mut errors = Vec::new();
         for other in members.iter().filter(|member| member.id != own.id) {
             let change = transport.change_membership(other, MembershipChange::AddLearner(own.clone()));
             match tokio::time::timeout(CHANGE_TIMEOUT, change).await {

@@ -45,7 +45,8 @@ impl Relay {
     pub async fn run(self) {
         let mut ticker = tokio::time::interval(REPORT_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut unreachable_since, mut probe) = (None, None);
+        let mut unreachable_since = None;
+        let mut probe = None;
         loop {
             ticker.tick().await;
             let connected = self.sessions.nodes();
@@ -90,7 +91,8 @@ impl Relay {
         let is_leader = self.replica.leadership().borrow().leading.is_some();
         // A node's proxy may be connected here while its kubelet is connected to another master.
         let is_needed = !is_leader && (!connected.is_empty() || self.sessions.has_connected_proxies());
-        let (report, started) = (self.heartbeats.report(connected), Instant::now());
+        let report = self.heartbeats.report(connected);
+        let started = Instant::now();
         if !is_needed {
             return true;
         }

@@ -69,7 +69,8 @@ impl ProxyConfigNamespaceBudget {
         let mut reversed = Vec::new();
         for id in std::mem::take(&mut self.changed) {
             let Some(account) = self.accounts.get_mut(&id) else { continue };
-            let ((mut remaining, _), mut rejected) = (limit(&id.0), BTreeSet::new());
+            let (mut remaining, _) = limit(&id.0);
+            let mut rejected = BTreeSet::new();
             if account.total > remaining {
                 let mut charges = Vec::from_iter(&account.charges);
                 charges.sort_by_key(|(_, charge)| charge.created);

@@ -222,7 +222,8 @@ impl ProxyNetworkConfigCompiler {
     fn admit(&mut self, key: &Key, charge: Option<ObjectProxyConfigSize>) -> bool {
         let is_admitted = self.budget.charge(key, charge);
         if !is_admitted {
-            let (resource, (limit, unit)) = (&key.resource, budget::limit(&key.resource));
+            let resource = &key.resource;
+            let (limit, unit) = budget::limit(&key.resource);
             let message = format!("it is not served, because the {resource} of its namespace exceed {limit} {unit}");
             self.warn(key, "NetworkLimitExceeded", message);
         }
@@ -305,7 +306,8 @@ impl ProxyNetworkConfigCompiler {
     }
 
     fn charge_service(&mut self, key: &Key) -> bool {
-        let (size, endpoints) = (self.services.get(key).copied(), self.endpoints.get(key).copied().unwrap_or(0));
+        let size = self.services.get(key).copied();
+        let endpoints = self.endpoints.get(key).copied().unwrap_or(0);
         if let Some(limit) = size.map(|size| size.rules.max_endpoints()).filter(|limit| endpoints > *limit) {
             let message = format!(
                 "only {limit} endpoints get traffic, because more would need over {MAX_SERVICE_ENTRIES} nftables \
@@ -442,8 +444,8 @@ mod tests {
             _ => ("", "secrets", json!({"data": {"tls.crt": "YQ==", "tls.key": "Yg=="}})),
         };
         let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
-        let (uid, labels) =
-            (record::key(kind, namespace, name).to_string(), json!({"is": one, "kubernetes.io/service-name": one}));
+        let uid = record::key(kind, namespace, name).to_string();
+        let labels = json!({"is": one, "kubernetes.io/service-name": one});
         object["metadata"] = json!({"namespace": namespace, "name": name, "uid": uid, "labels": labels});
         let put = record::put(kind, &object).expect("complete");
         if resource != "namespaces" && random.random_ratio(1, 3) {
@@ -455,7 +457,8 @@ mod tests {
 
     #[test]
     fn incremental_updates_and_diffs_match_a_full_compilation() {
-        let (mut state, mut random) = (State::default(), rand::rngs::StdRng::seed_from_u64(1));
+        let mut state = State::default();
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
         let mut compiler = ProxyNetworkConfigCompiler::new(&state, Arc::default());
         let mut kinds = BTreeSet::new();
         for index in 1..3000 {

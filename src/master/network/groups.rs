@@ -124,7 +124,8 @@ pub fn named_ports(pod: &Record) -> NamedPorts {
     let Ok(pod) = record::parse(pod) else { return all };
     let containers = items(&pod, "spec.containers").iter().chain(items(&pod, "spec.initContainers"));
     for port in containers.flat_map(|container| items(container, "ports")) {
-        let (name, number) = (text(port, "name"), number(port, "containerPort"));
+        let name = text(port, "name");
+        let number = number(port, "containerPort");
         if !name.is_empty() && number != 0 {
             all.entry((name.to_owned(), protocol(port))).or_insert(number);
         }
@@ -145,12 +146,15 @@ pub fn deny_all(policy: &Value) -> pb::Policy {
 /// # Errors
 /// Returns the limit that the policy exceeds.
 pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, NetworkPolicyLimitError> {
-    let (namespace, spec) = (meta::namespace(policy), &policy["spec"]);
-    let (own, anywhere) = (NetworkPolicyPeerGroup::new(namespace, spec), NetworkPolicyPeerGroup::new("", &Value::Null));
+    let namespace = meta::namespace(policy);
+    let spec = &policy["spec"];
+    let own = NetworkPolicyPeerGroup::new(namespace, spec);
+    let anywhere = NetworkPolicyPeerGroup::new("", &Value::Null);
     if own.pods.requirements.len() > MAX_REQUIREMENTS {
         return Err(NetworkPolicyLimitError::PodSelector);
     }
-    let (mut item, mut compiled) = (deny_all(policy), CompiledNetworkPolicy::default());
+    let mut item = deny_all(policy);
+    let mut compiled = CompiledNetworkPolicy::default();
     for (direction, field, peers, servers) in
         [(&mut item.ingress, "ingress", "from", &own), (&mut item.egress, "egress", "to", &anywhere)]
     {
@@ -214,7 +218,8 @@ impl CompiledNetworkPolicy {
         port: &Value,
         servers: &NetworkPolicyPeerGroup,
     ) -> Result<pb::PolicyPort, NetworkPolicyLimitError> {
-        let (protocol, first) = (protocol(port), number(port, "port"));
+        let protocol = protocol(port);
+        let first = number(port, "port");
         let last = if first == 0 { u16::MAX.into() } else { first.max(number(port, "endPort")) };
         let named = |name: &str| {
             self.add_group(NetworkPolicyPeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() })

@@ -149,7 +149,8 @@ impl IngressHostConflictResolver {
             }
         }
         claims.sort_by_key(|(order, ..)| *order);
-        let (mut owners, mut lost) = (BTreeMap::<&str, &str>::new(), BTreeMap::<Key, BTreeSet<String>>::new());
+        let mut owners = BTreeMap::<&str, &str>::new();
+        let mut lost = BTreeMap::<Key, BTreeSet<String>>::new();
         for ((revision, _), key, name) in claims {
             let namespace = key.namespace.as_str();
             let permits = |covering: &String| {

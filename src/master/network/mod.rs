@@ -155,7 +155,8 @@ impl ProxyNetworkConfigPublisher {
         let settings = self.settings.clone();
         let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
         loop {
-            let (state, settings) = (self.replica.local_state(), settings.clone());
+            let state = self.replica.local_state();
+            let settings = settings.clone();
             let quiet = |since| state.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
             match &mut cached_compiler {
                 Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
@@ -190,7 +191,8 @@ impl ProxyNetworkConfigPublisher {
     async fn write_events(self: Arc<Self>, warnings: Arc<Mutex<mpsc::Receiver<NetworkObjectWarningEvent>>>) {
         let mut warnings = warnings.lock().await;
         while let Some(NetworkObjectWarningEvent { key, reason, message }) = warnings.recv().await {
-            let (state, mut cx) = (self.replica.local_state(), self.sessions.context());
+            let state = self.replica.local_state();
+            let mut cx = self.sessions.context();
             let event = task::blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
                 event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
@@ -224,7 +226,8 @@ impl ProxyNetworkConfigPublisher {
         mut bytes_are_read: watch::Receiver<bool>,
         down: &mpsc::Sender<Result<pb::FeedUpdate, Status>>,
     ) -> Option<()> {
-        let (mut compiled, mut progress) = (self.compiled.subscribe(), self.progress.subscribe());
+        let mut compiled = self.compiled.subscribe();
+        let mut progress = self.progress.subscribe();
         let confirmed = *min_revision.borrow();
         progress.wait_for(|revision| *revision >= confirmed).await.ok()?;
         let mut proxy_version = compiled.borrow().versions.iter().find(|version| version.digest == digest).cloned();

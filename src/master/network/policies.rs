@@ -121,7 +121,8 @@ impl NetworkPolicyBudgetUsage {
 impl NamespaceNetworkPolicies {
     /// Re-evaluates all policies of the namespace against its budget, and returns the groups that were in use before.
     fn apply_budget(&mut self, name: &str, changes: &mut NetworkPolicyChanges) -> PolicyPeerGroups {
-        let (mut usage, mut substitute) = (NetworkPolicyBudgetUsage::default(), None::<pb::Policy>);
+        let mut usage = NetworkPolicyBudgetUsage::default();
+        let mut substitute = None::<pb::Policy>;
         let mut entries = Vec::from_iter(&mut self.policies);
         entries.sort_by_key(|(_, entry)| entry.created);
         for (key, entry) in entries {

@@ -58,8 +58,8 @@ impl ProxyConfigCompilerFixture {
 
     /// Creates or replaces an Ingress as the API does.
     fn admit(&mut self, name: &str, ingress: Value) {
-        let (kind, mut object) =
-            (objects::ServedKindSet::builtin().by_resource(GROUP, "ingresses").expect("a kind"), named(name, ingress));
+        let kind = objects::ServedKindSet::builtin().by_resource(GROUP, "ingresses").expect("a kind");
+        let mut object = named(name, ingress);
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old).expect("readable"));
         let mut request = admission::AdmissionRequest {
@@ -127,7 +127,8 @@ fn a_host_stays_with_the_namespace_that_claimed_it_first() {
 
 #[test]
 fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
-    let (mut cluster, shop) = (ProxyConfigCompilerFixture::new(), rules(&[("shop.example", "/")]));
+    let mut cluster = ProxyConfigCompilerFixture::new();
+    let shop = rules(&[("shop.example", "/")]);
     let mut other_class = shop.clone();
     other_class["spec"]["ingressClassName"] = "nginx".into();
     cluster.admit("c/shop", other_class);
@@ -255,7 +256,8 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
             if extreme.kind.plural == "ingresses" {
                 object["spec"]["ingressClassName"] = "hactl".into();
             }
-            let (before, entry) = (cluster.compiler.items.clone(), cluster.root.applied().index + 1);
+            let before = cluster.compiler.items.clone();
+            let entry = cluster.root.applied().index + 1;
             let ops = vec![StoreTransactionOp::put(record::put(extreme.kind, &object).expect("complete"))];
             // Another object may hold the same address.
             cluster.root.apply(RaftEntryId { term: 1, index: entry }, &Command { ops, ..Command::default() });

@@ -63,7 +63,8 @@ impl ConfiguredIssuer {
         let verified = self.provider.verify(token, &self.authenticator.issuer).await;
         let verified =
             verified.map_err(|error| InvalidTokenError::Permanent(format!("oidc: verify token: {error}")))?;
-        let (user, audiences) = (self.authenticator.map_claims(&verified.claims)?, vec![ISSUER.to_owned()]);
+        let user = self.authenticator.map_claims(&verified.claims)?;
+        let audiences = vec![ISSUER.to_owned()];
         Ok((TokenAuthenticationResult { user, audiences, valid_until: verified.expires }, verified.claims))
     }
 }

@@ -149,7 +149,8 @@ impl OidcProvider {
             Ok(metadata) => (Some(metadata), None),
             Err(error) => (None, Some(error)),
         };
-        let (issuer, failure) = (self.issuer.url.as_str(), failure.map(|error| error.to_string()));
+        let issuer = self.issuer.url.as_str();
+        let failure = failure.map(|error| error.to_string());
         match (self.failure(), &failure) {
             (None, Some(error)) => tracing::warn!(issuer, error, "failed to fetch the keys of the OIDC issuer"),
             (Some(_), None) => tracing::info!(issuer, "fetched the keys of the OIDC issuer"),

@@ -40,7 +40,8 @@ impl SigningKey {
         let pair = EcdsaKeyPair::from_pkcs8(parameters, pkcs8.as_ref(), &SystemRandom::new()).expect("a key");
         let point = &pair.public_key().as_ref()[1..];
         let (x, y) = point.split_at(point.len() / 2);
-        let (x, y) = (URL_SAFE_NO_PAD.encode(x), URL_SAFE_NO_PAD.encode(y));
+        let x = URL_SAFE_NO_PAD.encode(x);
+        let y = URL_SAFE_NO_PAD.encode(y);
         let jwk = json!({"kty": "EC", "kid": id, "crv": curve, "x": x, "y": y});
         Self { pair, header: json!({"alg": algorithm, "kid": id}), jwk }
     }
@@ -69,7 +70,8 @@ fn claims(issuer: &str, changes: Value) -> Value {
 fn only_a_current_token_with_the_issuers_signature_is_accepted() {
     // OpenSSL signed these with each RSA algorithm, because `ring` cannot generate an RSA key.
     let rsa: Value = serde_json::from_str(include_str!("rsa_tokens.json")).expect("JSON");
-    let (p256, p384) = (SigningKey::new("a", "ES256"), SigningKey::new("b", "ES384"));
+    let p256 = SigningKey::new("a", "ES256");
+    let p384 = SigningKey::new("b", "ES384");
     let mut for_encryption = SigningKey::new("c", "ES256");
     for_encryption.jwk["use"] = "enc".into();
     let secret = json!({"kty": "oct", "kid": "d", "k": URL_SAFE_NO_PAD.encode("secret")});
@@ -83,14 +85,16 @@ fn only_a_current_token_with_the_issuers_signature_is_accepted() {
     };
     let verify = |token: &str| jwt::verify(token, &issuer, &keys).map(|_| ()).map_err(|error| error.to_string());
     let with = |changes: Value| p256.sign(&claims(EXAMPLE_ISSUER, changes));
-    let (valid, now) = (claims(EXAMPLE_ISSUER, Value::Null), rpc::pki::unix_now());
+    let valid = claims(EXAMPLE_ISSUER, Value::Null);
+    let now = rpc::pki::unix_now();
 
     for token in [p256.sign(&valid), p384.sign(&valid), with(json!({"aud": ["other", "hactl"], "nbf": now + 30}))] {
         assert_eq!(verify(&token), Ok(()));
     }
     for token in rsa["tokens"].as_array().expect("a list").iter().filter_map(Value::as_str) {
         assert_eq!(verify(token), Ok(()), "{token}");
-        let (header, signature) = (token.split('.').next(), token.rsplit('.').next());
+        let header = token.split('.').next();
+        let signature = token.rsplit('.').next();
         let other = URL_SAFE_NO_PAD.encode(valid.to_string());
         assert!(verify(&[header.expect("a part"), &other, signature.expect("a part")].join(".")).is_err(), "{token}");
     }
@@ -180,7 +184,8 @@ impl FakeProvider {
         }));
 
         let dir = tempfile::tempdir().expect("a directory");
-        let (path, secret) = (dir.path().join("authentication.yaml"), dir.path().join("secret"));
+        let path = dir.path().join("authentication.yaml");
+        let secret = dir.path().join("secret");
         let issuer = json!({"url": url, "audiences": ["hactl"], "certificateAuthority": credential.certificate_pem});
         let file = json!({
             "apiVersion": "apiserver.config.k8s.io/v1beta1", "kind": "AuthenticationConfiguration",
@@ -232,7 +237,8 @@ impl FakeProvider {
 
 #[tokio::test]
 async fn keys_rotate_with_one_fetch_and_outlive_the_provider() {
-    let (old, new) = (SigningKey::new("old", "ES256"), SigningKey::new("new", "ES256"));
+    let old = SigningKey::new("old", "ES256");
+    let new = SigningKey::new("new", "ES256");
     let provider = FakeProvider::start(&old).await;
     let _task = AbortOnDropHandle::new(tokio::spawn(provider.oidc.clone().run()));
     assert_eq!(provider.user(&old).await.as_deref(), Some("first:alice"), "the token waits for the first fetch");

@@ -303,7 +303,9 @@ impl Authorities {
         {
             return Ok(());
         }
-        let (trust, now, generations) = (self.trust.clone(), unix_now(), requested.generations);
+        let trust = self.trust.clone();
+        let now = unix_now();
+        let generations = requested.generations;
         let installed = task::blocking(move || trust.install(&generations, now));
         let installed = task::catch_panic("certificates", "install", installed).await;
         installed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;
@@ -336,7 +338,8 @@ impl Authorities {
     /// # Errors
     /// Fails if the certificates cannot be written.
     pub async fn renew_locally(&self) -> Result<Vec<String>, Status> {
-        let (trust, now) = (self.trust.clone(), unix_now());
+        let trust = self.trust.clone();
+        let now = unix_now();
         let renewed = task::blocking(move || trust.renew_all(now));
         let renewed = task::catch_panic("certificates", "renew", renewed).await;
         renewed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;

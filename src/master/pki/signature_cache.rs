@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn unused_signatures_are_evicted() {
         let cache = VerifiedSignatureCache::default();
-        let (used, unused) = (["used".as_bytes()], ["unused".as_bytes()]);
+        let used = ["used".as_bytes()];
+        let unused = ["unused".as_bytes()];
         assert!(cache.is_valid(&used, &|| true) && cache.is_valid(&unused, &|| true));
         for generation in 0..2 {
             for number in 0..MAX_GENERATION_ENTRIES {

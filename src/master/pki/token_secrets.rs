@@ -47,7 +47,8 @@ impl Controller {
         let watch = |resource: &str| {
             self.replica.watch(WatchFilter::resource("", resource), self.replica.local_state().revision())
         };
-        let (mut secrets, mut accounts) = (watch("secrets"), watch("serviceaccounts"));
+        let mut secrets = watch("secrets");
+        let mut accounts = watch("serviceaccounts");
         let mut all = tokio::time::interval(RESYNC_INTERVAL);
         all.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.

@@ -221,7 +221,8 @@ impl SigningKeys {
     /// Creates a new signing key, unless another one has been added after the key numbered `last`.
     async fn create_key(&self, last: u64) -> Result<(), Status> {
         let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
-        let (key, now) = (key(last + 1), Timestamp::now());
+        let key = key(last + 1);
+        let now = Timestamp::now();
         let stored =
             TokenSigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*self.keys)?;
         let put = records::put(key.clone(), &stored, false, now);
@@ -303,7 +304,8 @@ impl SigningKeys {
             // Replace a key that the log and snapshots hold in plain text.
             self.create_key(plain.number()).await?;
         }
-        let (mut count, mut damaged) = (0, BTreeSet::new());
+        let mut count = 0;
+        let mut damaged = BTreeSet::new();
         loop {
             let mut remaining = list_signing_keys(&self.replica.local_state()).into_iter();
             let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));

@@ -310,7 +310,8 @@ impl MasterCertificateManager {
         now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
         shutdown: CancellationToken,
     ) {
-        let (mut node_trust, mut address) = (self.watch_node_trust(), self.config.address.subscribe());
+        let mut node_trust = self.watch_node_trust();
+        let mut address = self.config.address.subscribe();
         loop {
             let trust = self.clone();
             let at = now().as_second();

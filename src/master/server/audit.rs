@@ -121,7 +121,8 @@ struct AuditLogWriter {
 impl AuditLogWriter {
     fn run(mut self, lines: &mpsc::Receiver<String>, waiting: &AtomicUsize) {
         while let Ok(first) = lines.recv() {
-            let (mut chunk, mut count) = (first.into_bytes(), 1);
+            let mut chunk = first.into_bytes();
+            let mut count = 1;
             while chunk.len() < MAX_CHUNK_BYTES
                 && let Ok(next) = lines.try_recv()
             {

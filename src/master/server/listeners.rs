@@ -251,8 +251,12 @@ impl TlsListener {
                     continue;
                 }
             };
-            let (tls, identifier, limiter) = (self.tls.load(), self.identifier.clone(), limiter.clone());
-            let (handlers, shutdown, profile) = (handlers.clone(), shutdown.clone(), self.profile);
+            let tls = self.tls.load();
+            let identifier = self.identifier.clone();
+            let limiter = limiter.clone();
+            let handlers = handlers.clone();
+            let shutdown = shutdown.clone();
+            let profile = self.profile;
             connections.spawn(async move {
                 let handshake =
                     tokio::time::timeout(limits.handshake_timeout, tls_handshake(stream, from, tls, limiter));
@@ -263,7 +267,8 @@ impl TlsListener {
                     Some(Err(_)) => return tracing::debug!(%from, "TLS handshake timed out"),
                     None => return,
                 };
-                let (runtime, evicted) = (handlers.bulk.clone().filter(|_| is_bulk), registration.evicted.clone());
+                let runtime = handlers.bulk.clone().filter(|_| is_bulk);
+                let evicted = registration.evicted.clone();
                 let accepted = AcceptedConnection { stream, from, registration };
                 let served = serve_connection(accepted, identifier, handlers, limits, profile, shutdown);
                 run_on(runtime, evicted.run_until_cancelled_owned(Box::pin(served))).await;
@@ -394,7 +399,8 @@ impl ConnectionRequestHandler {
 
     async fn respond(self: Arc<Self>, mut request: Request<hyper::body::Incoming>) -> std::io::Result<Response<Body>> {
         let open = self.activity.begin();
-        let (is_grpc, uri) = (is_grpc(&request), request.uri().clone());
+        let is_grpc = is_grpc(&request);
+        let uri = request.uri().clone();
         if is_grpc {
             request.extensions_mut().insert(self.registration.clone());
         }
@@ -420,7 +426,8 @@ async fn serve_connection(
     profile: ApiOrPeerPortProfile,
     shutdown: CancellationToken,
 ) {
-    let (now, chain) = (rpc::pki::unix_now(), stream.get_ref().1.peer_certificates());
+    let now = rpc::pki::unix_now();
+    let chain = stream.get_ref().1.peer_certificates();
     let distrusted = identifier.distrusted(chain);
     let Some(identity) = identifier.identify(chain, now) else {
         tracing::debug!("verified client certificate has no identity or has just expired");

@@ -52,7 +52,9 @@ pub fn revocation_watch(replica: ReplicatedStoreHandle, admitted: IdentityCheckF
             }
         };
         check_not_revoked(identity, &replica, &admitted).ok()?;
-        let (replica, admitted, identity) = (replica.clone(), admitted.clone(), identity.clone());
+        let replica = replica.clone();
+        let admitted = admitted.clone();
+        let identity = identity.clone();
         Some(Box::pin(async move {
             let mut leadership = replica.leadership();
             loop {

@@ -85,7 +85,8 @@ impl AdmissionWebhookTracker {
     /// Describes each webhook whose last call from this master failed, unless its configuration has changed since.
     pub fn problems(&self, state: &State) -> Vec<String> {
         let describe = |webhook: &Arc<TrackedWebhook>| {
-            let (health, id) = (lock(&webhook.health), &webhook.id);
+            let health = lock(&webhook.health);
+            let id = &webhook.id;
             let is_current = state.get(&id.configuration_key()).is_some_and(|one| one.revision == health.revision);
             let effect = if health.fails_open { "are admitted without it" } else { "are rejected" };
             (is_current && health.consecutive_failures > 0 && health.last_used.elapsed() < RETENTION).then(|| {
@@ -179,7 +180,8 @@ impl AdmissionWebhookMonitor for AdmissionWebhookTracker {
 impl TrackedWebhookCall {
     /// Updates the webhook's health with a success or an error.
     fn record_health(&self, failure: Option<String>) {
-        let (mut health, name) = (lock(&self.webhook.health), &self.webhook.id.name);
+        let mut health = lock(&self.webhook.health);
+        let name = &self.webhook.id.name;
         if health.revision != self.revision {
             return;
         }
@@ -271,7 +273,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_webhook_that_times_out_is_still_called_and_is_reported_until_it_responds() {
-        let (tracker, webhook, mut state) = (AdmissionWebhookTracker::default(), id("a.b.c"), State::default());
+        let tracker = AdmissionWebhookTracker::default();
+        let webhook = id("a.b.c");
+        let mut state = State::default();
         state.apply(state::RaftEntryId { term: 1, index: 1 }, &test_webhooks::configurations());
         let flow = flow("jane", "a");
         let call = call(&webhook, state.get(&webhook.configuration_key()).expect("stored").revision, &flow);

@@ -145,7 +145,8 @@ impl NodeObjectSyncTracker {
 
     fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingNodeAssignmentUpdate {
         self.pod_cidr = pod_cidr(state, node);
-        let (revision, pod_cidr) = (state.revision(), self.pod_cidr.clone());
+        let revision = state.revision();
+        let pod_cidr = self.pod_cidr.clone();
         let mut update = PendingNodeAssignmentUpdate {
             header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
             removed: VecDeque::new(),
@@ -209,7 +210,8 @@ impl NodeObjectSyncTracker {
 
     /// Takes the next message out of `update`. The message ends with the object that brings it to `part_bytes`.
     pub fn next_part(&mut self, update: &mut PendingNodeAssignmentUpdate, part_bytes: usize) -> pb::Assignment {
-        let (mut part, mut bytes) = (update.header.clone(), 0);
+        let mut part = update.header.clone();
+        let mut bytes = 0;
         while bytes < part_bytes {
             if let Some(name) = update.removed.pop_front() {
                 bytes += name.encoded_len();
@@ -289,7 +291,9 @@ impl NamespaceObjectsSentToNode {
             desired.extend(state.get(secret).map(|secret| (alias, (secret, None))));
         }
 
-        let (mut bytes, mut configuration_changed, mut pods_changed) = (0, false, false);
+        let mut bytes = 0;
+        let mut configuration_changed = false;
+        let mut pods_changed = false;
         self.sent.retain(|key, sent| {
             // A different UID means a different object with the same name.
             let stays = desired.get(key).is_some_and(|(record, _)| record.header.uid == sent.name.uid);

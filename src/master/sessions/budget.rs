@@ -191,7 +191,8 @@ impl PodReferencedObjectsBudget<'_> {
     /// Selects all references of a pod, or none.
     fn add_all(&mut self, references: &[Key]) -> Result<(), PodReferencedObjectsLimitError> {
         self.selection.lookups += references.len();
-        let (mut all_bytes, mut new_bytes) = (0, 0);
+        let mut all_bytes = 0;
+        let mut new_bytes = 0;
         for key in references {
             let bytes = self.bytes(key);
             all_bytes += bytes;

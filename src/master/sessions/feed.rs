@@ -49,13 +49,15 @@ pub(super) struct NodePodAssignmentFeed {
 impl NodePodAssignmentFeed {
     /// Sends assignments until the node stops reading them. `state` must be confirmed by a read index.
     pub async fn run(mut self, state: Arc<State>) -> Option<()> {
-        let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.deps.epoch);
+        let replica = self.sessions.replica().clone();
+        let epoch = self.sessions.0.deps.epoch;
         let mut watches = NodePodAssignmentWatches::new(&replica, &self.node, state.revision());
         wait_for_turn(&self.sessions.0.full_assignment_turns).await;
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
-        let (mut recheck_at, mut reported) = (None, BTreeSet::new());
+        let mut recheck_at = None;
+        let mut reported = BTreeSet::new();
         loop {
             watches.set_referenced(&replica, self.tracker.referenced(), revision);
             if let Some(update) = update {
@@ -101,7 +103,8 @@ impl NodePodAssignmentFeed {
     fn report_withheld_pods(&self, reported: &mut BTreeSet<Key>) {
         let withheld = BTreeSet::from_iter(self.tracker.withheld_pods());
         reported.retain(|key| withheld.contains(key));
-        let (state, mut cx) = (self.sessions.state(), self.sessions.context());
+        let state = self.sessions.state();
+        let mut cx = self.sessions.context();
         let message = format!(
             "The pods of this namespace on node {} exceed the limit of {} MiB; this pod waits until others are gone",
             self.node,

@@ -404,7 +404,8 @@ fn may_reconnect(state: &State, name: &str) -> bool {
 /// Returns a stream with one signal per batch of matching events. A watch that falls behind compaction also signals and
 /// restarts at the newest state; the session compares whole states, so nothing is missed.
 fn change_signals(replica: &ReplicatedStoreHandle, filter: WatchFilter, after: Revision) -> BoxStream<'static, ()> {
-    let (watcher, replica) = (replica.watch(filter.clone(), after), replica.clone());
+    let watcher = replica.watch(filter.clone(), after);
+    let replica = replica.clone();
     futures::stream::unfold((watcher, replica, filter), |(mut watcher, replica, filter)| async move {
         if watcher.next().await.is_err() {
             watcher = replica.watch(filter.clone(), replica.local_state().revision());

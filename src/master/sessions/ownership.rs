@@ -96,7 +96,8 @@ impl PendingNodeTakeovers {
         (machine, sessions): (&str, u64),
         node: &Record,
     ) -> Result<(Duration, Option<Duration>), Status> {
-        let (now, mut all) = (Instant::now(), self.lock());
+        let now = Instant::now();
+        let mut all = self.lock();
         let claims = all.entry(name.to_owned()).or_default();
         // A machine whose address flaps has had a session since it last asked, and those heartbeats were its own.
         claims.retain(|known, claim| {
@@ -195,7 +196,8 @@ fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
 fn is_other_boot(node: &serde_json::Value, reported_json: &[u8]) -> bool {
     const BOOT_ID: &str = "status.nodeInfo.bootID";
     let Ok(reported) = serde_json::from_slice::<serde_json::Value>(reported_json) else { return false };
-    let (stored, reported) = (json::text(node, BOOT_ID), json::text(&reported, BOOT_ID));
+    let stored = json::text(node, BOOT_ID);
+    let reported = json::text(&reported, BOOT_ID);
     !stored.is_empty() && !reported.is_empty() && stored != reported
 }
 
@@ -223,7 +225,8 @@ impl NodeSessionManager {
         if [&claim.id, &claim.address].iter().any(|field| field.len() > MAX_FIELD_BYTES || field.contains('@')) {
             return Err(Status::invalid_argument("machine: the id or the address is malformed"));
         }
-        let (key, machine) = (Key::node(name), format!("{}@{}", claim.id, claim.address));
+        let key = Key::node(name);
+        let machine = format!("{}@{}", claim.id, claim.address);
         let current = state.get(&key).ok_or_else(|| Status::unavailable(format!("node {name} does not exist yet")))?;
         quarantine::check(state, &key).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut node = record::parse(current).map_err(|error| Status::unavailable(format!("{key} {error}")))?;
@@ -403,7 +406,9 @@ mod tests {
         let rebooting = NodeOwnerMachineLiveness { may_be_rebooting: true, ..failed };
         let restarting = NodeOwnerMachineLiveness { is_restarting: true, ..observed(None, 9000) };
         let partial = NodeOwnerMachineLiveness { all_masters_responded: false, ..observed(None, 0) };
-        let (rebooted, moved_dir, clone) = (machine("id", "new"), machine("other", "old"), machine("other", "new"));
+        let rebooted = machine("id", "new");
+        let moved_dir = machine("other", "old");
+        let clone = machine("other", "new");
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };
         let duplicate = pb::Machine { duplicate: true, ..clone.clone() };

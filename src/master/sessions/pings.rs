@@ -52,7 +52,8 @@ impl NodeSessionManager {
     where
         F: Future<Output = Vec<pb::PingTarget>>,
     {
-        let (mut results, mut next_node) = (Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut next_node = 0;
         loop {
             let has_nodes = !self.connected().is_empty();
             let targets = if has_nodes { exchange(results).await } else { Vec::new() };

@@ -124,7 +124,8 @@ impl NodeSessionManager {
     /// Stores the plausible traffic flows to existing Services. Traffic is counted where it enters, so any node may
     /// report any Service.
     pub fn record_traffic(&self, node: &str, uid: &str, mut traffic: pb::Traffic) {
-        let (state, window_ms) = (self.state(), traffic.window_ms);
+        let state = self.state();
+        let window_ms = traffic.window_ms;
         traffic.flows.retain(|flow| {
             is_plausible_flow(flow, window_ms)
                 && state.get(&state::Key::new("", "services", &flow.namespace, &flow.service)).is_some()

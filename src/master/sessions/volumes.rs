@@ -41,7 +41,8 @@ impl CsiVolumeCache {
     /// Adds to `selection` the PersistentVolumes of these claims, and the objects that the CSI volumes among them need.
     pub fn select(&mut self, state: &State, node: &str, claims: &[&Key], selection: &mut ObjectsSelectedForNode) {
         let mut known = std::mem::take(&mut self.0);
-        let (mut secret_bytes, mut attached) = (BTreeMap::<&str, usize>::new(), Vec::new());
+        let mut secret_bytes = BTreeMap::<&str, usize>::new();
+        let mut attached = Vec::new();
         for claim_key in claims {
             let Some(claim) = state.get(claim_key) else { continue };
             let Some(key) = storage::volume_of(claim) else { continue };
@@ -143,7 +144,9 @@ pub(super) fn csi_drivers(
     check_count("CSI drivers", reported.drivers.len(), MAX_DRIVERS)?;
     let current = own_node(state, (name, uid))?;
     let old = record::parse(current)?;
-    let (mut node, mut ids, mut drivers) = (old.clone(), Map::new(), BTreeMap::new());
+    let mut node = old.clone();
+    let mut ids = Map::new();
+    let mut drivers = BTreeMap::new();
     for driver in &reported.drivers {
         check_count("topology keys per driver", driver.topology.len(), MAX_TOPOLOGY_KEYS)?;
         let topology = BTreeMap::from_iter(&driver.topology);

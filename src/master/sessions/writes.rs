@@ -154,7 +154,8 @@ impl NodeSessionManager {
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
-        let (state, dynamic) = (self.state(), &self.0.deps.settings.dynamic_admission);
+        let state = self.state();
+        let dynamic = &self.0.deps.settings.dynamic_admission;
         operations.iter().any(|&operation| dynamic.may_match(&AdmissionTarget { kind, subresource, operation }, &state))
     }
 
@@ -199,7 +200,8 @@ impl NodeSessionManager {
                 return reject_for_load("the master is overloaded".into());
             };
             let mut rejected_part = None;
-            let (state, mut cx) = (self.state(), self.context());
+            let state = self.state();
+            let mut cx = self.context();
             let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_part);
             let decided = task::catch_panic("session", node, decided).unwrap_or_else(|_| Err(panicked()));
             let decision = self.await_admission((node, class), &mut permit, decided).await;
@@ -324,7 +326,8 @@ impl NodeSessionManager {
         intent: PreAdmissionWriteBatch,
         quota: StoreSizeQuotaTier,
     ) -> Result<StateMachineCommandOutcome, WriteOnBehalfOfNodeError> {
-        let (state, mut cx) = (self.state(), self.context());
+        let state = self.state();
+        let mut cx = self.context();
         cx.settings = cx.settings.without_dynamic_admission().into();
         let command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx).await?;
         drop(state);
@@ -335,7 +338,8 @@ impl NodeSessionManager {
     /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded
     /// already or belongs to another machine, or if the node has exceeded its write rate.
     pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<PreAdmissionWriteBatch> {
-        let (state, key) = (self.state(), Key::node(node));
+        let state = self.state();
+        let key = Key::node(node);
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
         let mut object = record::parse(current).ok()?;
         if meta::annotation(&object, node_restriction::WIREGUARD_KEY) == public_key

@@ -123,9 +123,11 @@ impl Saver {
         let expected_bytes = self.replica.local_state().bytes();
         schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
         let source = self.capturer.capture().await.map_err(to_error)?;
-        let (name, created) = (name(&self.config.cluster_id, source.header.created), source.header.created);
+        let name = name(&self.config.cluster_id, source.header.created);
+        let created = source.header.created;
         schedule.target.put(&name, source).await?;
-        let (destination, master) = (schedule.target.to_string(), self.config.name.clone());
+        let destination = schedule.target.to_string();
+        let master = self.config.name.clone();
         let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
         // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
         records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;

@@ -124,7 +124,9 @@ pub fn write<W: Write>(
     let mut out = encryptor.wrap_output(SnapshotFileWriter::begin(out, header)?)?;
     let manifest = SnapshotManifest { header_sha256: header.digest(), ..manifest };
     write_item(&mut out, SnapshotFileItemKind::Manifest(manifest))?;
-    let (mut rows, mut bytes, mut count) = (Vec::new(), 0, 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     for (key, value) in state.export_rows() {
         bytes += key.len() + value.len();
         count += 1;
@@ -430,7 +432,8 @@ mod tests {
 
     #[test]
     fn a_state_round_trips_through_a_snapshot_file() {
-        let (state, key) = (fixture_state(), SnapshotRecoveryKey::generate());
+        let state = fixture_state();
+        let key = SnapshotRecoveryKey::generate();
         let file = saved(&state, &key);
         assert!(!file.windows(8).any(|part| part == b"aaaaaaaa"), "nothing of it can be read");
         let (header, sums) = check(file.as_slice()).expect("checked");
@@ -448,7 +451,8 @@ mod tests {
 
     #[test]
     fn a_wrong_key_or_a_swapped_header_is_rejected() {
-        let (state, key) = (fixture_state(), SnapshotRecoveryKey::generate());
+        let state = fixture_state();
+        let key = SnapshotRecoveryKey::generate();
         let file = saved(&state, &key);
         let error = rejection(&file, &SnapshotRecoveryKey::generate(), Unauthenticated::Allow);
         assert!(error.contains(&key.recipient()), "{error}");

@@ -255,7 +255,8 @@ impl<R: Read> SnapshotFileReader<R> {
         }
         let what = format!("chunk {}", self.totals.chunks + 1);
         let fixed: [u8; 8] = read_array(&mut self.input, &what)?;
-        let (length, crc) = (read_u32_le(&fixed[..4]) as usize, read_u32_le(&fixed[4..]));
+        let length = read_u32_le(&fixed[..4]) as usize;
+        let crc = read_u32_le(&fixed[4..]);
         if length == 0 {
             return self.read_trailer(crc).map(|()| false);
         }

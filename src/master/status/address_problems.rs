@@ -21,7 +21,8 @@ pub fn describe(state: &State, only_master: Option<(&str, i64)>) -> Vec<String> 
 }
 
 fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option<(&str, i64)>) -> Vec<String> {
-    let (mut lost, mut by_address) = (Vec::new(), BTreeMap::<IpAddr, Vec<(String, String)>>::new());
+    let mut lost = Vec::new();
+    let mut by_address = BTreeMap::<IpAddr, Vec<(String, String)>>::new();
     for node in nodes {
         let (name, Some(ready)) = (json::text(&node, "metadata.name"), json::condition(&node, "Ready")) else {
             continue;
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_loopback_address_is_a_problem_only_beside_other_machines() {
-        let (local, remote) = (node("a", "127.0.0.1", "1", "True"), node("b", "192.0.2.1", "2", "True"));
+        let local = node("a", "127.0.0.1", "1", "True");
+        let remote = node("b", "192.0.2.1", "2", "True");
         assert_eq!(find_address_problems([local.clone()].into_iter(), None), Vec::<String>::new());
         assert!(find_address_problems([local, remote].into_iter(), None)[0].contains("cannot reach their pods: a."));
     }

@@ -228,7 +228,8 @@ impl ClusterApiBackend for MasterClusterApi {
     }
 
     fn watch_status(&self) -> ClusterDocumentStream {
-        let (collections, leadership) = (self.status.subscribe(), self.local.replica.leadership());
+        let collections = self.status.subscribe();
+        let leadership = self.local.replica.leadership();
         let viewer = StatusViewer { local: self.local.clone(), collections, leadership, sent: None };
         futures::stream::unfold(viewer, |mut viewer| async move { Some((viewer.next().await, viewer)) }).boxed()
     }

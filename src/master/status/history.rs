@@ -121,7 +121,8 @@ impl ClusterHistory {
     /// Records a new phase of an upgrade. The times of its start and end come from the record, so that a master which
     /// the upgrade has restarted still shows them.
     fn add_upgrade_phase(&self, now_ms: i64, upgrade: &UpgradeRecord, is_new: bool) {
-        let (header, target) = (&upgrade.header, report::target(&upgrade.header));
+        let header = &upgrade.header;
+        let target = report::target(&upgrade.header);
         let add = |time_ms, message| self.add_entry(time_ms, "Upgrade", target.clone(), message);
         if is_new {
             add(header.started.saturating_mul(1000), format!("an upgrade to {target} started"));
@@ -166,7 +167,8 @@ impl Recorder {
     async fn record_samples(&self, history: &ClusterHistory) {
         loop {
             let was_serving = self.replica.leadership().borrow().serving;
-            let (revision, start) = (self.replica.local_state().revision(), Instant::now());
+            let revision = self.replica.local_state().revision();
+            let start = Instant::now();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             let writes = self.replica.local_state().revision().saturating_sub(revision);
             let latencies = self.consensus.take_commit_latencies();
@@ -206,7 +208,8 @@ impl Recorder {
             while let Ok(batch) = changes.next().await {
                 let now_ms = Timestamp::now().as_millisecond();
                 for event in &batch.events {
-                    let (old, new) = (readiness(event.old.as_deref()), readiness(event.new.as_deref()));
+                    let old = readiness(event.old.as_deref());
+                    let new = readiness(event.new.as_deref());
                     history.add_node_change(now_ms, &event.key.name, old, new);
                 }
                 // The watch returns at once for as long as it has a backlog.

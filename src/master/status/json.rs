@@ -77,7 +77,8 @@ fn count_voters(members: &[pb::MemberStatus]) -> [i64; 3] {
 }
 
 fn quorum_to_json(members: &[pb::MemberStatus]) -> serde_json::Value {
-    let ([voters, reachable, required], tolerated) = (count_voters(members), failures_tolerated(members));
+    let [voters, reachable, required] = count_voters(members);
+    let tolerated = failures_tolerated(members);
     json!({"voters": voters, "reachable": reachable, "required": required, "failuresTolerated": tolerated})
 }
 

@@ -248,7 +248,8 @@ impl Reporter {
 
     /// Returns the problems with node addresses in a cluster with the given number of masters.
     async fn address_problems(&self, masters: usize) -> Vec<String> {
-        let (state, api_address) = (self.replica.local_state(), self.config.member().api_address);
+        let state = self.replica.local_state();
+        let api_address = self.config.member().api_address;
         let changed_at = self.config.address.borrow().changed_at.filter(|_| masters == 1);
         let check = move || address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at)));
         let checked = task::blocking(check);
@@ -319,7 +320,8 @@ fn slow_disk_problem(status: &consensus::LocalRaftMemberStatus, limit: Duration)
 fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, received_ms: i64) -> Vec<String> {
     let statuses = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.time_ms != 0);
     let describe = |status: &pb::MemberStatusResponse| {
-        let (offset, other) = (ClockOffset::of_local(sent_ms, status.time_ms, received_ms), &status.name);
+        let offset = ClockOffset::of_local(sent_ms, status.time_ms, received_ms);
+        let other = &status.name;
         offset
             .is_excessive()
             .then(|| format!("the clock of master {own_name} is {offset} that of master {other}: {}", clock::ADVICE))
@@ -329,7 +331,8 @@ fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, rec
 
 /// Describes the nodes that are short of a resource, report a problem or are not Ready. Blocks.
 fn node_problems(state: &State) -> Vec<String> {
-    let (mut lines, mut summary) = (Vec::new(), NodeProblemSummary::default());
+    let mut lines = Vec::new();
+    let mut summary = NodeProblemSummary::default();
     for (key, record) in state.list("", "nodes", None) {
         let node = control::object::quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
         lines.extend(pressure_problem(&key.name, &node));

@@ -190,11 +190,13 @@ pub async fn set_member_addresses(
     own: &rpc::pb::MemberInfo,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
-    let (state, key) = (replica.local_state(), member_key(own.id));
+    let state = replica.local_state();
+    let key = member_key(own.id);
     let Some((revision, current)) = state.get(&key).map(|record| record.revision).zip(member(&state, own.id)) else {
         return Ok(());
     };
-    let (peer_address, api_address) = (own.peer_address.clone(), own.api_address.clone());
+    let peer_address = own.peer_address.clone();
+    let api_address = own.api_address.clone();
     let updated = RaftMemberRecord { peer_address, api_address, ..current.clone() };
     if current.removed || updated == current {
         return Ok(());

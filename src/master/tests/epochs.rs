@@ -28,7 +28,8 @@ impl RunningTestMaster {
         &self,
         change: impl FnOnce(&mut pb::Hello),
     ) -> Result<tonic::Streaming<pb::MasterMessage>, tonic::Status> {
-        let (dir, bundles) = (self.dir(), self.dir().bundles().expect("bundles"));
+        let dir = self.dir();
+        let bundles = self.dir().bundles().expect("bundles");
         let node = dir.credential(files::NODE).expect("pair");
         let uid = match inspect::identity_of_pem(&node.certificate_pem, &bundles) {
             Ok(Some(AuthenticatedCertIdentity::Node { uid, .. })) => uid,

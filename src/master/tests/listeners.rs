@@ -52,7 +52,8 @@ fn peers() -> PeerTlsFixture {
 impl PeerTlsFixture {
     async fn port(&self, limits: ListenerConnectionLimits) -> TlsListener {
         let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
-        let (server, identifier) = (self.server.clone().into(), self.identifier.clone());
+        let server = self.server.clone().into();
+        let identifier = self.identifier.clone();
         TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, limits).await.expect("a port")
     }
 }
@@ -76,7 +77,9 @@ fn bulk_never_passes_through_the_thread_of_the_port() {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
         built.expect("a runtime")
     };
-    let (port_runtime, bulk_runtime, test) = (runtime("port"), runtime("bulk"), runtime("test"));
+    let port_runtime = runtime("port");
+    let bulk_runtime = runtime("bulk");
+    let test = runtime("test");
     let peers = peers();
     let stop = CancellationToken::new();
     let port = test.block_on(peers.port(ListenerConnectionLimits::for_peer_port()));

@@ -34,7 +34,8 @@ async fn relay(listener: TcpListener, target: SocketAddr) -> std::io::Result<()>
         let (client, _) = listener.accept().await?;
         let server = TcpStream::connect(target).await?;
         client.set_nodelay(true).and(server.set_nodelay(true))?;
-        let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
+        let (from_client, to_client) = client.into_split();
+        let (from_server, to_server) = server.into_split();
         tokio::spawn(copy_delayed(from_client, to_server));
         tokio::spawn(copy_delayed(from_server, to_client));
     }

@@ -171,7 +171,8 @@ impl UpgradeTarget for LiveCluster {
         let caught_up = before.revision().saturating_sub(MAX_LAG_REVISIONS).max(record::revision(&before));
         let statuses = self.member_statuses().await;
         let sessions: BTreeSet<&str> = statuses.values().flat_map(|status| &status.nodes).map(String::as_str).collect();
-        let (state, members) = (self.replica.local_state(), self.consensus.members());
+        let state = self.replica.local_state();
+        let members = self.consensus.members();
         let leadership = self.replica.leadership().borrow().clone();
         let mut view = ClusterView {
             epoch: self.config.epoch,

@@ -238,7 +238,8 @@ impl UpgradeDecision<'_> {
         results: &[(MachineUpgradeRecord, Result<pb::StagedBinary, MachineError>)],
     ) -> UpgradeStep {
         let mut header = UpgradeHeader { waiting_for: String::new(), ..self.upgrade.header.clone() };
-        let (mut machines, mut condition) = (Vec::new(), String::new());
+        let mut machines = Vec::new();
+        let mut condition = String::new();
         for (machine, result) in results {
             let name = &machine.name;
             let build = match result.as_ref().map(|staged| staged.build.as_ref()) {
@@ -342,7 +343,8 @@ impl UpgradeDecision<'_> {
 
     /// Returns the step that records a restart of an upgraded machine, which its watchdog tolerates for longer.
     fn detect_restart(self, machine: &MachineUpgradeRecord) -> Option<UpgradeStep> {
-        let (own, name) = (self.description(machine)?, &machine.name);
+        let own = self.description(machine)?;
+        let name = &machine.name;
         if own.sha256 != self.target_checksum(machine) {
             let reason = self.attempt(machine).map(|attempt| &attempt.failure).filter(|failure| !failure.is_empty());
             let reason = reason.map(|failure| format!(": {failure}")).unwrap_or_default();

@@ -58,7 +58,8 @@ impl UpgradeDriver {
     /// Carries out every upgrade that is or will be recorded. Drop the future to stop it.
     pub async fn run(mut self) {
         let replica = self.leader.replica.clone();
-        let (mut loaded_revision, mut loaded) = (0, None::<UpgradeRecord>);
+        let mut loaded_revision = 0;
+        let mut loaded = None::<UpgradeRecord>;
         loop {
             let state = replica.local_state();
             if record::revision(&state) != loaded_revision {
@@ -227,7 +228,8 @@ impl UpgradeDriver {
                 sources.insert(binary.architecture.clone(), self.fetch(view, binary).await.map(|()| binary));
             }
         }
-        let (sources, own) = (&sources, &self.cluster.agent(&view.leader));
+        let sources = &sources;
+        let own = &self.cluster.agent(&view.leader);
         let transfers = machines.into_iter().map(|machine| async move {
             let result = match sources.get(&machine.architecture) {
                 Some(Ok(binary)) => copy(&**own, &*self.cluster.agent(&machine.name), binary, false).await,

@@ -58,11 +58,13 @@ pub fn target(header: &UpgradeHeader) -> String {
 
 /// Describes the current step or the outcome of an upgrade in one line.
 pub fn summary(upgrade: &UpgradeRecord) -> String {
-    let (header, target) = (&upgrade.header, target(&upgrade.header));
+    let header = &upgrade.header;
+    let target = target(&upgrade.header);
     let count = |states: &[MachineUpgradeState]| {
         upgrade.machines.iter().filter(|machine| states.contains(&machine.state)).count()
     };
-    let (done, total) = (count(&[Upgraded]), count(&[Pending, Staged, Restarting, Upgraded]));
+    let done = count(&[Upgraded]);
+    let total = count(&[Pending, Staged, Restarting, Upgraded]);
     let step = match header.phase {
         UpgradePhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
         UpgradePhase::Upgrading => match upgrade.in_state(Restarting).next() {

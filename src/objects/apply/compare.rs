@@ -129,7 +129,8 @@ impl FieldDiff {
         let empty = old.is_none_or(is_null_or_empty) && new.is_none_or(is_null_or_empty);
         match schema_type.shape([old, new]) {
             ServerSideApplyValueKind::Map if !empty => {
-                let (olds, news) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
+                let olds = old.and_then(Value::as_object);
+                let news = new.and_then(Value::as_object);
                 let mut diff_field = |name: &str, old: Option<&Value>, new: Option<&Value>| {
                     let diff = FieldDiff::diff_values(schema_type.field_type(name), old, new);
                     below.attach(&|| FieldPathElement::field(name), diff);
@@ -174,10 +175,12 @@ impl FieldDiff {
 
     /// Compares two lists item by item. Items that share a key are compared together as one value.
     fn diff_lists(&mut self, items: AssociativeListSchema<'_>, old: Option<&Vec<Value>>, new: Option<&Vec<Value>>) {
-        let (olds, news) = (group_by_element(items, old), group_by_element(items, new));
+        let olds = group_by_element(items, old);
+        let news = group_by_element(items, new);
         let added = news.keys().filter(|element| !olds.contains_key(*element));
         for element in olds.keys().chain(added) {
-            let (old, new) = (items_with_element(&olds, element), items_with_element(&news, element));
+            let old = items_with_element(&olds, element);
+            let new = items_with_element(&news, element);
             let diff = |old: &[&Value], new: &[&Value]| {
                 FieldDiff::diff_values(items.item_type, old.first().copied(), new.first().copied())
             };

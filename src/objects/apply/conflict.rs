@@ -58,7 +58,8 @@ fn describe(conflicts: &[FieldConflict]) -> String {
 pub(super) fn conflicts(others: &ManagedFields, written: &FieldSet) -> Vec<FieldConflict> {
     let mut others: Vec<&ManagedFieldsEntry> = others.entries().collect();
     others.sort_by_cached_key(|entry| entry.describe_manager());
-    let (mut conflicts, mut bytes) = (Vec::new(), 0);
+    let mut conflicts = Vec::new();
+    let mut bytes = 0;
     for entry in others {
         let manager = entry.describe_manager();
         let within_limit = entry.fields.intersection(written).visit(&mut Vec::new(), &mut |path| {

@@ -40,7 +40,8 @@ fn validate_list_keys_at(
                     |reason| MalformedApplyConfiguration::InvalidItem { path: path::display(path), index, reason };
                 let element = items.element(item).map_err(wrong)?;
                 if !seen.insert(element.clone()) {
-                    let (path, key) = (path::display(path), element.to_string());
+                    let path = path::display(path);
+                    let key = element.to_string();
                     return Err(MalformedApplyConfiguration::DuplicateKey { path, key });
                 }
                 path.push(element);

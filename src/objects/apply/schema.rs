@@ -184,7 +184,9 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
     pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ServerSideApplyValueKind<'a> {
-        let (mut maps, mut lists, mut others) = (0, 0, 0);
+        let mut maps = 0;
+        let mut lists = 0;
+        let mut others = 0;
         for value in values.into_iter().flatten() {
             match value {
                 Value::Null => {}

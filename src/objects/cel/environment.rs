@@ -210,7 +210,8 @@ fn request_type() -> CelType {
 }
 
 fn namespace_type() -> CelType {
-    let (strings, labels) = (CelType::list(CelType::String), CelType::map(CelType::String, CelType::String));
+    let strings = CelType::list(CelType::String);
+    let labels = CelType::map(CelType::String, CelType::String);
     let metadata = vec![
         ("labels", labels.clone()),
         ("annotations", labels),

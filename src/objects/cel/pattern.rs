@@ -161,7 +161,8 @@ pub(crate) fn compile_cached(pattern: &str) -> Result<Arc<CompiledPattern>, rege
 /// Translates Go's syntax to that of the `regex` crate, where `\d`, `\w`, `\s` and `\b` are not limited to ASCII and
 /// more characters are special.
 fn translate(pattern: &str) -> String {
-    let (mut out, mut rest) = (String::new(), pattern);
+    let mut out = String::new();
+    let mut rest = pattern;
     while let Some(first) = rest.chars().next() {
         let after = &rest[first.len_utf8()..];
         rest = match first {
@@ -229,7 +230,8 @@ fn translate_class<'a>(text: &'a str, out: &mut String) -> &'a str {
     let mut rest = text.strip_prefix('^').unwrap_or(text);
     out.push_str(if rest.len() < text.len() { "[^" } else { "[" });
     // Whether the previous item is a single character, which may start a range, and whether it is the `-` of a range.
-    let (mut may_start_range, mut in_range) = (false, false);
+    let mut may_start_range = false;
+    let mut in_range = false;
     let start = rest.len();
     while let Some(first) = rest.chars().next() {
         let after = &rest[first.len_utf8()..];

@@ -130,8 +130,8 @@ fn the_depth_of_expressions_is_bounded() {
         let mut environment = Environment::admission();
         let mut variables = vec![("v0".to_owned(), environment.compile_variable("v0", "[1]").expect("valid"))];
         for index in 1..12 {
-            let (name, source) =
-                (format!("v{index}"), nested("", &format!("variables.v{}", index - 1), ".map(x,x)", 30));
+            let name = format!("v{index}");
+            let source = nested("", &format!("variables.v{}", index - 1), ".map(x,x)", 30);
             variables.push((name.clone(), environment.compile_variable(&name, &source).expect("valid")));
         }
         let result =

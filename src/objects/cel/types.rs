@@ -190,7 +190,8 @@ pub(super) fn unescape_field(name: &str) -> Option<String> {
     if let Some(word) = word.filter(|word| syntax::is_reserved(word)) {
         return Some(word.to_owned());
     }
-    let (mut unescaped, mut rest) = (String::new(), name);
+    let mut unescaped = String::new();
+    let mut rest = name;
     while !rest.is_empty() {
         let first = &rest[..rest.ceil_char_boundary(1)];
         let (from, to) = ESCAPES.into_iter().find(|(from, _)| rest.starts_with(from)).unwrap_or((first, first));

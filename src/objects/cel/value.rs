@@ -158,7 +158,8 @@ impl ListValue {
         if matches!(self.semantics, ListSemantics::Atomic) {
             return limit_depth(list([self.items.as_slice(), other.items.as_slice()].concat()));
         }
-        let (mut items, mut index) = (self.items.clone(), self.index()?);
+        let mut items = self.items.clone();
+        let mut index = self.index()?;
         let is_map = matches!(self.semantics, ListSemantics::Map(_));
         for item in &other.items {
             let candidates = index.entry(self.identity(item)?).or_default();

@@ -48,7 +48,8 @@ impl PrinterColumns {
             ..PrinterColumn::default()
         }];
         let prepare = |column: &PrinterColumn| {
-            let (path, mut column) = (JsonPath::parse(&column.json_path)?, column.clone());
+            let path = JsonPath::parse(&column.json_path)?;
+            let mut column = column.clone();
             if column.description.is_empty() {
                 column.description =
                     format!("Custom resource definition column (in JSONPath format): {}", column.json_path);
@@ -73,7 +74,8 @@ impl PrinterColumns {
     /// Returns an object's name followed by one cell for each column. A cell is null if its path has no match or the
     /// match has another type.
     pub fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let (mut steps, mut bytes) = (MAX_ROW_STEPS, MAX_ROW_BYTES);
+        let mut steps = MAX_ROW_STEPS;
+        let mut bytes = MAX_ROW_BYTES;
         let cells = self.0.iter().map(|(column, path)| {
             let value = path.first(object, &mut steps)?;
             bytes = bytes.saturating_sub(size::estimate(value, bytes));

@@ -204,7 +204,8 @@ impl CustomResourceDefinition {
         if !version.deprecated || version.deprecation_warning.is_some() {
             return version.deprecation_warning.clone();
         }
-        let (group, kind) = (&self.group, &self.names.kind);
+        let group = &self.group;
+        let kind = &self.names.kind;
         let current = self.versions.iter().filter(|other| other.served && !other.deprecated);
         let best = current.map(|other| other.name.as_str()).max_by(|a, b| compare_versions(a, b));
         let newer = best.filter(|best| compare_versions(best, &version.name).is_gt());

@@ -58,7 +58,8 @@ fn walk(schema: &StructuralSchema, value: &Value, path: &FieldPath<'_>, errors: 
 /// Validates the `apiVersion`, `kind` and `metadata` of an embedded resource.
 pub(crate) fn validate_embedded_resource(resource: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     for name in ["apiVersion", "kind"] {
-        let (value, path) = (&resource[name], path.field(name));
+        let value = &resource[name];
+        let path = path.field(name);
         let message = match (name, value.as_str()) {
             _ if value.is_null() => {
                 errors.push(path.required(""));

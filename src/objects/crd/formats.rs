@@ -250,7 +250,8 @@ fn parse_go_duration(text: &str) -> Option<i64> {
 }
 
 fn parse_amounts(text: &str) -> Option<i64> {
-    let (mut total, mut rest) = (None::<i64>, text);
+    let mut total = None::<i64>;
+    let mut rest = text;
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
         let (amount, tail) = split_prefix(rest.get(start..)?, |c| c.is_ascii_digit());
         let (unit, tail) = split_prefix(tail.trim_start(), |c| c.is_ascii_alphabetic() || c == 'µ');

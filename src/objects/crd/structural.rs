@@ -169,7 +169,8 @@ impl StructuralSchema {
             .collect();
         properties.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let mut child = |name| meta::at(schema, &[name]).map(|child| Box::new(Self::compile(child, patterns)));
-        let (items, additional_properties) = (child("items"), child("additionalProperties"));
+        let items = child("items");
+        let additional_properties = child("additionalProperties");
         let mut keywords = compile_keywords(schema, patterns);
         let defaulted = properties.iter().enumerate().filter(|(_, (_, property))| property.default_value().is_some());
         let defaulted: Box<[usize]> = defaulted.map(|(index, _)| index).collect();

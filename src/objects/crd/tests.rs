@@ -90,7 +90,8 @@ fn objects_are_pruned_and_defaulted() {
             "x.c x.metadata.b",
         ),
     ] {
-        let (kind, mut object) = (kind_of(&schema), widget(&given));
+        let kind = kind_of(&schema);
+        let mut object = widget(&given);
         assert_eq!(kind.decode(&mut object).expect("well formed").join(" "), unknown, "{schema}");
         kind.default(&mut object);
         assert_eq!(object, widget(&expected), "{schema}");
@@ -159,7 +160,8 @@ fn validation_errors_have_the_text_of_kubernetes() {
 fn unchanged_values_are_ratcheted() {
     let small = json!({"type": "integer", "maximum": 1});
     let fields = object_of(json!({"a": small, "b": small}));
-    let (list, keyed) = (json!({"type": "array", "items": small}), map_list(json!({"a": small})));
+    let list = json!({"type": "array", "items": small});
+    let keyed = map_list(json!({"a": small}));
     for (schema, old, new, is_valid) in [
         (&fields, json!({"a": 5}), json!({"a": 5, "b": 1}), true),
         (&fields, json!({"a": 5}), json!({"a": 4}), false),

@@ -229,7 +229,8 @@ impl SchemaValidator {
         number: &Number,
         path: &FieldPath<'_>,
     ) {
-        let (value, float) = (Value::Number(number.clone()), number.as_f64().unwrap_or_default());
+        let value = Value::Number(number.clone());
+        let float = number.as_f64().unwrap_or_default();
         // A float cannot hold every integer.
         let compare = |limit: f64| match (number.as_i64(), exact_integer(limit)) {
             (Some(integer), Some(limit)) => integer.cmp(&limit),
@@ -337,7 +338,8 @@ impl SchemaValidator {
 
     /// Returns the number of checks of a branch that a value fails, without reporting them.
     fn count_failures(&mut self, branch: &StructuralSchema, value: &Value, path: &FieldPath<'_>) -> usize {
-        let (failures, was_quiet) = (self.failures, std::mem::replace(&mut self.is_quiet, true));
+        let failures = self.failures;
+        let was_quiet = std::mem::replace(&mut self.is_quiet, true);
         self.check(branch, value, None, path);
         self.is_quiet = was_quiet;
         std::mem::replace(&mut self.failures, failures) - failures
@@ -348,7 +350,8 @@ impl SchemaValidator {
         match keyword {
             SchemaKeyword::AnyOf(branches) | SchemaKeyword::OneOf(branches) => {
                 let is_any = matches!(keyword, SchemaKeyword::AnyOf(_));
-                let (mut valid, mut closest) = (0, None);
+                let mut valid = 0;
+                let mut closest = None;
                 for branch in branches {
                     match self.count_failures(branch, value, path) {
                         0 if is_any => return,

@@ -70,7 +70,8 @@ pub struct ExtremeValueTestObject {
 
 impl std::fmt::Display for ExtremeValueTestObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (kind, name) = (&self.kind.kind, meta::name(&self.object));
+        let kind = &self.kind.kind;
+        let name = meta::name(&self.object);
         write!(f, "{SEEDS_VARIABLE}={}: {kind} {name} with [{}]", self.seed, self.changes.join(", "))
     }
 }
@@ -108,7 +109,8 @@ pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeValueTestObject> {
 }
 
 fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeValueTestObject {
-    let (kind, base) = (BASE[index].0, &BASE[index].1);
+    let kind = BASE[index].0;
+    let base = &BASE[index].1;
     let object = simulate_create(kind, base)
         .unwrap_or_else(|errors| panic!("{kind:?} {}: {}", meta::name(base), aggregate(&errors)));
     let mut generator = ExtremeValueObjectGenerator {

@@ -445,7 +445,8 @@ impl Kind {
         );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
-        let (new, old) = (JsonFieldPathAndValue::root(new), JsonFieldPathAndValue::root(old));
+        let new = JsonFieldPathAndValue::root(new);
+        let old = JsonFieldPathAndValue::root(old);
         match target {
             UpdateTargetSubresource::Status => {}
             UpdateTargetSubresource::Scale => self.validate_replicas(&new, &mut errors),
@@ -467,7 +468,8 @@ impl Kind {
     }
 
     fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        let (new, old) = (JsonFieldPathAndValue::root(new), old.map(JsonFieldPathAndValue::root));
+        let new = JsonFieldPathAndValue::root(new);
+        let old = old.map(JsonFieldPathAndValue::root);
         validation::metadata::validate(self, &new, old.as_ref(), errors);
         if self.is_workload() {
             apps::workload::validate(&new, errors);

@@ -75,7 +75,8 @@ pub(super) fn since(object: &Value, path: &[&str], now: Timestamp) -> String {
 
 /// Formats a duration as `kubectl get` prints ages, with at most two units. Upstream: `duration.HumanDuration`.
 pub fn human_duration(seconds: i64) -> String {
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     let pair = |large: i64, l: &str, small: i64, s: &str| {
         if small == 0 { format!("{large}{l}") } else { format!("{large}{l}{small}{s}") }
     };

@@ -242,7 +242,9 @@ type MalformedText = &'static str;
 
 impl BuiltinApiProtobufSchema {
     fn parse(text: &'static str) -> Result<BuiltinApiProtobufSchema, MalformedText> {
-        let (mut packages, mut ids, mut lines) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let mut packages = BTreeMap::new();
+        let mut ids = BTreeMap::new();
+        let mut lines = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (head, rest) = line.split_once(' ').unwrap_or((line, ""));
             if head == "group" {
@@ -250,9 +252,11 @@ impl BuiltinApiProtobufSchema {
                 packages.insert(api_version, package);
             } else {
                 let (name, marker) = head.split_once(';').unwrap_or((head, ""));
-                let (is_opaque, is_atomic) = (marker == "opaque", marker == "atomic");
+                let is_opaque = marker == "opaque";
+                let is_atomic = marker == "atomic";
                 ids.insert(name, ProtobufMessageId(lines.len()));
-                let (fields, json_index) = (Vec::new(), OnceLock::new());
+                let fields = Vec::new();
+                let json_index = OnceLock::new();
                 lines.push((ProtobufMessageDescriptor { name, fields, is_opaque, is_atomic, json_index }, rest));
             }
         }
@@ -279,7 +283,9 @@ impl BuiltinApiProtobufSchema {
 fn parse_field(word: &'static str, ids: &BTreeMap<&str, ProtobufMessageId>) -> Option<ProtobufFieldDescriptor> {
     let mut markers = word.split(';');
     let mut parts = markers.next()?.split(':');
-    let (tag, name, kind) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
+    let tag = parts.next()?.parse().ok()?;
+    let name = parts.next()?;
+    let kind = parts.next()?;
     let bare = kind.trim_end_matches(['*', '%', '~']);
     let mode = match &kind[bare.len()..] {
         "" => ProtobufFieldCardinality::Singular,

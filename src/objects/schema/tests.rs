@@ -16,7 +16,8 @@ fn the_committed_schema_is_up_to_date() {
     generator.envs(option_env!("CARGO_HOME").map(|home| ("CARGO_HOME", home)));
     let output = generator.output().expect("python3 is installed");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let (generated, committed) = (String::from_utf8_lossy(&output.stdout), include_str!("schema.txt"));
+    let generated = String::from_utf8_lossy(&output.stdout);
+    let committed = include_str!("schema.txt");
     let difference = generated.lines().zip(committed.lines()).find(|(generated, committed)| generated != committed);
     assert!(generated == committed, "schema.txt is out of date; see generate.py. First difference: {difference:#?}");
 }
@@ -54,7 +55,8 @@ fn objects_get_the_form_in_which_go_encodes_them() {
             json!({"limits": {"a": "1m", "b": "1Gi", "c": "100E"}}),
         ),
     ] {
-        let (message, mut object) = (find_kind("v1", kind).expect(kind), given.clone());
+        let message = find_kind("v1", kind).expect(kind);
+        let mut object = given.clone();
         for _ in 0..2 {
             message.normalize(&mut object, QuantityNormalization::Canonical);
             assert_eq!(object, expected, "{kind} {given}");
@@ -67,7 +69,8 @@ fn a_value_counts_as_normalized_if_normalizing_does_not_change_it() {
     let scalars = [Value::Null, json!(""), json!(0), json!(true), json!(ZERO_TIME)];
     let collections = [json!([]), json!({}), json!([{}]), json!({"a": null}), json!({"a": {}})];
     for kind in ["Pod", "ObjectMeta", "Volume", "Container", "PodCondition", "LimitRangeSpec", "Secret"] {
-        let (message, mut base) = (find_kind("v1", kind).expect(kind), json!({}));
+        let message = find_kind("v1", kind).expect(kind);
+        let mut base = json!({});
         message.normalize(&mut base, QuantityNormalization::Unchanged);
         for name in json_names(message).into_iter().chain(["unknown"]) {
             for value in scalars.iter().chain(&collections) {

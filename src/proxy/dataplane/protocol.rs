@@ -271,7 +271,8 @@ pub async fn send_handshake(
 /// Writes the version byte, which carries the descriptors.
 async fn send_descriptors(stream: &UnixStream, descriptors: &[RawFd]) -> io::Result<()> {
     let send = || {
-        let (byte, rights) = ([IoSlice::new(&[HANDSHAKE_VERSION])], [ControlMessage::ScmRights(descriptors)]);
+        let byte = [IoSlice::new(&[HANDSHAKE_VERSION])];
+        let rights = [ControlMessage::ScmRights(descriptors)];
         Ok(sendmsg::<()>(stream.as_raw_fd(), &byte, &rights, MsgFlags::MSG_NOSIGNAL, None)?)
     };
     stream.async_io(Interest::WRITABLE, send).await.map(drop)
@@ -287,7 +288,8 @@ pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Dataplane
     if version != HANDSHAKE_VERSION {
         return Err(io::Error::other(format!("handshake version {version} is not supported")));
     }
-    let (listeners, bytes) = (DataplaneListeners::from_descriptors(descriptors)?, receive_bytes(stream).await?);
+    let listeners = DataplaneListeners::from_descriptors(descriptors)?;
+    let bytes = receive_bytes(stream).await?;
     let decoded = blocking(move || {
         let DataplaneStateMessage { node, binary, view, node_ports: ports, floating, node_port_sockets } =
             DataplaneStateMessage::decode(&*bytes)?;
@@ -306,7 +308,8 @@ pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Dataplane
 
 /// Reads one byte and the descriptors that it carries.
 fn receive_descriptors(socket: RawFd) -> io::Result<(u8, Vec<OwnedFd>)> {
-    let (mut byte, mut control) = ([0], nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]));
+    let mut byte = [0];
+    let mut control = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let mut buffers = [IoSliceMut::new(&mut byte)];
     let message = recvmsg::<()>(socket, &mut buffers, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
     if message.bytes == 0 {

@@ -63,7 +63,8 @@ pub fn run(data_dir: PathBuf) -> BoxFuture<'static, Result<(), Error>> {
         tracing::subscriber::set_global_default(log.clone()).map_err(Error::context("failed to set up logging"))?;
         let supervisor = detach().map_err(Error::context("the dataplane is started by `hactl run`, not by hand"))?;
         let listen = |kind| signal(kind).map_err(Error::context("failed to listen for signals"));
-        let (mut terminate, mut replace) = (listen(SignalKind::terminate())?, listen(SignalKind::user_defined1())?);
+        let mut terminate = listen(SignalKind::terminate())?;
+        let mut replace = listen(SignalKind::user_defined1())?;
         let next_signal = async move || {
             tokio::select! {
                 _ = terminate.recv() => DataplaneStopReason::Terminated,
@@ -251,7 +252,8 @@ impl DataplaneControlServer {
     }
 
     async fn run(mut self, data_dir: &Path, mut first: UnixStream) -> DataplaneStopReason {
-        let (problems, orphaned) = (self.problems.clone(), AtomicBool::new(false));
+        let problems = self.problems.clone();
+        let orphaned = AtomicBool::new(false);
         let (accepted, mut supervisors) = mpsc::channel(1);
         let sessions = async {
             let mut next = tokio::select! {

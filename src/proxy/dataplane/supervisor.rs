@@ -148,7 +148,8 @@ impl DataplaneSupervisor {
             signal_until_exit(pid, &[Signal::SIGKILL]).await?;
         }
         let (listeners, mut state) = handshake?;
-        let (usable, node_port_sockets) = (state.binary == self.binary, std::mem::take(&mut state.node_port_sockets));
+        let usable = state.binary == self.binary;
+        let node_port_sockets = std::mem::take(&mut state.node_port_sockets);
         if !usable {
             self.node_port_sockets = node_port_sockets;
         }
@@ -274,7 +275,8 @@ impl DataplaneSupervisor {
 
     /// Lets a replaced server drain, and terminates the oldest ones beyond [`MAX_DRAINING_SERVERS`].
     async fn retire(&mut self, server: DataplaneConnection) {
-        let (mut draining, pid) = (std::mem::take(&mut self.draining), server.pid);
+        let mut draining = std::mem::take(&mut self.draining);
+        let pid = server.pid;
         self.draining = blocking(move || {
             draining.retain(|(pid, started)| start_time(*pid) == Some(*started));
             draining.extend(pid.and_then(|pid| Some((pid, start_time(pid)?))));
@@ -355,7 +357,8 @@ impl DataplaneConnection {
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
     /// because it can be slow.
     async fn next_update(&mut self, channels: &Channels, collect_requests: bool) -> SupervisorToDataplaneMessage {
-        let (view, node_ports) = (channels.view.borrow().clone(), channels.node_ports.borrow().clone());
+        let view = channels.view.borrow().clone();
+        let node_ports = channels.node_ports.borrow().clone();
         let old = std::mem::replace(&mut self.view, view.clone());
         let update = SupervisorToDataplaneMessage {
             view: blocking(move || view.update_since(&old)).await,

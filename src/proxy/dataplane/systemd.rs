@@ -26,7 +26,8 @@ pub fn take_stored_listeners() -> Option<DataplaneListeners> {
     if variable("LISTEN_PID")?.parse() != Ok(std::process::id()) || TAKEN.swap(true, Ordering::Relaxed) {
         return None;
     }
-    let (count, names) = (variable("LISTEN_FDS")?.parse().ok()?, variable("LISTEN_FDNAMES")?);
+    let count = variable("LISTEN_FDS")?.parse().ok()?;
+    let names = variable("LISTEN_FDNAMES")?;
     let mut passed = BTreeMap::new();
     for (name, descriptor) in names.split(':').zip(FIRST_DESCRIPTOR..).take(count) {
         // SAFETY: systemd opened this descriptor for this very process, and `TAKEN` lets only one call own it.

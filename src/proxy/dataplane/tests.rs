@@ -38,7 +38,9 @@ impl LongPathDataDir {
     ) -> (UnixStream, JoinHandle<Result<(), Error>>) {
         use std::os::unix::fs::MetadataExt as _;
         let inode = || std::fs::metadata(socket_path(&self.0)).ok().map(|metadata| metadata.ino());
-        let ((mut ours, theirs), path, before) = (UnixStream::pair().expect("a pair"), self.0.clone(), inode());
+        let (mut ours, theirs) = UnixStream::pair().expect("a pair");
+        let path = self.0.clone();
+        let before = inode();
         let server =
             tokio::spawn(async move { server::serve(&path, theirs, Arc::default(), std::future::pending).await });
         protocol::send_handshake(&mut ours, listeners, state).await.expect("sent");
@@ -66,7 +68,8 @@ fn view(revision: u64, address: &str) -> ProxyClusterNetworkState {
 }
 
 async fn resolve(port: u16) -> String {
-    let (socket, mut bytes) = (UdpSocket::bind("127.0.0.1:0").await.expect("a socket"), Vec::with_capacity(512));
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+    let mut bytes = Vec::with_capacity(512);
     let query = dns_query("web.a.svc.cluster.local.", RecordType::A).expect("a query");
     socket.send_to(&query, (Ipv4Addr::LOCALHOST, port)).await.expect("sent");
     tokio::time::timeout(TIMEOUT, socket.recv_buf(&mut bytes)).await.expect("in time").expect("a response");
@@ -75,9 +78,11 @@ async fn resolve(port: u16) -> String {
 
 #[tokio::test]
 async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and_state() {
-    let (dir, listeners) =
-        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
-    let (old, new, ports) = (view(1, "10.96.0.5"), view(2, "10.96.0.6"), listeners.ports);
+    let dir = LongPathDataDir::new();
+    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let old = view(1, "10.96.0.5");
+    let new = view(2, "10.96.0.6");
+    let ports = listeners.ports;
     let state = DataplaneHandoverState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
@@ -99,10 +104,11 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
 
 #[tokio::test]
 async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
-    let (dir, listeners) =
-        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let dir = LongPathDataDir::new();
+    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
     let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-    let (mut old_view, mut masters) = (view(1, "10.96.0.5"), slice(["127.0.0.1".to_owned()].into_iter()));
+    let mut old_view = view(1, "10.96.0.5");
+    let mut masters = slice(["127.0.0.1".to_owned()].into_iter());
     masters.ports[0] = pb::Port {
         name: "https".into(),
         port: master.local_addr().expect("bound").port().into(),
@@ -128,8 +134,8 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
 
 #[tokio::test]
 async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
-    let (dir, listeners) =
-        (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
+    let dir = LongPathDataDir::new();
+    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
     let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
     socket.listen(8).expect("listening");

@@ -129,9 +129,12 @@ impl DnsForwarder {
         let responsive = servers.len();
         servers.extend(silent);
 
-        let (started, mut exchanges) = (Instant::now(), FuturesUnordered::new());
+        let started = Instant::now();
+        let mut exchanges = FuturesUnordered::new();
         // `waiting` holds the indexes of the running exchanges in order, and `best` a response with its server's index.
-        let (mut asked, mut next_at, mut waiting) = (0, started, Vec::<usize>::new());
+        let mut asked = 0;
+        let mut next_at = started;
+        let mut waiting = Vec::<usize>::new();
         let mut best = None::<(usize, Message)>;
         loop {
             if let Some((index, response)) = &best {
@@ -238,7 +241,8 @@ impl UpstreamNameServer {
         let mut probe_at = self.probe_at.lock();
         if probe_at.is_some_and(|at| at <= Instant::now()) {
             *probe_at = Some(Instant::now() + LOOKUP_TIMEOUT);
-            let (server, query) = (self.clone(), query.clone());
+            let server = self.clone();
+            let query = query.clone();
             task::spawn("dns-server-probe", async move {
                 timeout(LOOKUP_TIMEOUT, server.exchange_and_probe(&query)).await.is_ok()
             });

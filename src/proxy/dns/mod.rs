@@ -85,7 +85,8 @@ impl PendingDnsResponse {
         }
         self.message.queries = question.queries;
         let query = &self.message.queries[0];
-        let (mut name, kind) = (query.name().clone(), query.query_type());
+        let mut name = query.name().clone();
+        let kind = query.query_type();
         if query.query_class() != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
             return ResponseCode::Refused;
         }
@@ -121,7 +122,8 @@ impl PendingDnsResponse {
     /// Encodes the response for UDP. A truncated response keeps as many records as fit, because some resolvers never
     /// retry over TCP.
     fn into_datagram(mut self) -> Vec<u8> {
-        let (bytes, limit) = (self.message.to_vec().unwrap_or_default(), usize::from(self.max_datagram_bytes));
+        let bytes = self.message.to_vec().unwrap_or_default();
+        let limit = usize::from(self.max_datagram_bytes);
         if bytes.len() <= limit {
             return bytes;
         }
@@ -182,7 +184,8 @@ impl Server {
             if response.unresolved.is_some()
                 && let Some(permit) = limiter.try_acquire(client.ip())
             {
-                let (upstream, socket) = (upstream.clone(), socket.clone());
+                let upstream = upstream.clone();
+                let socket = socket.clone();
                 self.drain.spawn("dns-query", async move {
                     response.complete(&upstream).await;
                     let _ = socket.send_to(&response.into_datagram(), client).await;

@@ -128,7 +128,8 @@ impl UpstreamDnsResolver {
     /// Adds the records of the upstream response to `answer`, and returns its code.
     pub async fn resolve(&self, name: Name, kind: RecordType, answer: &mut Message) -> ResponseCode {
         let Some(forwarding) = self.forwarding(&name).await else { return ResponseCode::NXDomain };
-        let (domain, servers) = (&forwarding.domain, &forwarding.config.servers);
+        let domain = &forwarding.domain;
+        let servers = &forwarding.config.servers;
         if servers.is_empty() {
             let why =
                 format!("there is no name server for {domain} but the cluster's own; name another in dns-forward");

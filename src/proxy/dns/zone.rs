@@ -111,7 +111,8 @@ fn service_records(
             addresses(&|endpoint| host(endpoint) == *wanted || endpoint.address.replace(['.', ':'], "-") == *wanted)
         }
         [port, protocol] => {
-            let (port, protocol) = (port.strip_prefix('_')?, protocol.strip_prefix('_')?);
+            let port = port.strip_prefix('_')?;
+            let protocol = protocol.strip_prefix('_')?;
             let port = service
                 .ports
                 .iter()

@@ -58,8 +58,8 @@ impl ProxyNetworkConfigCheckpoint {
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
             saved = view.position.digest;
             let bytes = self.clone().save(view.clone()).await.unwrap_or(0);
-            let (pause, mut seen) =
-                (MIN_CHECKPOINT_INTERVAL.max(Duration::from_secs(bytes / CHECKPOINT_BYTES_PER_SECOND)), view);
+            let pause = MIN_CHECKPOINT_INTERVAL.max(Duration::from_secs(bytes / CHECKPOINT_BYTES_PER_SECOND));
+            let mut seen = view;
             // A NetworkPolicy change is saved at once, because a start from the old checkpoint would undo it.
             let urgent =
                 views.wait_for(|new| new.changes_since(&std::mem::replace(&mut seen, new.clone())).any("policy/"));

@@ -131,7 +131,9 @@ async fn reload(before: String) -> Result<(), Error> {
 /// Parses `firewall-cmd --list-all-zones` into the settings of each zone, as what follows `--add-` in the option that
 /// makes them.
 fn zone_settings(listing: &str) -> BTreeMap<&str, BTreeSet<String>> {
-    let (mut zones, mut zone, mut option) = (BTreeMap::<&str, BTreeSet<String>>::new(), "", "");
+    let mut zones = BTreeMap::<&str, BTreeSet<String>>::new();
+    let mut zone = "";
+    let mut option = "";
     for line in listing.lines().filter(|line| !line.trim().is_empty()) {
         if !line.starts_with([' ', '\t']) {
             zone = line.split(' ').next().unwrap_or(line);
@@ -153,8 +155,10 @@ fn zone_settings(listing: &str) -> BTreeMap<&str, BTreeSet<String>> {
 
 /// Returns the arguments of the `firewall-cmd` calls that change the zones from the listing `after` back to `before`.
 pub(super) fn restore_commands(before: &str, after: &str) -> Vec<[String; 2]> {
-    let (before, after) = (zone_settings(before), zone_settings(after));
-    let (mut removals, mut additions) = (Vec::new(), Vec::new());
+    let before = zone_settings(before);
+    let after = zone_settings(after);
+    let mut removals = Vec::new();
+    let mut additions = Vec::new();
     // Docker restores its zone by itself, and hactl's zones are meant to change.
     for (zone, wanted) in before.iter().filter(|(zone, _)| **zone != "docker" && !zone.starts_with("hactl-")) {
         let Some(current) = after.get(zone) else { continue };

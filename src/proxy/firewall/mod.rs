@@ -47,7 +47,8 @@ const FAILURE_THRESHOLD: u32 = 3;
 ///
 /// `changed` must be notified when another program changes nftables.
 pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblemRegistry) {
-    let (mut firewalld, mut failures) = (firewalld::FirewalldPolicy::new(network), 0_u32);
+    let mut firewalld = firewalld::FirewalldPolicy::new(network);
+    let mut failures = 0_u32;
     loop {
         match reconcile(network, &mut firewalld).await {
             Ok(()) => {
@@ -78,7 +79,8 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
 
 /// Makes one pass over all tables. A table that fails does not keep the others from being handled.
 async fn reconcile(network: &NodeNetworkConfig, firewalld: &mut firewalld::FirewalldPolicy) -> Result<(), Error> {
-    let (comment, (mut tables, mut result)) = (table_name(&network.bridge), ruleset::read().await);
+    let comment = table_name(&network.bridge);
+    let (mut tables, mut result) = ruleset::read().await;
     // firewalld comes last because it is slow.
     tables.sort_by_key(firewalld::owns);
     for table in &tables {

@@ -109,7 +109,9 @@ impl FirewallTable {
 
     /// Parses the output of `nft --handle --terse list table FAMILY NAME`.
     pub fn parse_nftables(family: &str, name: &str, listing: &str) -> Self {
-        let (mut chains, mut current, mut is_locked) = (Vec::new(), None::<FirewallChain>, false);
+        let mut chains = Vec::new();
+        let mut current = None::<FirewallChain>;
+        let mut is_locked = false;
         for line in listing.lines() {
             if let Some(header) = line.strip_prefix("\tchain ") {
                 current = header

@@ -135,7 +135,8 @@ mod tests {
         while let Some(next) = all.iter_mut().min_by_key(|one| one.deadline).filter(|one| one.deadline <= *now) {
             let at = next.deadline;
             next.advance(at);
-            let (from, priority) = (next.local_mac, next.priority);
+            let from = next.local_mac;
+            let priority = next.priority;
             match next.phase {
                 FloatingIpElectionPhase::Holding => {
                     all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at))

@@ -141,8 +141,8 @@ pub async fn run(
 ) {
     let [a, b, c, d, ..] = digest(prefix);
     let inherited = state.borrow().clone();
-    let (mut manager, mut next_scan) =
-        (FloatingIpManager { tag: [2, a, b, c, d], inherited, ..FloatingIpManager::default() }, Instant::now());
+    let mut manager = FloatingIpManager { tag: [2, a, b, c, d], inherited, ..FloatingIpManager::default() };
+    let mut next_scan = Instant::now();
     loop {
         let due = manager.elections.values().map(|(_, election)| election.deadline).fold(next_scan, Instant::min);
         let wants_any = !desired.borrow().is_empty();
@@ -196,11 +196,13 @@ fn announce(
 
 impl FloatingIpManager {
     fn set_desired(&mut self, desired: &DesiredFloatingIps) {
-        let (networks, mut before) = (networks(), std::mem::take(&mut self.elections));
+        let networks = networks();
+        let mut before = std::mem::take(&mut self.elections);
         self.rejected.clear();
         for (address, FloatingIpElectionCandidate { priority, backends_digest }) in desired {
             let Some((_, link)) = networks.iter().find(|(network, _)| network.contains(address)) else { continue };
-            let (index, own) = (link.ifindex(), link.addr().unwrap_or_default());
+            let index = link.ifindex();
+            let own = link.addr().unwrap_or_default();
             let opened = match self.sockets.contains_key(&index) {
                 _ if networks.iter().any(|(network, _)| network.addr() == *address) => {
                     Err("it is assigned to an interface of this machine".to_owned())

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
-        let (mut view, mut digests) = (ProxyClusterNetworkState::default(), ServiceEndpointHashCache::default());
+        let mut view = ProxyClusterNetworkState::default();
+        let mut digests = ServiceEndpointHashCache::default();
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
@@ -161,7 +162,8 @@ mod tests {
             ("node/silent", Item::Node(pb::NodeNetwork::default()), [false, false]),
         ] {
             let names = ["a/web", "system/ingress"];
-            let (old, before) = (view.clone(), names.map(|name| digests.get(&view, name)));
+            let old = view.clone();
+            let before = names.map(|name| digests.get(&view, name));
             view.set(key, Some(item));
             digests.invalidate(&view.changes_since(&old));
             assert_eq!([0, 1].map(|at| digests.get(&view, names[at]) != before[at]), expected, "{key}");

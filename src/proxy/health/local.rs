@@ -147,7 +147,8 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
 
 async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) {
     let NetworkHealthChecker { channels, network, .. } = checker;
-    let (mut streak, mut upstream_until) = (HealthCheckResultStreak::default(), Instant::now());
+    let mut streak = HealthCheckResultStreak::default();
+    let mut upstream_until = Instant::now();
     loop {
         let started = Instant::now();
         if check == NodeLocalNetworkCheckKind::UpstreamDns

@@ -160,7 +160,8 @@ async fn add_veth(
 async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders, tasks: Supervisor) -> Result<(), Error> {
     let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
     let netlink = RtnetlinkConnection::open()?;
-    let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
+    let handle = &netlink.handle;
+    let index = netlink.link(INTERFACE).await?.header.index;
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(Error::context("failed to enable the probe's interface"))?;
     let address = handle.address().add(index, probe_address(network.subnet), network.subnet.prefix_len());

@@ -164,7 +164,8 @@ fn select_peers(view: &ProxyClusterNetworkState, own: &str, cursor: &mut String,
 /// Checks the peers. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
     let NetworkHealthChecker { channels, network: config, .. } = checker;
-    let (mut checks, mut cursor) = (BTreeMap::<String, PeerNodeConnectivityCheck>::new(), config.node.clone());
+    let mut checks = BTreeMap::<String, PeerNodeConnectivityCheck>::new();
+    let mut cursor = config.node.clone();
     let mut published = None;
     loop {
         let started = Instant::now();
@@ -173,7 +174,8 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
         let mut previous = std::mem::take(&mut checks);
-        let (mut rounds, mtu) = (Vec::new(), checker.pod_mtu().await);
+        let mut rounds = Vec::new();
+        let mtu = checker.pod_mtu().await;
         for peer in peers {
             let check = previous.remove(&peer.name).unwrap_or_default();
             rounds.push(check_peer(checker, peer, check, mtu));
@@ -301,7 +303,8 @@ fn describe(
     firewall: Option<&HostFirewall>,
 ) -> (&'static str, String) {
     let peers = format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "));
-    let (pods, forward) = (config.pods, allow_forwarding_advice(config, firewall));
+    let pods = config.pods;
+    let forward = allow_forwarding_advice(config, firewall);
     let lost = match evidence.requests_arrive {
         true => format!("the responses of {peers} do not arrive at the reporting node"),
         false => format!("its packets do not arrive at {peers}"),

@@ -140,7 +140,8 @@ mod tests {
     #[tokio::test]
     async fn the_responder_echoes_requests_and_remembers_their_sender() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let (target, senders) = (socket.local_addr().expect("an address"), RecentPingSenders::default());
+        let target = socket.local_addr().expect("an address");
+        let senders = RecentPingSenders::default();
         let responder = tokio::spawn(respond_udp(Arc::new(socket), senders.clone()));
         assert!(echo(target, SMALL_PACKET_BYTES).await);
         assert!(echo(target, 1450).await);

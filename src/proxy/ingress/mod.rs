@@ -116,7 +116,8 @@ pub async fn run(channels: Channels, gateway: IpAddr, http: TcpListener, https: 
 
 impl IngressProxy {
     async fn rebuild_routes(&self, view: ProxyClusterNetworkState) {
-        let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.channels.problems.clone());
+        let previous = self.routes.borrow().key_pairs.clone();
+        let problems = self.channels.problems.clone();
         let routes = blocking(move || {
             let routes = IngressRoutingTable::build(&view, &previous);
             for (ingress, why) in &routes.problems {
@@ -153,7 +154,8 @@ impl IngressProxy {
         client: Arc<IngressClientConnection>,
     ) -> Option<()> {
         let service = hyper::service::service_fn(|request| {
-            let (proxy, client) = (self.clone(), client.clone());
+            let proxy = self.clone();
+            let client = client.clone();
             client.has_new_request.store(true, Ordering::Relaxed);
             async move {
                 match proxy.proxy_request(request, &client).await {
@@ -294,8 +296,8 @@ fn strip_hop_by_hop_headers(headers: &mut HeaderMap, websocket: bool) {
 fn set_forwarding_headers(headers: &mut HeaderMap, client: &IngressClientConnection, host: &str, http2: bool) {
     // HTTP/2 sends cookies as separate headers, but HTTP/1.1 servers read only one.
     let cookies = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes)).join(&b"; "[..]);
-    let (address, (scheme, port)) =
-        (client.address.to_string(), if client.secure { ("https", "443") } else { ("http", "80") });
+    let address = client.address.to_string();
+    let (scheme, port) = if client.secure { ("https", "443") } else { ("http", "80") };
     for (name, value) in [
         ("cookie", &cookies[..]),
         // In HTTP/2 a `Host` header would contradict the authority, which is the pod's address.

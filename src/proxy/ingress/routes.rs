@@ -71,10 +71,12 @@ fn host_patterns(host: &str) -> [String; 3] {
 impl IngressRoutingTable {
     /// Builds the table. Secrets that are unchanged since `previous` are not parsed again.
     pub fn build(view: &ProxyClusterNetworkState, previous: &ParsedTlsSecrets) -> Self {
-        let (mut routes, mut ingresses) = (Self::default(), Vec::from_iter(view.ingresses("")));
+        let mut routes = Self::default();
+        let mut ingresses = Vec::from_iter(view.ingresses(""));
         ingresses.sort_by_key(|(_, ingress)| ingress.created_ms);
         for (name, ingress) in ingresses {
-            let (key, namespace) = (format!("ingress/{name}"), name.split('/').next().unwrap_or_default());
+            let key = format!("ingress/{name}");
+            let namespace = name.split('/').next().unwrap_or_default();
             routes.add_paths(&key, namespace, ingress);
             let secured = ingress.tls.iter().flat_map(|tls| &tls.hosts).filter(|host| !host.starts_with('*'));
             for host in ingress.paths.iter().map(|path| &path.host).chain(secured).filter(|host| !host.is_empty()) {

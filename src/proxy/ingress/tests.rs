@@ -90,11 +90,9 @@ async fn pod(stream: TcpStream) {
 #[tokio::test]
 async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown() {
     let [http, https, backend] = [(); 3].map(|()| sockets::tcp(([127, 0, 0, 1], 0).into()).expect("a socket"));
-    let (mut view, mut pods, address) = (
-        ProxyClusterNetworkState::default(),
-        slice((1..4).map(|last| format!("127.0.0.{last}"))),
-        http.local_addr().expect("bound"),
-    );
+    let mut view = ProxyClusterNetworkState::default();
+    let mut pods = slice((1..4).map(|last| format!("127.0.0.{last}")));
+    let address = http.local_addr().expect("bound");
     pods.ports[0].port = backend.local_addr().expect("bound").port().into();
     view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
     view.set("slice/a/web/1", Some(Item::Slice(pods)));

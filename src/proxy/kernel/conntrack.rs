@@ -62,7 +62,8 @@ fn endpoint(tuple: &[u8], [address, port]: [[u16; 2]; 2]) -> Option<SocketAddr> 
 
 /// Returns `None` for a protocol without ports.
 fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
-    let (original, reply) = (nested(entry, &[TUPLE_ORIGINAL])?, nested(entry, &[TUPLE_REPLY])?);
+    let original = nested(entry, &[TUPLE_ORIGINAL])?;
+    let reply = nested(entry, &[TUPLE_REPLY])?;
     let number = |kind| Some(u32::from_be_bytes(nested(entry, &[kind])?.try_into().ok()?));
     let protocol = match i32::from(*nested(original, &PROTOCOL)?.first()?) {
         libc::IPPROTO_TCP => Protocol::Tcp,
@@ -85,7 +86,9 @@ fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
 /// number. Blocks.
 pub fn delete_flows(is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usize> {
     // The responses on this socket are not read: they only say that an entry has expired meanwhile.
-    let (socket, mut count, mut sent) = (Socket::new(NETLINK_NETFILTER)?, 0, Ok(()));
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    let mut count = 0;
+    let mut sent = Ok(());
     dump(ConntrackMessage::Get(Vec::new()), |message| {
         // The attributes follow netfilter's own header.
         let entry = message.payload().get(4..).unwrap_or_default();

@@ -277,7 +277,8 @@ impl PodRouteReconciler {
     /// Creates or updates the tunnel interface and returns its index. It gets the first address of the node's pod CIDR,
     /// so that responses to the machine itself return through the tunnel.
     async fn ensure_tunnel(&self, snapshot: &NetlinkSnapshot, wanted_mtu: u32) -> Result<u32, Error> {
-        let (name, handle) = (tunnel_name(&self.config.prefix), &self.netlink.handle);
+        let name = tunnel_name(&self.config.prefix);
+        let handle = &self.netlink.handle;
         let hardware = mesh::hardware_address(self.node_address).to_vec();
         let mut current = snapshot.link_by_name(&name);
         let is_of_old_address = |link: &mut &LinkMessage| {
@@ -308,7 +309,8 @@ impl PodRouteReconciler {
                 .map_err(Error::context(format!("pod-network: this kernel supports no interface for {kind}")))?;
         }
         let link = self.netlink.link(&name).await?;
-        let (index, address) = (link.header.index, IpNet::from(self.config.subnet.network()));
+        let index = link.header.index;
+        let address = IpNet::from(self.config.subnet.network());
         if mtu(&link) != Some(wanted_mtu) || !link.header.flags.contains(LinkFlags::Up) {
             handle
                 .link()
@@ -339,7 +341,8 @@ impl PodRouteReconciler {
             _ if !peer.tunnelled => route.gateway(peer.machine)?,
             PodNetworkMode::WireGuard => route,
             _ => {
-                let (neighbours, hardware) = (self.netlink.handle.neighbours(), mesh::hardware_address(peer.machine));
+                let neighbours = self.netlink.handle.neighbours();
+                let hardware = mesh::hardware_address(peer.machine);
                 neighbours.add(link, subnet.addr()).link_layer_address(&hardware).replace().execute().await?;
                 neighbours
                     .add_bridge(link, &hardware)

@@ -33,7 +33,8 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&
 
 fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     NlasIterator::new(bytes).map_while(Result::ok).filter_map(|one| {
-        let (kind, length) = (one.kind(), one.length().into());
+        let kind = one.kind();
+        let length = one.length().into();
         Some((kind, one.into_inner().get(4..length)?))
     })
 }
@@ -62,7 +63,8 @@ pub(super) fn dump(
     request: impl Into<NetfilterMessageInner>,
     mut each: impl FnMut(NetlinkBuffer<&[u8]>),
 ) -> io::Result<()> {
-    let (socket, mut bytes) = (Socket::new(NETLINK_NETFILTER)?, Vec::with_capacity(MAX_DATAGRAM_BYTES));
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
     send(&socket, NLM_F_DUMP, request)?;
     loop {
         bytes.clear();

@@ -206,7 +206,8 @@ impl NftablesSyncer {
             Err(error) if is_whole => error,
             other => return other,
         };
-        let (view, pods) = (self.channels.view.borrow().clone(), self.channels.link.pods.borrow().clone());
+        let view = self.channels.view.borrow().clone();
+        let pods = self.channels.link.pods.borrow().clone();
         let inputs = NftablesRuleInputs { view, pods, taken: OccupiedHostPortsAndAddresses::default() };
         let rejected =
             crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
@@ -230,7 +231,8 @@ impl NftablesSyncer {
 
     async fn apply(&mut self) -> Result<(), Error> {
         let started = Instant::now();
-        let (view, pods) = (self.channels.view.borrow().clone(), self.channels.link.pods.borrow().clone());
+        let view = self.channels.view.borrow().clone();
+        let pods = self.channels.link.pods.borrow().clone();
         let enforced = NetworkPolicyEnforcementAck { revision: view.position.revision, pods: pods.clone() };
         if self.cleanup.is_empty() {
             self.pending_since = started;
@@ -298,8 +300,10 @@ impl NftablesSyncer {
 
     /// Deletes stale conntrack entries. The kernel must have the current rules.
     async fn clean_conntrack(&mut self) {
-        let (pending, started) = (std::mem::take(&mut self.cleanup), Instant::now());
-        let (network, view) = (self.network.clone(), self.channels.view.borrow().clone());
+        let pending = std::mem::take(&mut self.cleanup);
+        let started = Instant::now();
+        let network = self.network.clone();
+        let view = self.channels.view.borrow().clone();
         let (result, mut pending) = blocking(move || (delete_stale_flows(&pending, &network, &view), pending)).await;
         self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
         match result {

@@ -20,8 +20,9 @@ pub async fn rejected_namespaces(
     let all = services.chain(inputs.view.policies("").map(|(name, _)| name)).map(namespace_of);
     let all = Vec::from_iter(BTreeSet::from_iter(all).into_iter().map(str::to_owned));
     let is_accepted = |included: Vec<String>| {
-        let (mut rules, inputs, nft) =
-            (NftablesRuleSet::new(network.clone(), dataplane_ports), inputs.clone(), nft.clone());
+        let mut rules = NftablesRuleSet::new(network.clone(), dataplane_ports);
+        let inputs = inputs.clone();
+        let nft = nft.clone();
         rules.quarantined = all.iter().filter(|name| included.binary_search(name).is_err()).cloned().collect();
         async move {
             let script = blocking(move || {
@@ -39,7 +40,8 @@ async fn bisect<F>(all: Vec<String>, is_accepted: impl Fn(Vec<String>) -> F) -> 
 where
     F: Future<Output = bool>,
 {
-    let (mut rejected, mut parts) = (BTreeSet::new(), vec![all]);
+    let mut rejected = BTreeSet::new();
+    let mut parts = vec![all];
     if !is_accepted(Vec::new()).await {
         return rejected;
     }
@@ -70,7 +72,8 @@ mod tests {
     #[test]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
         let ran = isolated(async || {
-            let (mut view, mut pods) = (ProxyClusterNetworkState::default(), rpc::link::LocalPods::new());
+            let mut view = ProxyClusterNetworkState::default();
+            let mut pods = rpc::link::LocalPods::new();
             // No master sends the port 70000.
             for (index, (namespace, port)) in [("a", 8001), ("b", 70_000), ("c", 8003)].into_iter().enumerate() {
                 let ports = vec![pb::PolicyPort { first: port, last: port, ..Default::default() }];
@@ -78,12 +81,14 @@ mod tests {
                 let policy = pb::Policy { ingress: Some(pb::PolicyRules { rules }), ..Default::default() };
                 view.set(&format!("policy/{namespace}/p"), Some(Item::Policy(policy)));
                 view.set(&format!("service/{namespace}/s"), Some(Item::Service(service(&format!("10.96.1.{index}")))));
-                let (address, (labels, host_ports)) = (format!("10.244.0.1{index}").parse()?, Default::default());
+                let address = format!("10.244.0.1{index}").parse()?;
+                let (labels, host_ports) = Default::default();
                 let pod =
                     rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports };
                 pods.insert(namespace.into(), pod.into());
             }
-            let ((problems, mut reported), nft) = (ProxyProblemReporter::new(), NftRunner::default());
+            let (problems, mut reported) = ProxyProblemReporter::new();
+            let nft = NftRunner::default();
             let view = tokio::sync::watch::Sender::new(view);
             let channels = Channels::standalone(view.subscribe(), problems);
             channels.link.pods.send_replace(pods);

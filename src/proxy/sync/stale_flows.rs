@@ -118,7 +118,8 @@ impl PendingConntrackCleanup {
             view.nodes("").filter(|(name, _)| *name != network.node && view.share_machine(name, &network.node));
         let siblings = Vec::from_iter(siblings.filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok()));
         move |flow| {
-            let (address, backend) = (flow.frontend.ip(), flow.backend.ip());
+            let address = flow.frontend.ip();
+            let backend = flow.backend.ip();
             if self.released.contains(&flow.client) || self.released.contains(&backend) {
                 return true;
             }
@@ -194,7 +195,8 @@ mod tests {
     /// `flow` is "PROTOCOL CLIENT FRONTEND BACKEND", followed by any of `replied`, `service` and `masqueraded`.
     #[track_caller]
     fn check(pending: &PendingConntrackCleanup, view: &ProxyClusterNetworkState, cases: &[(&str, bool)]) {
-        let (network, local) = (test_network_config(), BTreeSet::from([NODE.parse().expect("an address")]));
+        let network = test_network_config();
+        let local = BTreeSet::from([NODE.parse().expect("an address")]);
         for (text, expected) in cases {
             let words = Vec::from_iter(text.split(' '));
             let mark = |word, mark| if words.contains(&word) { mark } else { 0 };
@@ -282,8 +284,9 @@ mod tests {
             let pod = LocalPodNetworkProperties { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
             LocalPods::from([(uid.to_owned(), Arc::new(pod))])
         };
-        let (old, new, mut pending) =
-            (pods("old", "10.244.0.2"), pods("new", "10.244.0.3"), PendingConntrackCleanup::default());
+        let old = pods("old", "10.244.0.2");
+        let new = pods("new", "10.244.0.3");
+        let mut pending = PendingConntrackCleanup::default();
         pending.add_pods(&old, &old);
         assert!(pending.is_empty() && !pending.is_urgent());
         pending.add_pods(&old, &new);

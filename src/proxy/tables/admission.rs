@@ -13,8 +13,9 @@ use super::{DataplanePorts, NodeNetworkConfig, gateway};
 /// From outside only the dataplane's own ports are admitted, and only through a Service. So a Service whose endpoint is
 /// a port of the host does not expose that port.
 pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) -> NftablesFragment {
-    let (mut out, NodeNetworkConfig { bridge, pods, .. }, (ip, _)) =
-        (NftablesFragment::default(), network, network.family_keywords());
+    let mut out = NftablesFragment::default();
+    let NodeNetworkConfig { bridge, pods, .. } = network;
+    let (ip, _) = network.family_keywords();
     let admit = format!("ct mark set ct mark | {ADMITTED}");
     // Nodes ping a silent node's pods, or the node itself if it has only pods on the host network.
     let ping = if ip == "ip" { "icmp type echo-request" } else { "icmpv6 type echo-request" };

@@ -30,7 +30,8 @@ const MAX_POD_ADDRESSES: usize = 256;
 /// Returns the node's base chains and sets. `dead_siblings` is the number of dead nodes on this machine, whose tables
 /// must be evaluated later. Without `counts_bytes`, only the first packets of a connection visit the counters.
 pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize, counts_bytes: bool) -> NftablesFragment {
-    let (mut out, (_, address)) = (NftablesFragment::default(), network.family_keywords());
+    let mut out = NftablesFragment::default();
+    let (_, address) = network.family_keywords();
     for name in ["machines", "gateways", "node-addresses", "floating"] {
         out.set(name, &format!("type {address}"));
     }
@@ -48,7 +49,8 @@ pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize, counts_bytes:
 }
 
 fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mut NftablesFragment) {
-    let (NodeNetworkConfig { bridge, prefix, subnet, pods, .. }, (ip, address)) = (network, network.family_keywords());
+    let NodeNetworkConfig { bridge, prefix, subnet, pods, .. } = network;
+    let (ip, address) = network.family_keywords();
     let loopback = if ip == "ip" { "127.0.0.0/8" } else { "::1" };
     for side in ["inside", "outside"] {
         out.set(side, &format!("type {address} . inet_proto . inet_service : verdict"));
@@ -100,8 +102,8 @@ fn probe_service(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
 }
 
 fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut NftablesFragment) {
-    let (NodeNetworkConfig { bridge, prefix, subnet, pods, services, .. }, (ip, address)) =
-        (network, network.family_keywords());
+    let NodeNetworkConfig { bridge, prefix, subnet, pods, services, .. } = network;
+    let (ip, address) = network.family_keywords();
     for name in ["egress-policies", "ingress-policies"] {
         out.set(name, &format!("type {address} : verdict"));
     }
@@ -191,7 +193,8 @@ fn add_counter_chain(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
 /// Adds the rules that let only nodes send through the VXLAN tunnel or, with WireGuard, drop pod traffic that bypasses
 /// the tunnel.
 fn add_tunnel_guard(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
-    let (NodeNetworkConfig { bridge, prefix, pods, .. }, (ip, _)) = (network, network.family_keywords());
+    let NodeNetworkConfig { bridge, prefix, pods, .. } = network;
+    let (ip, _) = network.family_keywords();
     let hook = |hook: &str| format!("type filter hook {hook} priority 0");
     if network.mode == PodNetworkMode::WireGuard {
         let arriving = format!(r#"{ip} saddr {pods} iifname != "{prefix}*" iifname != "lo" drop"#);
@@ -211,8 +214,9 @@ fn add_tunnel_guard(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
 /// Returns the rules that translate host ports. They serve the node's own pods, whose traffic Docker would relay from
 /// the node's address and so past every NetworkPolicy, and other clients when Docker's rules are missing.
 pub fn host_ports(network: &NodeNetworkConfig, pods: &LocalPods) -> NftablesFragment {
-    let (mut out, mut chains, (ip, _)) =
-        (NftablesFragment::default(), BTreeMap::<_, String>::new(), network.family_keywords());
+    let mut out = NftablesFragment::default();
+    let mut chains = BTreeMap::<_, String>::new();
+    let (ip, _) = network.family_keywords();
     for pod in pods.values().filter(|pod| network.is_same_family(pod.address)) {
         for port in
             pod.host_ports.iter().filter(|port| port.address.is_none_or(|address| network.is_same_family(address)))

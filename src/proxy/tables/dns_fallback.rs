@@ -63,8 +63,10 @@ pub fn fragment(
     let cluster_ip =
         service.and_then(|service| parse_valid::<IpAddr>(&service.cluster_ips).find(|ip| network.is_same_family(*ip)));
     let Some(cluster_ip) = cluster_ip else { return out };
-    let (NodeNetworkConfig { bridge, prefix, subnet, pods, .. }, (ip, address)) = (network, network.family_keywords());
-    let (server, icmp) = (gateway(*subnet), if ip == "ip" { "icmp" } else { "icmpv6" });
+    let NodeNetworkConfig { bridge, prefix, subnet, pods, .. } = network;
+    let (ip, address) = network.family_keywords();
+    let server = gateway(*subnet);
+    let icmp = if ip == "ip" { "icmp" } else { "icmpv6" };
 
     out.set("dns-down", &format!("type {address}; flags dynamic, timeout; timeout {DOWN_TIMEOUT}"));
     let refused = |protocol: &str, port: u16| {

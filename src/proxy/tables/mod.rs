@@ -195,7 +195,8 @@ impl NftablesRuleSet {
     /// backends.
     pub fn update(&mut self, inputs: &NftablesRuleInputs) -> Vec<ServiceFrontend> {
         let old = std::mem::replace(&mut self.inputs, Arc::new(inputs.clone()));
-        let (view, changes) = (&inputs.view, inputs.view.changes_since(&old.view));
+        let view = &inputs.view;
+        let changes = inputs.view.changes_since(&old.view);
         let mut changed = changes.services();
         if changes.any("node/") || self.dead_siblings.is_none() {
             self.update_nodes(view, changes.with_prefix("node/"));
@@ -240,7 +241,8 @@ impl NftablesRuleSet {
     }
 
     fn update_services(&mut self, inputs: &NftablesRuleInputs) -> Vec<ServiceFrontend> {
-        let (mut changed_frontends, mut batched) = (Vec::new(), BTreeMap::<String, usize>::new());
+        let mut changed_frontends = Vec::new();
+        let mut batched = BTreeMap::<String, usize>::new();
         for (name, old) in std::mem::take(&mut self.deferred) {
             let entries = batched.entry(namespace_of(&name).to_owned()).or_default();
             if *entries >= MAX_NAMESPACE_BATCH_ENTRIES && !self.table.is_replaced() {
@@ -255,7 +257,9 @@ impl NftablesRuleSet {
             if self.quarantined.contains(namespace_of(&name)) && !is_builtin {
                 continue;
             }
-            let (key, network, dataplane_ports) = (format!("service/{name}"), &self.network, self.dataplane_ports);
+            let key = format!("service/{name}");
+            let network = &self.network;
+            let dataplane_ports = self.dataplane_ports;
             let computed = catch_panic(&key, &mut self.problems, |_| {
                 let now = services::frontends(network, dataplane_ports, inputs, &name);
                 (services::fragment(network, &name, &inputs.view, &now), now)
@@ -287,7 +291,9 @@ impl NftablesRuleSet {
         }
         let mut has_groups_changed = false;
         for namespace in namespaces {
-            let (key, network, dataplane_ports) = (format!("policy/{namespace}/"), &self.network, self.dataplane_ports);
+            let key = format!("policy/{namespace}/");
+            let network = &self.network;
+            let dataplane_ports = self.dataplane_ports;
             let computed = match self.quarantined.contains(namespace) {
                 true => None,
                 false => catch_panic(&key, &mut self.problems, |problems| {

@@ -120,7 +120,8 @@ fn isolated_pods<'a>(
     let policies = Vec::from_iter(inputs.view.policies(&format!("{namespace}/")).take_while(|_| !pods.is_empty()));
     // A policy whose selector cannot be read isolates every pod.
     let selectors = policies.iter().map(|(_, policy)| LabelSelector::parse(&policy.selector).unwrap_or_default());
-    let (selectors, mut isolated) = (Vec::from_iter(selectors), IsolatedPods::new());
+    let selectors = Vec::from_iter(selectors);
+    let mut isolated = IsolatedPods::new();
     for pod in pods {
         let selecting = Vec::from_iter((0..policies.len()).filter(|index| selectors[*index].matches(&pod.labels)));
         for direction in [NetworkPolicyDirection::Ingress, NetworkPolicyDirection::Egress] {
@@ -162,7 +163,9 @@ pub fn fragment(
     let (policies, isolated) = isolated_pods(network, inputs, namespace);
     let mut api = inputs.view.masters();
     api.push(SocketAddr::new(gateway(network.services), 443));
-    let (out, groups, mut compiled) = (NftablesFragment::default(), BTreeSet::new(), BTreeMap::new());
+    let out = NftablesFragment::default();
+    let groups = BTreeSet::new();
+    let mut compiled = BTreeMap::new();
     let mut writer = NetworkPolicyChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
     for ((direction, indexes), pods) in isolated {
         for index in &indexes {
@@ -173,7 +176,8 @@ pub fn fragment(
         }
         let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
         let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.dataplane));
-        let (mut lines, mut count) = (String::from_iter(own_rules.iter().map(|rule| rule.as_str())), own_rules.len());
+        let mut lines = String::from_iter(own_rules.iter().map(|rule| rule.as_str()));
+        let mut count = own_rules.len();
         for (index, allowed) in indexes.iter().zip(all) {
             if let Err(limit) = writer.allow(allowed, &mut lines, &mut count) {
                 let message = format!("spec.{} allows only a part of its traffic, because {limit}", direction.name());
@@ -235,7 +239,8 @@ fn peer_matches(
 fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<NetworkPolicyRuleMatch> {
     let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| NetworkPolicyRuleMatch::from(String::new())));
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-        let (ip, word) = (network.family_keywords().0, protocol_name(protocol));
+        let ip = network.family_keywords().0;
+        let word = protocol_name(protocol);
         let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
         ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| {
             NetworkPolicyRuleMatch {

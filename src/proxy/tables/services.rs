@@ -119,7 +119,8 @@ pub fn frontends(
             || ip.is_loopback()
             || taken.addresses.contains(ip))
     };
-    let (index, max_endpoints) = (view.port_index(name), ServiceNftablesRuleCost::estimate(service).max_endpoints());
+    let index = view.port_index(name);
+    let max_endpoints = ServiceNftablesRuleCost::estimate(service).max_endpoints();
     // Only a master of an older version sends such a Service.
     if max_endpoints == 0 {
         return all;
@@ -189,7 +190,8 @@ pub fn fragment(
     view: &ProxyClusterNetworkState,
     frontends: &[ServiceFrontend],
 ) -> NftablesFragment {
-    let (mut out, (ip, _)) = (NftablesFragment::default(), network.family_keywords());
+    let mut out = NftablesFragment::default();
+    let (ip, _) = network.family_keywords();
     let Some(service) = view.service(name) else { return out };
     let ranges = network.cidr_set(&service.source_ranges);
     let floating = BTreeSet::<IpAddr>::from_iter(parse_valid(&service.floating_ips));
@@ -242,7 +244,9 @@ impl ServiceFrontend {
     /// Adds the chain that picks a random backend, and returns its name. All frontends with the same number of backends
     /// share the chain and its map.
     fn add_balancing_chain(&self, network: &NodeNetworkConfig, out: &mut NftablesFragment) -> String {
-        let ((ip, _), count, key) = (network.family_keywords(), self.backends.len(), self.key());
+        let (ip, _) = network.family_keywords();
+        let count = self.backends.len();
+        let key = self.key();
         let name = format!("{}{}-{count}", self.map(), if self.local { "-local" } else { "" });
         let address = if self.address.is_some() { format!("{ip} daddr . ") } else { String::new() };
         let drawn = format!("{address}meta l4proto . th dport . numgen random mod {count}");
@@ -266,8 +270,10 @@ impl ServiceFrontend {
         seconds: u32,
         out: &mut NftablesFragment,
     ) -> String {
-        let ((ip, address), protocol) = (network.family_keywords(), protocol_name(self.protocol));
-        let (mut known, mut new) = (self.marks(network), String::new());
+        let (ip, address) = network.family_keywords();
+        let protocol = protocol_name(self.protocol);
+        let mut known = self.marks(network);
+        let mut new = String::new();
         for (index, backend) in self.backends.iter().enumerate() {
             let set = format!(
                 "{AFFINITY_SET_PREFIX}{}",

@@ -163,7 +163,8 @@ pub fn signing_request() -> Result<(String, String), PkiError> {
 /// # Errors
 /// Fails if the system's random number generator fails.
 pub fn user_signing_request(user: &str, group: &str) -> Result<(String, String), PkiError> {
-    let (key, mut params) = (new_key()?, CertificateParams::default());
+    let key = new_key()?;
+    let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, group);
     params.distinguished_name.push(DnType::CommonName, user);
@@ -200,7 +201,8 @@ pub fn front_proxy(client_name: &str, life: Duration, now: i64) -> Result<(Strin
 /// # Errors
 /// Fails if the name is not ASCII, or the system's random number generator fails.
 pub fn self_signed_server(name: &str, life: Duration, now: i64) -> Result<CertifiedKeyPem, PkiError> {
-    let (key, mut params) = (new_key()?, params(name, None, life, now)?);
+    let key = new_key()?;
+    let mut params = params(name, None, life, now)?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.subject_alt_names = vec![dns(name)?];
     let certificate_pem = super::certificate_to_pem(params.self_signed(&key).map_err(issue_error)?.der());

@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn only_tokens_signed_by_a_known_key_verify() {
-        let (own, other) = (key(), key());
+        let own = key();
+        let other = key();
         let keys = [other.public().clone(), own.public().clone()];
         let token = own.sign(b"{\"sub\":\"a\"}").expect("signed");
         assert_eq!(verify(&token, &keys).as_deref(), Some(&b"{\"sub\":\"a\"}"[..]));

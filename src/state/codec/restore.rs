@@ -186,7 +186,8 @@ fn object_key(bytes: &[u8]) -> Result<(Key, Revision), CorruptStateError> {
     let mut rest = bytes;
     let mut part = || {
         let Some(end) = rest.iter().position(|byte| *byte == 0) else { return corrupt("an object key is truncated") };
-        let (part, tail) = (&rest[..end], &rest[end + 1..]);
+        let part = &rest[..end];
+        let tail = &rest[end + 1..];
         rest = tail;
         String::from_utf8(part.to_vec()).or_else(|_| corrupt("an object key is not valid UTF-8"))
     };

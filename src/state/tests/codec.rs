@@ -45,7 +45,8 @@ fn a_key_sorts_as_its_row() {
     let rows = |state: &State, key: &Key| {
         let mut state = state.clone();
         state.compacted = 99;
-        let (mut record, key) = (test_object("n1").0, key.clone());
+        let mut record = test_object("n1").0;
+        let key = key.clone();
         record.key = key.clone();
         let record = crate::Record {
             header: record.header,
@@ -111,7 +112,8 @@ fn export_without_history_restores_the_same_state() {
         vec![test_object("a/x").node("n1").put()],
         vec![delete("a/y")],
     ]);
-    let (hash, revision) = (state.hash(), state.revision());
+    let hash = state.hash();
+    let revision = state.revision();
     state.discard_history(crate::EPOCH_REVISION_BUMP);
     let rows: Vec<_> = state.export_rows().collect();
     assert_eq!(rows, crate::codec::dump(&state));

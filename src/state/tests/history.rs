@@ -92,7 +92,8 @@ fn compaction_revision_is_the_lowest_that_meets_the_size_limit() {
     for bound in [full.history_bytes() - 1, full.history_bytes() / 2, 1, 0] {
         let mut state = full.clone();
         let upto = state.compaction_revision_for(bound);
-        let (mut less, mut enough) = (full.clone(), full.clone());
+        let mut less = full.clone();
+        let mut enough = full.clone();
         apply(&mut less, &command(vec![compact(upto - 1)]));
         apply(&mut enough, &command(vec![compact(upto)]));
         assert!(enough.history_bytes() <= bound && less.history_bytes() > bound, "{bound}: up to {upto}");
@@ -104,7 +105,8 @@ fn compaction_revision_is_the_lowest_that_meets_the_size_limit() {
 #[test]
 fn byte_counts_track_objects_and_history() {
     let mut state = seeded_state();
-    let (bytes, history) = (state.bytes(), state.history_bytes());
+    let bytes = state.bytes();
+    let history = state.history_bytes();
     assert!(bytes > 0 && history > 0);
     apply(&mut state, &command(vec![compact(7)]));
     assert_eq!((state.bytes(), state.history_bytes()), (bytes, 0));

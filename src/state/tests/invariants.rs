@@ -90,7 +90,8 @@ proptest! {
 
     #[test]
     fn the_same_log_gives_the_same_state(log in a_log()) {
-        let (mut one, mut two) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut two = State::default();
         for command in &log {
             // Only one of the two states has a live clone while the command is applied.
             let state = one.clone();

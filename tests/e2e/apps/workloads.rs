@@ -72,8 +72,8 @@ fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
     );
     assert_eq!(sorted(&kubectl.run("logs -l job-name=reverse", &[])), "EEB GOD LEE NEH TAC TNA UNG XOF");
 
-    let (node, volume) =
-        (kubectl.get("pod/db-1", "{.spec.nodeName}"), kubectl.get("pvc/data-db-1", "{.spec.volumeName}"));
+    let node = kubectl.get("pod/db-1", "{.spec.nodeName}");
+    let volume = kubectl.get("pvc/data-db-1", "{.spec.volumeName}");
     let data = local.dir().join(node).join("volumes").join(&volume);
     kubectl.run("scale sts/db --replicas=1", &[]);
     kubectl.wait_for_output("get pod db-1", "not found");

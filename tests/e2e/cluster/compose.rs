@@ -9,7 +9,8 @@ use crate::support::{HACTL, eventually, run};
 fn compose_starts_a_cluster_whose_services_outlive_a_node() {
     let lab = new_lab();
     let machine = TestMachine::new(&lab, "c", 2);
-    let (engine, data) = (machine.docker_host(), machine.data_dir().display().to_string());
+    let engine = machine.docker_host();
+    let data = machine.data_dir().display().to_string();
     let sh = |script: &str| {
         let begin = format!(
             "cd {}; export DOCKER_HOST={engine} HACTL_SOCKET={} HACTL_NODES={data}

@@ -133,7 +133,8 @@ fn a_csi_volume_follows_its_pod_while_the_kubelet_and_the_leader_are_killed() {
     check_mount_propagation(&local, &kubectl);
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let (storage, (calls, paused)) = (local.dir().join("storage"), mpsc::channel());
+    let storage = local.dir().join("storage");
+    let (calls, paused) = mpsc::channel();
     let drivers = NODES.map(|node| (node, StrictCsiDriver::new(node, &storage, pause(node, calls.clone()))));
     let _servers = runtime.block_on(async { drivers.each_ref().map(|(node, one)| one.serve(&root_dir(&local, node))) });
     let mut cluster =

@@ -32,8 +32,10 @@ fn containers_keep_running_through_snapshot_restore_and_quorum_recovery() {
     assert_eq!(before.len(), 4);
 
     // All masters are lost; only the nodes and a snapshot file remain.
-    let (file, key) = (local.dir().join("all.snapshot"), local.dir().join("recovery.key"));
-    let (file, key) = (file.to_str().expect("a path"), key.to_str().expect("a path"));
+    let file = local.dir().join("all.snapshot");
+    let key = local.dir().join("recovery.key");
+    let file = file.to_str().expect("a path");
+    let key = key.to_str().expect("a path");
     local.ok(&["cluster", "snapshot", "save", file]);
     for master in local.masters() {
         local.ok(&["local", "kill", &master]);

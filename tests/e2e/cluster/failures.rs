@@ -139,7 +139,8 @@ fn a_failover_leaves_containers_untouched() {
 
 #[test]
 fn two_clusters_on_one_docker_engine_do_not_interfere() {
-    let (one, other) = (LocalTestCluster::up(1, 1), LocalTestCluster::up(1, 1));
+    let one = LocalTestCluster::up(1, 1);
+    let other = LocalTestCluster::up(1, 1);
     deploy_web(&one, "2");
     deploy_web(&other, "2");
     let kept = containers(&other);

@@ -67,8 +67,8 @@ impl FirewallTestHosts {
 
     /// Returns a field of the pod of a DaemonSet on a machine.
     fn pod(&self, app: &str, machine: u8, field: &str) -> Result<String, String> {
-        let (node, output) =
-            (format!("--field-selector=spec.nodeName=m{machine}"), format!("jsonpath={{.items[0].{field}}}"));
+        let node = format!("--field-selector=spec.nodeName=m{machine}");
+        let output = format!("jsonpath={{.items[0].{field}}}");
         self.kubectl(&["get", "pods", "-l", &format!("app={app}"), &node, "-o", &output])
     }
 
@@ -82,7 +82,8 @@ impl FirewallTestHosts {
     /// Checks every path from and through one machine once.
     fn check_traffic(&self, machine: u8) -> Result<(), String> {
         let other = 3 - machine;
-        let (web, isolated) = (self.pod("web", other, "status.podIP")?, self.pod("isolated", other, "status.podIP")?);
+        let web = self.pod("web", other, "status.podIP")?;
+        let isolated = self.pod("isolated", other, "status.podIP")?;
         let from_pod = format!(
             "timeout 5 nc kubernetes.default 443 </dev/null
              timeout 5 wget -qO- http://{web}:8080

@@ -29,7 +29,8 @@ fn a_join_behind_a_firewall_that_drops_the_tunnel_names_the_command_that_opens_i
     first.iptables("-I INPUT -p udp --dport 8472 -j DROP");
     let printed = first.printed().expect("the output");
     let token = printed.split_whitespace().find(|word| word.starts_with("hactl-")).expect("a token");
-    let (address, engine) = (format!("{}:6443", first.address()), second.docker_host());
+    let address = format!("{}:6443", first.address());
+    let engine = second.docker_host();
     let join =
         ["cluster", "join", &address, "--token", token, "--foreground", "--node-name", "b", "--docker-host", &engine];
     let error = text(&second.hactl(&join).stderr);

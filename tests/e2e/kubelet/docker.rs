@@ -172,7 +172,8 @@ fn check_logs(local: &LocalTestCluster) {
         lines.sort();
         lines
     };
-    let (euros, last) = ("€".repeat(40000), format!("{}\n", "x".repeat(40000)));
+    let euros = "€".repeat(40000);
+    let last = format!("{}\n", "x".repeat(40000));
     let expected = [&b"first\n\xff\xfe\nerror\n"[..], euros.as_bytes(), b"\n", last.as_bytes()].concat();
     for arguments in [&["logs"][..], &["logs", "--follow"], &["logs", "--tail=5"]] {
         assert!(lines(&logs(arguments)) == lines(&expected), "{arguments:?}");

@@ -62,7 +62,8 @@ fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     kubectl.run("delete pod crashes hungry hangs", &[]);
 
     // A pod fills the disk completely.
-    let (mounts, volumes) = (json!([{"name": "v", "mountPath": "/v"}]), json!([{"name": "v", "emptyDir": {}}]));
+    let mounts = json!([{"name": "v", "mountPath": "/v"}]);
+    let volumes = json!([{"name": "v", "emptyDir": {}}]);
     let fills = format!("cat /dev/zero > /v/all; {IDLE}");
     kubectl.create(&[pod("fills", &fills, json!({"volumeMounts": mounts}), json!({"volumes": volumes}))]);
     kubectl.wait_for("pod/fills", "{.status.reason}", "Evicted");

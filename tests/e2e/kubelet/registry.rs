@@ -98,7 +98,8 @@ fn wait_for_pull_error(local: &LocalTestCluster, pod: &str, why: &str) {
 }
 
 fn secret(local: &LocalTestCluster, name: &str, host: &str, password: &str) {
-    let (server, password) = (format!("--docker-server={host}"), format!("--docker-password={password}"));
+    let server = format!("--docker-server={host}");
+    let password = format!("--docker-password={password}");
     local.kubectl(&["create", "secret", "docker-registry", name, &server, "--docker-username=puller", &password]);
 }
 

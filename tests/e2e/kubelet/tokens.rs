@@ -92,7 +92,8 @@ fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
     let leader = local.leader();
     local.ok(&["local", "kill", &leader]);
     let other = local.masters().into_iter().find(|master| *master != leader).expect("another master");
-    let (kubectl, address) = (kubectl_default(), local.address(&other));
+    let kubectl = kubectl_default();
+    let address = local.address(&other);
     eventually("another master knows the pod", || {
         let pods = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
         if text(&pods.stdout).contains("reader") { Ok(()) } else { Err(text(&pods.stderr)) }

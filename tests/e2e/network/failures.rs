@@ -41,7 +41,8 @@ fn wait_for_api(from: &TestLabNetworkNamespace, address: &str) {
 
 pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router, .. }: &PodNetworkTestFixture) {
     let moves = |address: &str, harm: &dyn Fn(&str)| {
-        let (old, since) = (lab.holder(address), Instant::now());
+        let old = lab.holder(address);
+        let since = Instant::now();
         harm(&old);
         let new = eventually(address, || {
             Some(lab.holder(address)).filter(|new| !new.is_empty() && *new != old).ok_or("it stays")

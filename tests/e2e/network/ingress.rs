@@ -32,7 +32,8 @@ pub fn serves_with_the_newest_certificate(PodNetworkTestFixture { lab, router, .
 pub fn a_rollout_loses_no_request_and_all_are_counted(
     PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture,
 ) {
-    let (kubectl, addresses) = (&lab.kubectl, ["192.0.2.10:80", "192.0.2.11:80"]);
+    let kubectl = &lab.kubectl;
+    let addresses = ["192.0.2.10:80", "192.0.2.11:80"];
     kubectl.apply(include_str!("../../../deploy/sample.yaml"));
     kubectl.run("patch service sample -p", &[r#"{"spec":{"type":"LoadBalancer"}}"#]);
     kubectl.run("scale deployment sample --replicas=10", &[]);

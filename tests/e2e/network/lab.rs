@@ -76,7 +76,8 @@ impl TestLabNetworkNamespace {
 
 /// Sends `GET /` for `host` and returns the body. Any status other than 200 is an error.
 pub fn http_get(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Result<String> {
-    let (mut stream, mut response) = (stream?, String::new());
+    let mut stream = stream?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut response)?;

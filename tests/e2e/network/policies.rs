@@ -38,7 +38,9 @@ pub fn ingress_rules_are_enforced(PodNetworkTestFixture { lab, a, b, c, shell, r
     let allow = |rules: &str| {
         apply_policy(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"))
     };
-    let (listener, http, through_service) = (a.listen(90), &format!("{}:8080", a.1), "10.96.0.24:90");
+    let listener = a.listen(90);
+    let http = &format!("{}:8080", a.1);
+    let through_service = "10.96.0.24:90";
     let mut ends = [c.reach(through_service), listener.accept().expect("accepted").0];
 
     let host_port = "192.0.2.5:8081";
@@ -101,7 +103,8 @@ pub fn egress_rules_are_enforced(
     let outside = router.within(|| std::net::UdpSocket::bind("0.0.0.0:91")).expect("bound");
     let send = "perl -e 'socket S, 2, 2, 0; send S, 1, 0, pack q(SnC4x8), 2, 91, 192, 0, 2, 1 or die'";
     let first = |name| pod(name, send, json!({}), json!({"nodeName": "w1", "restartPolicy": "Never"}));
-    let (mut closed, open) = (first("closed"), first("open"));
+    let mut closed = first("closed");
+    let open = first("open");
     closed["metadata"]["namespace"] = "other".into();
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "none", "namespace": "other"}, "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});

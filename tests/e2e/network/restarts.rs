@@ -104,7 +104,8 @@ struct StreamingIngressResponse {
 
 impl StreamingIngressResponse {
     fn begin(router: &TestLabNetworkNamespace, pod: &TestLabNetworkNamespace) -> Self {
-        let (listener, mut client) = (pod.listen(90), router.reach(&format!("{INGRESS}:80")));
+        let listener = pod.listen(90);
+        let mut client = router.reach(&format!("{INGRESS}:80"));
         client.write_all(b"GET / HTTP/1.1\r\nHost: open.example\r\n\r\n").expect("sent");
         listener.set_nonblocking(true).expect("set");
         let (mut server, _) = eventually("the request arrives", || listener.accept());
@@ -121,7 +122,8 @@ impl StreamingIngressResponse {
 
 fn read_through(stream: &mut TcpStream, end: &str) {
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
-    let (mut read, mut byte) = (Vec::new(), [0]);
+    let mut read = Vec::new();
+    let mut byte = [0];
     while !read.ends_with(end.as_bytes()) {
         stream.read_exact(&mut byte).unwrap_or_else(|error| panic!("the connection broke before {end:?}: {error}"));
         read.push(byte[0]);
@@ -194,7 +196,9 @@ fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     let lab = &NetworkTestLab::up(1, 2, &[]);
     lab.kubectl.apply(OBJECTS);
-    let (pod, router, w1) = (&lab.pod("default", "a"), &lab.machine("router"), &lab.machine("w1"));
+    let pod = &lab.pod("default", "a");
+    let router = &lab.machine("router");
+    let w1 = &lab.machine("w1");
     let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
     let get = |address: &'static str| move || http_get(TcpStream::connect(address), "web.example").map(drop);
     let clients = [
@@ -207,8 +211,10 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
         RepeatedRequestTestClient::new("a health check port", router, get("192.0.2.5:30093")),
         RepeatedRequestTestClient::new("a hostPort", router, get("192.0.2.5:8081")),
     ];
-    let (mut response, stopped) = (StreamingIngressResponse::begin(router, pod), AtomicBool::new(false));
-    let (holder, first) = (lab.holder(INGRESS), WORKERS.map(|worker| only_dataplane(lab, worker)));
+    let mut response = StreamingIngressResponse::begin(router, pod);
+    let stopped = AtomicBool::new(false);
+    let holder = lab.holder(INGRESS);
+    let first = WORKERS.map(|worker| only_dataplane(lab, worker));
     let upgraded = &format!("{}/hactl-upgraded", lab.dir);
     std::fs::copy(HACTL, upgraded).expect("copied");
 
@@ -267,11 +273,13 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     first.into_iter().for_each(await_exit);
 
     // Traffic that arrives while no dataplane serves waits in the sockets that `hactl run` holds.
-    let (parent, killed) = (hactl_pid(lab, "w1"), only_dataplane(lab, "w1"));
+    let parent = hactl_pid(lab, "w1");
+    let killed = only_dataplane(lab, "w1");
     freeze(parent);
     kill(killed, Signal::SIGKILL).expect("signalled");
     await_exit(killed);
-    let (query, connection) = (pod.within(|| send_query(dns, "web")), router.connect("192.0.2.5:80"));
+    let query = pod.within(|| send_query(dns, "web"));
+    let connection = router.connect("192.0.2.5:80");
     kill(parent, Signal::SIGCONT).expect("signalled");
     receive_response(query, 20).expect("the next dataplane responds");
     http_get(connection, "web.example").expect("the next dataplane responds");

@@ -39,7 +39,8 @@ pub fn balance_keep_affinity_and_reject(PodNetworkTestFixture { lab, a, b, c, ..
 pub fn preserve_the_source_address_where_possible(
     PodNetworkTestFixture { lab, a, c, shell, router, .. }: &PodNetworkTestFixture,
 ) {
-    let (listener, gateway) = (a.listen(90), format!("{}.1", a.1.rsplit_once('.').expect("an address").0));
+    let listener = a.listen(90);
+    let gateway = format!("{}.1", a.1.rsplit_once('.').expect("an address").0);
     for (from, to, source) in [
         (c, "10.96.0.24:90", c.1.as_str()),
         (shell, "10.96.0.24:90", &shell.1),

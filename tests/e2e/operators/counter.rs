@@ -20,7 +20,8 @@ struct CounterOperator {
 }
 
 async fn reconcile(counter: Arc<DynamicObject>, operator: Arc<CounterOperator>) -> kube::Result<Action> {
-    let (name, count) = (counter.name_any(), &counter.data["spec"]["count"]);
+    let name = counter.name_any();
+    let count = &counter.data["spec"]["count"];
     let parameters = PatchParams::apply("counter").force();
     let config_map = json!({
         "apiVersion": "v1", "kind": "ConfigMap",

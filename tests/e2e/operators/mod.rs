@@ -69,7 +69,8 @@ impl OperatorTestCluster {
         run(&format!("{FILES}/build-image"), &[env!("CARGO_TARGET_TMPDIR"), &program]);
         let local = LocalTestCluster::up(3, 1);
         let cluster = Self { kubectl: KubectlRunner(local.kubeconfig()), local };
-        let (kubectl, dir) = (&cluster.kubectl, cluster.local.dir().display().to_string());
+        let kubectl = &cluster.kubectl;
+        let dir = cluster.local.dir().display().to_string();
         let certificate = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=greeter -keyout $0/key -out $0/crt \
                            -addext subjectAltName=DNS:greeter.default.svc";
         run("sh", &["-c", certificate, &dir]);
@@ -165,7 +166,8 @@ impl Drop for OperatorTestCluster {
 #[ignore = "run by `make test-operators`"]
 fn operators_work_through_a_leader_failover() {
     let cluster = OperatorTestCluster::start();
-    let (local, kubectl) = (&cluster.local, &cluster.kubectl);
+    let local = &cluster.local;
+    let kubectl = &cluster.kubectl;
     cluster.check_operators("before");
 
     let leader = local.leader();

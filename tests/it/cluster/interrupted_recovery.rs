@@ -92,7 +92,8 @@ async fn a_recovery_killed_at_any_step_is_completed() {
     for master in local.masters() {
         local.ok(&["local", "kill", &master]);
     }
-    let (before, data_dir): (PathBuf, PathBuf) = (local.dir().join("before"), local.dir().join("master-2"));
+    let before: PathBuf = local.dir().join("before");
+    let data_dir: PathBuf = local.dir().join("master-2");
     copy(&data_dir, &before);
     let dir = path(&data_dir);
     let command = ["cluster", "recover", "--from-this-member", "--yes", "--data-dir", &dir];
@@ -108,10 +109,12 @@ async fn a_recovery_killed_at_any_step_is_completed() {
 async fn a_restore_over_a_database_killed_at_any_step_keeps_that_database_and_the_volumes() {
     let local = LocalTestCluster::up(1, 0);
     write(&local).await;
-    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    let file = path(&local.dir().join("all.snapshot"));
+    let key = path(&local.dir().join("recovery.key"));
     local.ok(&["cluster", "snapshot", "save", &file]);
     local.ok(&["local", "kill", "master-1"]);
-    let (before, data_dir) = (local.dir().join("before"), local.dir().join("master-1"));
+    let before = local.dir().join("before");
+    let data_dir = local.dir().join("master-1");
     std::fs::create_dir_all(data_dir.join("volumes/pvc-1")).expect("a volume");
     copy(&data_dir, &before);
     let keys = std::fs::read(before.join("pki/seal.key")).expect("a key");
@@ -132,7 +135,8 @@ async fn a_restore_over_a_database_killed_at_any_step_keeps_that_database_and_th
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
     let local = LocalTestCluster::up(3, 0);
-    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    let file = path(&local.dir().join("all.snapshot"));
+    let key = path(&local.dir().join("recovery.key"));
     local.ok(&["cluster", "snapshot", "save", &file]);
     let follower = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
     local.ok(&["local", "kill", &follower]);
@@ -158,7 +162,8 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbolic_links() {
     let local = LocalTestCluster::up(3, 0);
-    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    let file = path(&local.dir().join("all.snapshot"));
+    let key = path(&local.dir().join("recovery.key"));
     local.ok(&["cluster", "snapshot", "save", &file]);
     local.ok(&["cluster", "certs", "rotate-issuers"]);
     let data_dir = local.dir().join("master-1");
@@ -178,7 +183,8 @@ async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbo
 async fn a_restore_killed_at_any_step_can_be_repeated() {
     let local = LocalTestCluster::up(1, 0);
     write(&local).await;
-    let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
+    let file = path(&local.dir().join("all.snapshot"));
+    let key = path(&local.dir().join("recovery.key"));
     local.ok(&["cluster", "snapshot", "save", &file]);
     local.ok(&["local", "kill", "master-1"]);
     let data_dir = local.dir().join("master-1");
@@ -199,7 +205,8 @@ async fn a_restore_killed_at_any_step_can_be_repeated() {
     local.ok(&[&command[..], &["--node"]].concat());
     let installation: serde_json::Value =
         serde_json::from_slice(&std::fs::read(data_dir.join("hactl.json")).expect("hactl.json")).expect("JSON");
-    let (cluster, member) = (&installation["cluster_id"], &installation["master"]["member_id"]);
+    let cluster = &installation["cluster_id"];
+    let member = &installation["master"]["member_id"];
     let survey = master::membership::epoch::read_offline_state(
         &data_dir,
         cluster.as_str().expect("an id"),

@@ -138,7 +138,8 @@ fn up_replaces_a_master_whose_data_dir_is_gone() {
 #[test]
 fn deleting_a_local_cluster_keeps_volumes_and_other_files_unless_they_are_named() {
     let local = LocalTestCluster::up(1, 0);
-    let (orders, notes) = (local.dir().join("master-1/volumes/pvc-1/orders"), local.dir().join("notes.txt"));
+    let orders = local.dir().join("master-1/volumes/pvc-1/orders");
+    let notes = local.dir().join("notes.txt");
     std::fs::create_dir_all(orders.parent().expect("a parent")).expect("a volume");
     [&orders, &notes].iter().for_each(|file| std::fs::write(file, "precious").expect("write"));
     let names = |dir: &std::path::Path| {
@@ -209,7 +210,8 @@ async fn a_joining_master_that_knows_only_a_follower_finds_the_leader() {
     std::fs::remove_dir_all(&data).expect("remove");
     let token: serde_json::Value =
         serde_json::from_str(&local.ok(&["cluster", "token", "create", "--master", "-o", "json"])).expect("JSON");
-    let (plan, address) = (local.plan(), local.address("master-1"));
+    let plan = local.plan();
+    let address = local.address("master-1");
     let [api, peer] = ["api", "peer"].map(|port| format!("127.0.0.1:{}", plan["masters"][1][port]));
     let address_arguments =
         ["--node-name", "master-2", "--advertise", "127.0.0.1", "--listen-api", &api, "--listen-peer", &peer];
@@ -263,7 +265,8 @@ async fn a_planned_stop_of_the_leader_costs_each_client_at_most_one_retry() {
     let mut writers = Vec::new();
     for writer in 0..WRITERS {
         let api: Api<ConfigMap> = Api::default_namespaced(local.client("local").await);
-        let (ended, written) = (ended.clone(), written.clone());
+        let ended = ended.clone();
+        let written = written.clone();
         writers.push(tokio::spawn(async move {
             let mut failures: Vec<String> = Vec::new();
             for number in 0.. {

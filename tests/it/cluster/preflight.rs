@@ -37,7 +37,8 @@ fn all_findings_are_reported_at_once_and_nothing_changes() {
     let local = LocalTestCluster::up(1, 0);
     let printed = local.ok(&["cluster", "token", "create", "--master", "--node"]);
     let token = printed.split_whitespace().find(|word| word.starts_with("hactl-")).expect("a token");
-    let (address, data_dir) = (local.address("master-1"), local.dir().join("unfit"));
+    let address = local.address("master-1");
+    let data_dir = local.dir().join("unfit");
     let join = ["join", &address, "--master", "--token", token];
     for command in [&["init"][..], &join[..]] {
         let error = on_unfit_machine(command, &data_dir);

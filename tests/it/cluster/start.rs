@@ -183,16 +183,19 @@ fn a_second_process_on_one_data_dir_is_rejected() {
 
 #[test]
 fn a_data_dir_of_another_cluster_is_rejected() {
-    let (one, other) = (LocalTestCluster::up(1, 0), LocalTestCluster::up(1, 0));
+    let one = LocalTestCluster::up(1, 0);
+    let other = LocalTestCluster::up(1, 0);
     one.ok(&["local", "kill", "master-1"]);
     other.ok(&["local", "kill", "master-1"]);
-    let (data, foreign) = (one.dir().join("master-1"), other.dir().join("master-1"));
+    let data = one.dir().join("master-1");
+    let foreign = other.dir().join("master-1");
     let id = |dir: &Path| -> String {
         let text = std::fs::read(dir.join("hactl.json")).expect("hactl.json");
         let installation: serde_json::Value = serde_json::from_slice(&text).expect("JSON");
         installation["cluster_id"].as_str().expect("an id").to_owned()
     };
-    let (ours, theirs) = (id(&data), id(&foreign));
+    let ours = id(&data);
+    let theirs = id(&foreign);
 
     // Neither `init` nor `join` accepts a data directory that is in use.
     let token = rpc::token::JoinToken::generate(&"0".repeat(64)).expect("a token").to_string();
@@ -229,7 +232,8 @@ fn settings_fixed_by_init_cannot_be_changed_on_any_machine() {
 
     let response: serde_json::Value =
         serde_json::from_str(&local.ok(&["cluster", "token", "create", "--node", "-o", "json"])).expect("JSON");
-    let (address, dir) = (local.address("master-1"), tempfile::tempdir().expect("dir"));
+    let address = local.address("master-1");
+    let dir = tempfile::tempdir().expect("dir");
     let token = response["token"].as_str().expect("a token");
     let join = ["cluster", "join", &address, "--token", token, "--foreground", "--node-name", "n", "--config", file];
     let error = fails(&join, &dir.path().join("data"));

@@ -34,7 +34,8 @@ fn assert_contains(text: &str, parts: &[&str]) {
 
 #[test]
 fn doctor_reports_all_failures_of_an_unfit_machine_and_changes_nothing() {
-    let (dir, taken) = (LocalTestCluster::fresh(), std::net::TcpListener::bind("0.0.0.0:0").expect("bind"));
+    let dir = LocalTestCluster::fresh();
+    let taken = std::net::TcpListener::bind("0.0.0.0:0").expect("bind");
     let port = taken.local_addr().expect("an address").port().to_string();
     let listen = format!("127.0.0.1:{port}");
     let ports = ["--listen-api", &listen, "--listen-peer", "127.0.0.1:0", "--kubelet-port", &port];
@@ -58,7 +59,8 @@ pub fn bundle(local: &LocalTestCluster) -> BTreeMap<String, String> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(path).expect("opened")));
     let mut files = BTreeMap::new();
     for entry in archive.entries().expect("an archive") {
-        let (mut entry, mut content) = (entry.expect("an entry"), String::new());
+        let mut entry = entry.expect("an entry");
+        let mut content = String::new();
         entry.read_to_string(&mut content).expect("text");
         files.insert(text(&entry.path_bytes()).split_once('/').expect("a directory").1.to_owned(), content);
     }

@@ -19,10 +19,12 @@ impl RecordingHttpProxy {
     fn start(upstream: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let proxy = Self { address: listener.local_addr().expect("address").to_string(), requests: Arc::default() };
-        let (requests, upstream) = (proxy.requests.clone(), upstream.to_owned());
+        let requests = proxy.requests.clone();
+        let upstream = upstream.to_owned();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (requests, upstream) = (requests.clone(), upstream.clone());
+                let requests = requests.clone();
+                let upstream = upstream.clone();
                 std::thread::spawn(move || serve(client, &upstream, &requests));
             }
         });
@@ -72,7 +74,9 @@ fn succeeds(variables: &[(&str, &str)], command: &str) -> String {
 fn proxies_and_kubeconfig_lists_work_as_with_kubectl() {
     let local = LocalTestCluster::up(1, 0);
     let file = |name: &str| local.dir().join(name).display().to_string();
-    let (own, remote, data_dir) = (local.kubeconfig().display().to_string(), file("remote"), file("master-1"));
+    let own = local.kubeconfig().display().to_string();
+    let remote = file("remote");
+    let data_dir = file("master-1");
     // This server can only be reached through the proxy.
     succeeds(&[], &format!("cluster kubeconfig --data-dir {data_dir} --server https://api.invalid:6443 -o {remote}"));
     let proxy = RecordingHttpProxy::start(&local.address("master-1"));
@@ -111,11 +115,13 @@ fn proxies_and_kubeconfig_lists_work_as_with_kubectl() {
 #[test]
 #[cfg(feature = "aws")]
 fn aws_calls_follow_the_endpoint_variables_the_profile_and_the_proxy() {
-    let (dir, proxy) = (tempfile::tempdir().expect("dir"), RecordingHttpProxy::start("127.0.0.1:1"));
+    let dir = tempfile::tempdir().expect("dir");
+    let proxy = RecordingHttpProxy::start("127.0.0.1:1");
     let config = dir.path().join("config").display().to_string();
     let profile = "[profile test]\nregion = moon-1\naws_access_key_id = AKID\naws_secret_access_key = key\n";
     std::fs::write(&config, profile).expect("write");
-    let (home, url) = (dir.path().display().to_string(), format!("me:secret@{}", proxy.address));
+    let home = dir.path().display().to_string();
+    let url = format!("me:secret@{}", proxy.address);
     let common = [("HOME", home.as_str()), ("AWS_CONFIG_FILE", &config), ("AWS_PROFILE", "test"), ("HTTP_PROXY", &url)];
     let all = ("AWS_ENDPOINT_URL", "http://all.invalid");
     for (endpoints, expected) in [
@@ -126,7 +132,8 @@ fn aws_calls_follow_the_endpoint_variables_the_profile_and_the_proxy() {
             &[&common[..], &endpoints[..]].concat(),
             "cloud plan --provider aws --download https://example.invalid/hactl --sha256 0000000000000000000000000000000000000000000000000000000000000000",
         );
-        let (requests, error) = (proxy.take_requests(), text(&output.stderr));
+        let requests = proxy.take_requests();
+        let error = text(&output.stderr);
         for part in [expected, "Credential=AKID/", "/moon-1/ec2/", "Basic bWU6c2VjcmV0"] {
             assert!(requests.contains(part), "no {part:?} in {requests:?}: {error}");
         }

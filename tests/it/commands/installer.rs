@@ -91,7 +91,8 @@ impl InstallerFixture {
     /// Checks that the script fails with this message, and leaves the prefix as it was.
     fn assert_refused(&self, script: &str, message: &str) {
         let files = || self.ok("find prefix | sort; cat prefix/bin/hactl");
-        let (before, output) = (files(), self.shell(script));
+        let before = files();
+        let output = self.shell(script);
         assert!(!output.status.success() && text(&output.stderr).contains(message), "{script}: {output:?}");
         assert_eq!(files(), before, "{script}");
     }
@@ -103,7 +104,8 @@ impl InstallerFixture {
     /// Serves the release on loopback, and returns its URL. Below `/truncated` the binary ends early.
     fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (url, release) = (format!("http://{}", listener.local_addr().expect("an address")), self.path("release"));
+        let url = format!("http://{}", listener.local_addr().expect("an address"));
+        let release = self.path("release");
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -215,7 +217,8 @@ fn the_installer_refuses_a_downgrade_past_the_stored_version() {
 #[test]
 fn the_installer_restarts_a_running_unit_only_for_a_new_binary() {
     let fixture = InstallerFixture::new();
-    let (program, log) = (fixture.path("prefix/bin/hactl"), fixture.path("log"));
+    let program = fixture.path("prefix/bin/hactl");
+    let log = fixture.path("log");
     let systemctl = format!(
         r#"case $* in
                show*) echo 'ExecStart={{ path={0} ; argv[]={0} run --data-dir /missing ; ignore_errors=no }}' ;;

@@ -33,7 +33,8 @@ fn apply_get_and_delete() {
     local.kubectl(&["create", "configmap", "further"]);
     let several = ["get", "cm", "gone", "settings", "nothing", "further"];
     let output = local.hactl(&several);
-    let (table, errors) = (text(&output.stdout), text(&output.stderr));
+    let table = text(&output.stdout);
+    let errors = text(&output.stderr);
     let rows: Vec<&str> = table.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert_eq!((output.status.code(), rows), (Some(1), vec!["NAME", "settings", "further"]), "{table}{errors}");
     let errors: Vec<&str> = errors.lines().collect();

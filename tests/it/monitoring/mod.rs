@@ -40,7 +40,8 @@ fn the_alert_rules_pass_their_promtool_tests() {
 
 #[test]
 fn every_alert_has_a_test_and_a_section_of_the_troubleshooting_page() {
-    let (page, tests) = (read("docs/troubleshooting.md"), read("deploy/monitoring/alerts.test.yaml"));
+    let page = read("docs/troubleshooting.md");
+    let tests = read("deploy/monitoring/alerts.test.yaml");
     let rules = nested("alerts.yaml", "groups", "rules");
     for rule in &rules {
         let name = rule["alert"].as_str().expect("a name");

@@ -202,7 +202,8 @@ fn check_upgrade_access(local: &LocalTestCluster, node_kubeconfig: &str, audit_l
     assert!(local.ok(&["cluster", "upgrade"]).contains("No upgrade is running"));
 
     let output = local.hactl(&["cluster", "upgrade", "--to", HACTL, "--dry-run", "--skip", "other,nobody"]);
-    let (plan, errors) = (text(&output.stdout), text(&output.stderr));
+    let plan = text(&output.stdout);
+    let errors = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{errors}");
     for (machine, action) in [("intruder", "cannot be upgraded"), ("other", "--skip"), ("master-1", "systemd")] {
         assert!(plan.lines().any(|row| row.starts_with(machine) && row.contains(action)), "{machine}: {plan}");
@@ -228,7 +229,8 @@ async fn register(admin: &kube::Client, name: &str) -> String {
 
 #[test]
 fn credentials_of_another_cluster_are_reported_as_such() {
-    let (one, other) = (LocalTestCluster::up(1, 0), LocalTestCluster::up(1, 0));
+    let one = LocalTestCluster::up(1, 0);
+    let other = LocalTestCluster::up(1, 0);
     let read = |local: &LocalTestCluster| -> serde_json::Value {
         let text = std::fs::read_to_string(local.kubeconfig()).expect("kubeconfig");
         serde_json::from_str(&text).expect("a kubeconfig of ours is JSON")

@@ -159,7 +159,8 @@ fn a_bucket_keeps_the_newest_snapshots_and_they_can_be_restored() {
     });
     let file = local.dir().join("fetched.snapshot");
     std::fs::write(&file, bytes).expect("write");
-    let (file, key) = (file.display().to_string(), local.dir().join("recovery.key").display().to_string());
+    let file = file.display().to_string();
+    let key = local.dir().join("recovery.key").display().to_string();
     let printed = local.ok(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
     assert!(printed.contains("recomputed state hash matches"), "{printed}");
     local.ok(&["local", "kill", "master-1"]);

@@ -265,7 +265,8 @@ async fn a_slow_disk_is_reported_and_causes_no_election() {
     for (round, names) in [vec![leader.clone()], local.masters()].iter().enumerate() {
         slow(names);
         let writes = (0..15).map(|number| {
-            let (local, leader) = (&local, &leader);
+            let local = &local;
+            let leader = &leader;
             async move { create(local, leader, &format!("slow-{round}-{number}"), "1").await.expect("slow, but done") }
         });
         let writes: Vec<_> = writes.collect();

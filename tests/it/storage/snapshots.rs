@@ -43,8 +43,10 @@ async fn a_lost_cluster_is_restored_from_a_snapshot_file() {
     let password = secrets.create(&PostParams::default(), &password).await.expect("create");
     assert_eq!(password.data.as_ref().expect("data")["value"].0, b"hunter2");
     let before = list_all_objects(&local.client("local").await).await;
-    let (file, key) = (local.dir().join("all.snapshot"), local.dir().join("recovery.key"));
-    let (file_name, key_name) = (path(&file).to_owned(), path(&key).to_owned());
+    let file = local.dir().join("all.snapshot");
+    let key = local.dir().join("recovery.key");
+    let file_name = path(&file).to_owned();
+    let key_name = path(&key).to_owned();
 
     // Save through a follower, which requires a linearizable read.
     let follower = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
@@ -125,7 +127,8 @@ async fn restore_with_start_runs_the_master() {
     let local = LocalTestCluster::up(1, 0);
     let api: Api<ConfigMap> = Api::default_namespaced(local.client("local").await);
     api.create(&PostParams::default(), &config_map("kept", "1")).await.expect("create");
-    let (file, key) = (local.dir().join("all.snapshot"), local.dir().join("recovery.key"));
+    let file = local.dir().join("all.snapshot");
+    let key = local.dir().join("recovery.key");
     local.ok(&["cluster", "snapshot", "save", path(&file)]);
     local.ok(&["local", "kill", "master-1"]);
     std::fs::remove_dir_all(local.dir().join("master-1")).expect("remove");
@@ -279,7 +282,8 @@ fn the_snapshot_destination_is_checked_before_saving() {
 #[test]
 fn a_lost_recovery_key_is_replaced() {
     let local = LocalTestCluster::up(1, 0);
-    let (old, new) = (local.dir().join("recovery.key"), local.dir().join("new.key"));
+    let old = local.dir().join("recovery.key");
+    let new = local.dir().join("new.key");
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&old).expect("the key"));
     assert_eq!(mode & 0o777, 0o600);
     let printed = local.ok(&["cluster", "recovery-key", "rotate", "-o", path(&new)]);

@@ -88,7 +88,8 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
     };
     let first = ends();
     eventually("the certificate it began with has ended, and it has another", || {
-        let (now, ends) = (rpc::pki::unix_now(), ends());
+        let now = rpc::pki::unix_now();
+        let ends = ends();
         if first < now && now < ends { Ok(()) } else { Err(format!("{now}: from {first} to {ends}")) }
     });
     for master in local.masters().iter().filter(|name| **name != victim) {

@@ -103,7 +103,8 @@ pub async fn is_quarantined(context: &NemesisContext, master: &str) -> bool {
 /// Replaces a master with a new member, using `hactl cluster replace` as the quarantine message advises.
 pub async fn replace(context: &mut NemesisContext, victim: &str) -> Result<()> {
     context.target.signal(victim, ProcessSignal::Kill).await?;
-    let (program, dir) = (shell_quote(&context.target.program(victim)), shell_quote(&context.target.data_dir(victim)));
+    let program = shell_quote(&context.target.program(victim));
+    let dir = shell_quote(&context.target.data_dir(victim));
     context.target.shell(victim, &format!("{program} cluster replace --no-start --data-dir {dir}")).await?;
     context.damaged.remove(victim);
     context.target.start(victim).await?;

@@ -34,7 +34,8 @@ fn flag(data_dir: &str) -> String {
 fn scripts(chaos: &str, data_dir: &str, others: &[ChaosTargetMachine], ms: u64) -> (String, String) {
     let flag = flag(data_dir);
     let mut act = format!("touch {flag}; ");
-    let (mut redirects, mut breaks) = (String::new(), String::new());
+    let mut redirects = String::new();
+    let mut breaks = String::new();
     for (number, other) in (FIRST_RELAY_PORT..).zip(others) {
         let Some((address, port)) = other.peer.rsplit_once(':') else { continue };
         act.push_str(&format!(

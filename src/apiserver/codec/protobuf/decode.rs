@@ -30,7 +30,9 @@ fn decode_envelope(body: &[u8], budget: ProtobufDecodeBudget<'_>) -> Result<Valu
     let rest = body
         .strip_prefix(MAGIC)
         .ok_or_else(|| ProtobufDecodeError::malformed("it does not begin with the Kubernetes magic"))?;
-    let (mut api_version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
+    let mut api_version = String::new();
+    let mut kind = String::new();
+    let mut raw = &[][..];
     let mut reader = ProtobufFieldReader::new(rest);
     while let Some((tag, wire)) = reader.next()? {
         match (tag, wire) {
@@ -147,7 +149,8 @@ fn decode_map_entry(
     budget: ProtobufDecodeBudget<'_>,
 ) -> Result<(String, Value), ProtobufDecodeError> {
     budget.count_value()?;
-    let (mut key, mut found) = (String::new(), None);
+    let mut key = String::new();
+    let mut found = None;
     let mut reader = ProtobufFieldReader::new(entry);
     while let Some((tag, wire)) = reader.next()? {
         match (tag, wire) {
@@ -233,7 +236,8 @@ mod tests {
     }
 
     fn wrap(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
-        let (mut meta, mut unknown) = (Vec::new(), MAGIC.to_vec());
+        let mut meta = Vec::new();
+        let mut unknown = MAGIC.to_vec();
         put(&mut meta, 1, api_version.as_bytes());
         put(&mut meta, 2, kind.as_bytes());
         put(&mut unknown, 1, &meta);

@@ -53,7 +53,8 @@ impl ProtobufListEncoder {
     /// Fails if the JSON does not name a list kind that has a protobuf message.
     pub fn new(head: Vec<u8>) -> Result<Self> {
         let JsonTypeMeta { kind, api_version } = serde_json::from_slice(&head)?;
-        let (kind, api_version) = (kind.into_owned(), api_version.into_owned());
+        let kind = kind.into_owned();
+        let api_version = api_version.into_owned();
         let message = find_message(&api_version, &kind)?;
         let items = message.fields.iter().find(|field| field.name == "items");
         let items = items.ok_or_else(|| serde_json::Error::custom(format!("{kind} is not a list kind")))?;

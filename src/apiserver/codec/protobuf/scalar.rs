@@ -125,7 +125,8 @@ fn json(raw: &[u8], budget: ProtobufDecodeBudget<'_>) -> Result<Option<Value>, P
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Option<Value>, ProtobufDecodeError> {
-    let (mut is_string, mut number) = (false, 0);
+    let mut is_string = false;
+    let mut number = 0;
     let mut reader = ProtobufFieldReader::new(bytes);
     while let Some((tag, wire)) = reader.next()? {
         match (tag, wire) {

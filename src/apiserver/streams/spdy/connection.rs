@@ -314,7 +314,8 @@ mod tests {
         let bytes = [syn(1, 0, &error_block()), frame::reset(1, 5), syn(3, 1, SECOND_BLOCK)].concat();
         client.write_all(&bytes).await.expect("room");
         let talk = async {
-            let (mut first, mut second) = (streams.next().await.expect("one"), streams.next().await.expect("two"));
+            let mut first = streams.next().await.expect("one");
+            let mut second = streams.next().await.expect("two");
             assert_eq!(first.receiver.recv().await, None);
             assert_eq!(second.receiver.recv().await, Some(SpdyStreamEvent::End), "opened with its end");
             drop(client);

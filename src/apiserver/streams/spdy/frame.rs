@@ -51,7 +51,8 @@ pub enum SpdyControlFrame {
 /// Fails for a control frame of another SPDY version.
 pub fn parse_header(bytes: [u8; FRAME_HEADER_BYTES]) -> Result<SpdyFrameHeader, SpdyError> {
     let [first, second] = [&bytes[..4], &bytes[4..]].map(|four| read_u32(four).unwrap_or_default());
-    let (flags, length) = ((second >> 24) as u8, (second & 0x00ff_ffff) as usize);
+    let flags = (second >> 24) as u8;
+    let length = (second & 0x00ff_ffff) as usize;
     if first & CONTROL == 0 {
         return Ok(SpdyFrameHeader::Data { stream: first, fin: flags & FIN != 0, length });
     }

@@ -127,7 +127,8 @@ impl SpdyHeaderInflater {
     fn decompress(&mut self, mut block: &[u8], out: &mut Vec<u8>) -> Result<(), SpdyError> {
         let mut part = [0; 4096];
         loop {
-            let (consumed, produced) = (self.zlib.total_in(), self.zlib.total_out());
+            let consumed = self.zlib.total_in();
+            let produced = self.zlib.total_out();
             let status = self.zlib.decompress(block, &mut part, FlushDecompress::Sync);
             let consumed = (self.zlib.total_in() - consumed) as usize;
             let produced = (self.zlib.total_out() - produced) as usize;
@@ -217,7 +218,8 @@ pub mod tests {
 
     #[test]
     fn empty_blocks_round_trip() {
-        let (mut empty, mut inflater) = (SpdyEmptyHeaderEncoder::default(), SpdyHeaderInflater::default());
+        let mut empty = SpdyEmptyHeaderEncoder::default();
+        let mut inflater = SpdyHeaderInflater::default();
         for _ in 0..3 {
             let block = inflater.inflate(&empty.block()).expect("inflated");
             assert_eq!(SpdyHeaders::parse(&block).expect("headers"), SpdyHeaders::default());

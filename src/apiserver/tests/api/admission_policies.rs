@@ -25,7 +25,8 @@ pub async fn create(api: &TestApiServer, path: &str, object: Value) {
 
 /// Creates a policy for pods and its binding, both called `name`. `phase` is `validating` or `mutating`.
 pub async fn bind(api: &TestApiServer, phase: &str, name: &str, policy: &Value, binding: &Value) {
-    let (mut spec, mut reference) = (json!({"matchConstraints": constraints("pods")}), json!({"policyName": name}));
+    let mut spec = json!({"matchConstraints": constraints("pods")});
+    let mut reference = json!({"policyName": name});
     if phase == "validating" {
         reference["validationActions"] = json!(["Deny"]);
     } else {

@@ -130,7 +130,8 @@ async fn the_proxy_relays_an_upgraded_connection() {
 async fn one_user_cannot_take_all_connections_to_a_server() {
     let api = TestApiServer::new().await;
     register(&api, "example.com", "v1", "True").await;
-    let (path, mut unread) = ("/apis/example.com/v1/flunders?watch=1", Vec::new());
+    let path = "/apis/example.com/v1/flunders?watch=1";
+    let mut unread = Vec::new();
     for _ in 0..40 {
         unread.push(api.raw("GET", path, &[], Vec::new()).await);
     }
@@ -187,7 +188,8 @@ async fn openapi_v2_joins_builtin_custom_and_aggregated_kinds() {
     assert_eq!(names.map(|name| plain.body["definitions"][name].is_object()), [true, true, true, false]);
 
     let compressed = api.raw("GET", "/openapi/v2", &[("accept-encoding", "gzip")], Vec::new()).await;
-    let (compressed, mut text) = (compressed.into_body().collect().await.expect("a body").to_bytes(), String::new());
+    let compressed = compressed.into_body().collect().await.expect("a body").to_bytes();
+    let mut text = String::new();
     flate2::read::GzDecoder::new(&compressed[..]).read_to_string(&mut text).expect("one valid gzip stream");
     assert!(text == plain.text && compressed.len() < text.len() / 2);
     let etag = plain.headers["etag"].to_str().expect("text");

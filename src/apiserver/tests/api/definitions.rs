@@ -25,7 +25,8 @@ fn definition() -> Value {
 
 #[tokio::test]
 async fn definitions_are_written_as_protobuf_and_patched() {
-    let (api, sent) = (TestApiServer::new().await, definition());
+    let api = TestApiServer::new().await;
+    let sent = definition();
     let body = encode(sent.to_string().as_bytes()).expect("a built-in kind");
     let created = api.send("POST", DEFINITIONS, &[("content-type", PROTOBUF)], body).await;
     assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);

@@ -121,7 +121,8 @@ async fn every_verb_responds_in_the_requested_representation() {
         assert_eq!(api.replica.local_state().revision(), before, "{method} {path}");
         let response = api.send(method, path, &headers(metadata), body).await;
         assert!(response.status.is_success(), "{method} {path}: {}", response.text);
-        let (object, about) = (&response.body, &response.body["metadata"]);
+        let object = &response.body;
+        let about = &response.body["metadata"];
         assert_eq!(
             (&object["kind"], &object["apiVersion"]),
             (&json!("PartialObjectMetadata"), &json!("meta.k8s.io/v1"))

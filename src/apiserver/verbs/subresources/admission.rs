@@ -50,7 +50,8 @@ async fn admit(
     (operation, name): (AdmissionOperation, &str),
     describe: impl FnOnce() -> (Value, AdmissionRequestOptions),
 ) -> Result<Option<Value>> {
-    let (state, settings) = (call.replica().local_state(), &*call.server.config.settings);
+    let state = call.replica().local_state();
+    let settings = &*call.server.config.settings;
     let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
     if !settings.dynamic_admission.may_match(&target, &state) {
         return Ok(None);
@@ -74,7 +75,8 @@ async fn admit(
 
 /// Builds the fields of a `PodExecOptions`, `PodAttachOptions`, `PodPortForwardOptions` or `*ProxyOptions`.
 fn connect_options(call: &RequestContext) -> Value {
-    let (query, subresource) = (&call.query, call.resource.subresource.as_str());
+    let query = &call.query;
+    let subresource = call.resource.subresource.as_str();
     let mut fields = Vec::new();
     match subresource {
         "proxy" => fields.push(("path", json!(call.resource.proxy_path))),

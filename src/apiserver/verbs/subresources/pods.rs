@@ -53,7 +53,8 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
         return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
     }
-    let (mut errors, at) = (objects::FieldErrors::default(), objects::JsonFieldPathAndValue::root(&binding));
+    let mut errors = objects::FieldErrors::default();
+    let at = objects::JsonFieldPathAndValue::root(&binding);
     at.fields(&["target", "name"]).check(objects::names::subdomain, &mut errors);
     objects::names::check_labels(&at.fields(&["metadata", "labels"]), &mut errors);
     objects::names::check_annotations(&at.fields(&["metadata", "annotations"]), &mut errors);
@@ -113,9 +114,11 @@ fn apply_binding(
         return Err(PodBindingError::Gated { name });
     }
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
-        let (expected, current) = (meta::text(binding, &["metadata", field]), meta::text(&pod, &["metadata", field]));
+        let expected = meta::text(binding, &["metadata", field]);
+        let current = meta::text(&pod, &["metadata", field]);
         if !expected.is_empty() && expected != current {
-            let (expected, current) = (expected.to_owned(), current.to_owned());
+            let expected = expected.to_owned();
+            let current = current.to_owned();
             return Err(PodBindingError::PreconditionFailed { what, expected, current });
         }
     }
@@ -153,7 +156,8 @@ pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
-    let (mut eviction, of) = (parsed.value, ("policy/v1", "Eviction"));
+    let mut eviction = parsed.value;
+    let of = ("policy/v1", "Eviction");
     let unknown = objects::kinds::decode_builtin_type(&mut eviction, of.0, of.1)
         .map_err(|error| StatusError::bad_request(error.message))?;
     let validation = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?.field_validation;
@@ -190,7 +194,8 @@ pub async fn explain_scheduling(call: &RequestContext) -> Result<Response> {
     // Run one explanation at a time, because each builds a scheduler view of the whole cluster.
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let guard = ONE_AT_A_TIME.lock().await;
-    let (state, key) = (call.replica().read().await?, call.key());
+    let state = call.replica().read().await?;
+    let key = call.key();
     let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
     let explanation = task::blocking(move || {
         let _turn = guard;

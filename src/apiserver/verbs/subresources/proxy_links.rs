@@ -71,7 +71,8 @@ impl ProxyLinkRewriter<'_> {
             return Ok(response);
         }
         let (mut parts, body) = response.into_parts();
-        let (mut chunks, mut page) = (body.into_data_stream(), BytesMut::new());
+        let mut chunks = body.into_data_stream();
+        let mut page = BytesMut::new();
         while let Some(chunk) = chunks.next().await {
             page.extend_from_slice(&chunk?);
             if page.len() > MAX_PAGE_BYTES {
@@ -106,7 +107,9 @@ impl ProxyLinkRewriter<'_> {
 
     /// Returns the page with its links rewritten, or `None` if it has no such link or would grow too large.
     fn page(&self, html: &[u8]) -> Option<Vec<u8>> {
-        let (mut output, mut copied, mut scanner) = (Vec::new(), 0, HtmlScanner { html, at: 0 });
+        let mut output = Vec::new();
+        let mut copied = 0;
+        let mut scanner = HtmlScanner { html, at: 0 };
         while let Some(element) = scanner.next_start_tag() {
             let is_element = |name: &&str| name.as_bytes().eq_ignore_ascii_case(element);
             while let Some((attribute, value)) = scanner.next_attribute() {

@@ -106,7 +106,8 @@ fn resolve_container(requested: &str, pod: &Value) -> Result<String> {
     let names = |field: &str| -> Vec<String> {
         meta::list(pod, &["spec", field]).iter().map(|c| meta::text(c, &["name"]).to_owned()).collect()
     };
-    let (main, init) = (names("containers"), names("initContainers"));
+    let main = names("containers");
+    let init = names("initContainers");
     if requested.is_empty() {
         let preferred = meta::annotation(pod, DEFAULT_CONTAINER);
         if main.iter().any(|name| name == preferred) {

@@ -113,7 +113,8 @@ impl FailoverBenchArgs {
                 let url = &urls[(index + step) % urls.len()];
                 clients.push(client_for_master(&layout.kubeconfig(), url, CONNECT_TIMEOUT).await?);
             }
-            let (pace, payload) = (Duration::from_millis(self.pace), "x".repeat(self.value_size as usize));
+            let pace = Duration::from_millis(self.pace);
+            let payload = "x".repeat(self.value_size as usize);
             let writer = FailoverBenchWriter { index, clients, ledger: ledger.clone(), pace, payload };
             writers.spawn(writer.run(stop.clone()));
         }

@@ -142,8 +142,10 @@ impl KvBenchConnections {
         let step = (FILL_BYTES / (value.len() as u64 + 1)).clamp(1, FILL_KEYS);
         let mut tasks = tokio::task::JoinSet::new();
         for filler in 0..FILL_CONCURRENCY {
-            let (mut client, run, value, stop) =
-                (self.client(filler as usize), self.run.clone(), value.to_vec(), stop.clone());
+            let mut client = self.client(filler as usize);
+            let run = self.run.clone();
+            let value = value.to_vec();
+            let stop = stop.clone();
             tasks.spawn(async move {
                 let mut first = filler * step;
                 while first < keys && !stop.is_cancelled() {
@@ -276,7 +278,8 @@ pub fn scattered_key(number: u64, keys: u64) -> u64 {
 impl KvPutBenchArgs {
     /// Runs the write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
-        let (store, stop) = (KvBenchConnections::open(&self.load, &self.access).await?, load::interrupt_token()?);
+        let store = KvBenchConnections::open(&self.load, &self.access).await?;
+        let stop = load::interrupt_token()?;
         let value = random_value(self.load.value_size);
         let measured = async {
             if self.keys.fill {
@@ -292,7 +295,8 @@ impl KvPutBenchArgs {
 impl KvGetBenchArgs {
     /// Runs the read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
-        let (store, stop) = (KvBenchConnections::open(&self.load, &self.access).await?, load::interrupt_token()?);
+        let store = KvBenchConnections::open(&self.load, &self.access).await?;
+        let stop = load::interrupt_token()?;
         let measured = async {
             store.fill(self.keys.keys, &random_value(self.load.value_size), &stop).await?;
             let clients = store.clients(&self.load, &self.keys, self.calls.stream, None).await?;

@@ -11,7 +11,8 @@ use crate::cli::output::note;
 
 /// Returns the directory of the local cluster that a data directory belongs to, and the machine's name in that cluster.
 pub fn find_local_cluster(data_dir: &Path) -> Option<(PathBuf, String)> {
-    let (dir, name) = (data_dir.parent()?, data_dir.file_name()?.to_str()?);
+    let dir = data_dir.parent()?;
+    let name = data_dir.file_name()?.to_str()?;
     let layout = LocalClusterLayout::load(dir).ok()?;
     layout.check_name(name).ok()?;
     Some((dir.to_owned(), name.to_owned()))

@@ -96,7 +96,9 @@ impl ClusterRecoverArgs {
         let interrupted = epoch::is_recovery_interrupted(data_dir);
 
         let progress = ProgressLine::start("reading this member's data");
-        let (dir, cluster_id, member_id) = (data_dir.to_owned(), installation.cluster_id.clone(), role.member_id);
+        let dir = data_dir.to_owned();
+        let cluster_id = installation.cluster_id.clone();
+        let member_id = role.member_id;
         let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await?;
         progress.done("intact");
         let progress = ProgressLine::start("probing the other members");
@@ -276,7 +278,9 @@ async fn recover(
         peer_address: role.advertise_peer.clone(),
         api_address: role.advertise_api.clone(),
     };
-    let (dir, cluster_id, epoch) = (data_dir.to_owned(), installation.cluster_id.clone(), installation.epoch);
+    let dir = data_dir.to_owned();
+    let cluster_id = installation.cluster_id.clone();
+    let epoch = installation.epoch;
     let recovered = base::task::blocking(move || epoch::recover(&dir, epoch, member, survey, &cluster_id, &lifetimes));
     let new_epoch = recovered.await.context("the recovery did not complete; run this again")?;
     installation.epoch = new_epoch.epoch;

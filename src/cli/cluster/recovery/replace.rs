@@ -215,7 +215,8 @@ impl ReplaceMasterArgs {
             note(format!("the old database is in {}; remove it when the new member votes", aside.display()));
         }
         if let Some(node) = &installation.node {
-            let (name, address) = (&node.name, &join.address);
+            let name = &node.name;
+            let address = &join.address;
             match is_registered(data_dir, address, node).await {
                 Ok(true) => {}
                 Ok(false) => print_warning(format!(
@@ -290,7 +291,8 @@ impl ReplaceMasterArgs {
 /// before an interrupted restore or recovery.
 async fn known_masters(data_dir: &Path, current: &InstalledMachineConfig) -> Result<KubeconfigFlags> {
     // The kubeconfig lists only the masters that existed when it was written; on the first master, only itself.
-    let (dir, aside) = (data_dir.to_owned(), data_dir.join(aside_name(current)));
+    let dir = data_dir.to_owned();
+    let aside = data_dir.join(aside_name(current));
     let noted = move || {
         let mut all = if dir.join("kubelet").exists() { kubelet::checkpointed_masters(&dir) } else { Vec::new() };
         for dir in [&dir, &aside].into_iter().filter(|dir| dir.exists()) {
@@ -377,7 +379,8 @@ pub(crate) fn move_aside(data_dir: &Path, aside_name: &str, entries: &[&str]) ->
     let aside = data_dir.join(aside_name);
     let mut moved = false;
     for name in entries {
-        let (from, to) = (data_dir.join(name), aside.join(name));
+        let from = data_dir.join(name);
+        let to = aside.join(name);
         if !from.exists() {
             continue;
         }

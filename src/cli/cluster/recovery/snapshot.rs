@@ -573,7 +573,8 @@ impl InPlaceSnapshotRestore {
 
 /// Waits until the restored master is leader, so that the next command on another machine finds the new epoch.
 async fn wait_for_leader(data_dir: &Path) -> Result<()> {
-    let (access, since) = (KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)), Instant::now());
+    let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG));
+    let since = Instant::now();
     while !admin::fetch_status(&access).await.is_ok_and(|status| status.leader != 0) {
         if since.elapsed() > LEADER_TIMEOUT {
             bail!("this master is not leader after {} s; check `journalctl -u hactl`", LEADER_TIMEOUT.as_secs());

@@ -129,7 +129,8 @@ impl UserAccessFlags {
         wanted.replace_binding(&client, wanted.binding(role_kind, &group, expires), cluster_time).await?;
         file.commit().with_context(cannot_write)?;
 
-        let (user, role) = (wanted.user, wanted.role);
+        let user = wanted.user;
+        let role = wanted.role;
         let (scope, revoke) = match wanted.namespace {
             Some(namespace) => (format!("namespace {namespace}"), format!("-n {namespace} rolebinding")),
             None => ("the whole cluster".to_owned(), "clusterrolebinding".to_owned()),
@@ -232,13 +233,15 @@ impl UserAccess<'_> {
         binding: Value,
         now: Option<jiff::Timestamp>,
     ) -> Result<()> {
-        let (user, mut existing) = (self.user, Vec::new());
+        let user = self.user;
+        let mut existing = Vec::new();
         for resource in ["clusterrolebindings", "rolebindings"] {
             let list = client.send(Method::GET, &format!("{RBAC}/{resource}"), None).await?;
             existing.extend_from_slice(meta::list(&list, &["items"]));
         }
         for other in &existing {
-            let (name, role) = (meta::name(other), meta::text(other, &["roleRef", "name"]));
+            let name = meta::name(other);
+            let role = meta::text(other, &["roleRef", "name"]);
             let namespace = Some(meta::namespace(other)).filter(|namespace| !namespace.is_empty());
             let scope = namespace.map_or("the whole cluster".to_owned(), |namespace| format!("namespace {namespace}"));
             let expires = meta::time(other, &["metadata", "annotations", EXPIRES_ANNOTATION]);
@@ -360,7 +363,8 @@ mod tests {
             ("jane", "view", "team", 9, Some("--ttl")),
             ("jane", "view", "team", 7 * 24 * 60 + 1, Some("--ttl")),
         ] {
-            let (ttl, namespace) = (Some(Duration::from_secs(minutes * 60)), Some(namespace.to_owned()));
+            let ttl = Some(Duration::from_secs(minutes * 60));
+            let namespace = Some(namespace.to_owned());
             let flags = UserAccessFlags { user: Some(user.to_owned()), role: Some(role.to_owned()), namespace, ttl };
             let error = flags.validate().err().map(|error| error.to_string());
             assert_eq!(error.is_some(), expected.is_some(), "{user} {role}: {error:?}");

@@ -63,7 +63,8 @@ pub fn measure(path: &Path, name: &str) -> Result<(String, u64)> {
     ensure!(metadata.is_file(), "{name} is not a regular file");
     ensure!(metadata.len() <= MAX_BINARY_BYTES, "{name} is larger than the limit of {}", mebibytes(MAX_BINARY_BYTES));
     let mut file = File::open(path).with_context(unreadable)?.take(metadata.len());
-    let (mut digest, mut buffer) = (ring::digest::Context::new(&ring::digest::SHA256), vec![0; HASH_BUFFER_BYTES]);
+    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut buffer = vec![0; HASH_BUFFER_BYTES];
     loop {
         match file.read(&mut buffer).with_context(unreadable)? {
             0 => break,

@@ -213,11 +213,14 @@ async fn upload_once(
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     let read = async move {
         let mut file = tokio::fs::File::open(&binary.path).await?;
-        let (mut sha256, mut size_bytes, mut sent) = (binary.build.sha256.clone(), binary.build.size_bytes, 0);
+        let mut sha256 = binary.build.sha256.clone();
+        let mut size_bytes = binary.build.size_bytes;
+        let mut sent = 0;
         loop {
             let mut data = Vec::with_capacity(CHUNK_BYTES as usize);
             let length = (&mut file).take(CHUNK_BYTES).read_to_end(&mut data).await?;
-            let (sha256, size_bytes) = (std::mem::take(&mut sha256), std::mem::take(&mut size_bytes));
+            let sha256 = std::mem::take(&mut sha256);
+            let size_bytes = std::mem::take(&mut size_bytes);
             // If the master has ended the call, its response says why.
             if length == 0
                 || sender.send(pb::UpgradeBinaryChunk { sha256, size_bytes, data: data.into() }).await.is_err()

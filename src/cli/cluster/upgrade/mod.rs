@@ -155,7 +155,9 @@ impl ClusterUpgradeArgs {
         let architectures: BTreeSet<&str> = architectures.filter(|name| !name.is_empty()).collect();
         let binaries = self.binaries(architectures.clone()).await?;
         if let ([binary], Some(needed)) = (binaries.as_slice(), architectures.first()) {
-            let (name, given, needed) = (&binary.name, binary.build.architecture.as_str(), printable(needed));
+            let name = &binary.name;
+            let given = binary.build.architecture.as_str();
+            let needed = printable(needed);
             ensure!(
                 architectures.contains(given),
                 "{name} is for the architecture {given}, which no machine to be upgraded has; give --to the release \

@@ -37,7 +37,8 @@ fn machine_table(
             (true, false) => "master",
             (false, _) => "node",
         };
-        let (architecture, version) = (or_unknown(&machine.architecture), or_unknown(&machine.from_version));
+        let architecture = or_unknown(&machine.architecture);
+        let version = or_unknown(&machine.from_version);
         rows.push(vec![machine.name.clone(), roles.to_owned(), architecture, version, last_cell(machine)]);
     }
     table(&rows)

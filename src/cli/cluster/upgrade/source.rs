@@ -39,7 +39,8 @@ pub fn parse_checksum(text: &str) -> Result<String> {
 /// # Errors
 /// Fails if the release's SHA256SUMS cannot be read or does not list that binary.
 pub async fn release_checksum(folder: &str, architecture: &str) -> Result<String> {
-    let (list, wanted) = (BinarySource::parse(folder)?.child(CHECKSUM_FILE)?, format!("{BINARY_PREFIX}{architecture}"));
+    let list = BinarySource::parse(folder)?.child(CHECKSUM_FILE)?;
+    let wanted = format!("{BINARY_PREFIX}{architecture}");
     let found = list.read_checksums().await?.into_iter().find(|(_, name)| *name == wanted);
     Ok(found.with_context(|| format!("{} does not exist or does not list {wanted}", list.name()))?.0)
 }
@@ -201,7 +202,8 @@ impl BinarySelection<'_> {
                 (file.to_path_buf(), expected, Some(file))
             }
         };
-        let (inspected_path, inspected_name) = (path.clone(), name.clone());
+        let inspected_path = path.clone();
+        let inspected_name = name.clone();
         let inspect = move || {
             let (sha256, size_bytes) = binary::measure(&inspected_path, &inspected_name)?;
             let verdict = expected.check(&inspected_name, &sha256, size_bytes)?;
@@ -228,7 +230,8 @@ impl BinarySelection<'_> {
             });
         }
         let list = source.sibling(CHECKSUM_FILE)?;
-        let (origin, file_name) = (list.name(), source.file_name());
+        let origin = list.name();
+        let file_name = source.file_name();
         let mut entries = list.read_checksums().await?;
         let is_listed = entries.iter().any(|(_, name)| *name == file_name);
         // A local file may have been renamed, so that only its checksum is in the list.
@@ -248,7 +251,8 @@ impl BinarySelection<'_> {
 /// Writes a download to a temporary file, and closes that so that it can be executed.
 async fn store(download: Download, name: &str) -> Result<TempPath> {
     let (file, path) = base::task::blocking(binary::temporary_executable).await?.into_parts();
-    let (mut file, mut line) = (tokio::fs::File::from_std(file), ProgressLine::start(format!("Downloading {name}")));
+    let mut file = tokio::fs::File::from_std(file);
+    let mut line = ProgressLine::start(format!("Downloading {name}"));
     download.write_to(&mut file, MAX_BINARY_BYTES, &mut |bytes| line.update_on_terminal(&mebibytes(bytes))).await?;
     line.done("complete");
     Ok(path)

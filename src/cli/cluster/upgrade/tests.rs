@@ -44,7 +44,8 @@ async fn serve(responses: BTreeMap<String, Vec<u8>>) -> String {
     let url = format!("http://user:secret@{}", listener.local_addr().expect("an address"));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (mut stream, mut head) = (BufReader::new(stream), String::new());
+            let mut stream = BufReader::new(stream);
+            let mut head = String::new();
             while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.is_ok_and(|length| length > 0) {}
             let missing = b"HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_vec();
             let response = head.split([' ', '?']).nth(1).and_then(|path| responses.get(path)).unwrap_or(&missing);
@@ -67,7 +68,8 @@ async fn resolve(to: &[String], checksums: &[String]) -> String {
 #[tokio::test]
 async fn only_a_complete_executable_with_the_right_checksum_is_accepted() {
     let (architecture, machine) = foreign_architecture();
-    let (good, release_name) = (elf(machine), format!("hactl-linux-{architecture}"));
+    let good = elf(machine);
+    let release_name = format!("hactl-linux-{architecture}");
     let list = format!("{}  {release_name}\n{} *./other\n", sha256(&good), sha256(b"other")).into_bytes();
     let files = [
         (format!("release/{release_name}"), good.clone()),
@@ -102,8 +104,11 @@ async fn only_a_complete_executable_with_the_right_checksum_is_accepted() {
         ("/broken".to_owned(), b"HTTP/1.1 503 Unavailable\r\nContent-Length: 0\r\n\r\n".to_vec()),
         ("/moved".to_owned(), b"HTTP/1.1 302 Found\r\nConnection: close\r\nLocation: /bare/hactl\r\n\r\n".to_vec()),
     ]);
-    let (url, folder) = (serve(responses).await, dir.path().display().to_string());
-    let (right, wrong, verified) = ([sha256(&good)], [sha256(b"")], format!("verified {}", sha256(&good)));
+    let url = serve(responses).await;
+    let folder = dir.path().display().to_string();
+    let right = [sha256(&good)];
+    let wrong = [sha256(b"")];
+    let verified = format!("verified {}", sha256(&good));
     let none: &[String] = &[];
 
     // Each case has a location, the value of `--sha256`, and the results as a path and as a URL. "" is not tried.
@@ -208,7 +213,9 @@ fn the_plan_says_what_happens_to_each_machine() {
         machine("m1", State::UpToDate, ""),
         machine("m2", State::Pending, ""),
     ];
-    let (sha256, architecture, version) = ("ab".repeat(32), "amd64".into(), "0.2.0".into());
+    let sha256 = "ab".repeat(32);
+    let architecture = "amd64".into();
+    let version = "0.2.0".into();
     let binaries = [pb::UpgradeBinary { sha256, architecture, version, ..Default::default() }];
     let expected = "\
 MACHINE   ROLES         ARCH    FROM    ACTION
@@ -230,7 +237,8 @@ fn an_upgrade_that_did_not_succeed_is_an_error_with_its_reason() {
             "m1 crashed\nThese machines were not rolled back and may run the new binary: m1.",
         ),
     ] {
-        let (machines, failure) = (vec![machine("m1", state, "")], "m1 crashed".into());
+        let machines = vec![machine("m1", state, "")];
+        let failure = "m1 crashed".into();
         let status = pb::UpgradeStatus { phase: phase.into(), machines, failure, ..Default::default() };
         let error = report::print_outcome(&status).expect_err(expected).to_string();
         assert!(error.contains(expected) && !is_running(&status), "{error}");

@@ -91,7 +91,8 @@ impl ObjectDescriber<'_> {
 
     /// Returns the chain of an object's owners, starting with its direct controller.
     async fn owners(&self, object: &Value) -> Result<Option<String>> {
-        let (mut names, mut owned) = (Vec::new(), object.clone());
+        let mut names = Vec::new();
+        let mut owned = object.clone();
         // Limit the depth, so that an ownership cycle ends. No real chain is that long.
         for _ in 0..DEPENDENT_RESOURCES.len() {
             let references = owned["metadata"]["ownerReferences"].as_array().map_or(&[][..], Vec::as_slice);

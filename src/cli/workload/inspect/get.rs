@@ -54,7 +54,8 @@ impl GetArgs {
             bail!("--watch follows one resource; name one");
         }
         let objects = self.output.as_deref().filter(|format| *format != "wide");
-        let (mut documents, mut failed) = (Vec::new(), Vec::new());
+        let mut documents = Vec::new();
+        let mut failed = Vec::new();
         let mut tables: Vec<(&DiscoveredResource, Value)> = Vec::new();
         for (resource, name) in &targets {
             let path = self.path(&client, resource, name.as_deref());

@@ -119,7 +119,8 @@ impl TopFlags {
 impl TopNodesArgs {
     async fn run(self) -> Result<()> {
         let client = self.common.scope.client().await?;
-        let (query, name) = (self.common.query(), self.name.as_deref());
+        let query = self.common.query();
+        let name = self.name.as_deref();
         let path = |prefix: &str| match name {
             Some(name) => format!("{prefix}/nodes/{name}"),
             None => format!("{prefix}/nodes{query}"),

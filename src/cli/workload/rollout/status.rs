@@ -62,7 +62,8 @@ impl RolloutStatusArgs {
     }
 
     async fn follow(&self, api: &RolloutClient, resource: &DiscoveredResource, name: &str) -> Result<()> {
-        let (progress, mut last_message) = (Progress::new(), String::new());
+        let progress = Progress::new();
+        let mut last_message = String::new();
         loop {
             let object = api
                 .get(resource, name)

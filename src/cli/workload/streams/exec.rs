@@ -120,7 +120,8 @@ async fn relay_stdio(mut process: AttachedProcess) -> Result<Option<Status>> {
     if let Some(sizes) = process.terminal_size() {
         base::task::spawn("exec-resize", terminal::forward_resizes(sizes));
     }
-    let (out, err) = (process.stdout(), process.stderr());
+    let out = process.stdout();
+    let err = process.stderr();
     tokio::try_join!(copy_output(out, std::io::stdout()), copy_output(err, std::io::stderr()))?;
     Ok(match status {
         Some(status) => status.await,

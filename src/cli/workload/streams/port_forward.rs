@@ -61,7 +61,8 @@ impl PortForwardArgs {
 async fn accept(listener: TcpListener, api: Api<Pod>, pod: String, port: u16) -> Result<()> {
     loop {
         let (connection, _) = listener.accept().await.context("cannot accept connections")?;
-        let (api, pod) = (api.clone(), pod.clone());
+        let api = api.clone();
+        let pod = pod.clone();
         base::task::spawn("port-forward", async move {
             if let Err(error) = forward_connection(connection, &api, &pod, port).await {
                 print_error(&error.context(format!("a connection to port {port} of {pod} ended")));

@@ -54,7 +54,8 @@ impl MatchConditions {
             return Ok(true);
         }
         let activation = attributes.bind(Activation::new()).with_authorizer(request, request.request_resource());
-        let (mut budget, mut failure) = (CostBudget::for_match_conditions(), None);
+        let mut budget = CostBudget::for_match_conditions();
+        let mut failure = None;
         for program in &self.0 {
             let error = match program {
                 Err(error) => MatchConditionError::Compile(error.clone()),

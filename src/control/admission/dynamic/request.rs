@@ -214,7 +214,8 @@ impl<'a> DynamicAdmissionRequest<'a> {
             self.converter().convert_to(version, &mut objects).await?;
         }
         let old_object = self.old_object.as_ref().and_then(|_| objects.pop()).unwrap_or_default();
-        let (object, request) = (objects.pop().unwrap_or_default(), self.request_json(version));
+        let object = objects.pop().unwrap_or_default();
+        let request = self.request_json(version);
         let attributes =
             Arc::new(VersionedAdmissionAttributes { object, old_object, request, cel_values: OnceLock::new() });
         self.versioned.insert(version.clone(), attributes.clone());
@@ -342,7 +343,8 @@ impl<'a> DynamicAdmissionRequest<'a> {
     /// Restores the metadata that only the server sets, and rejects an object that names another one than `current`.
     fn keep_identity(&self, mutated: &mut Value, current: &Value) -> Result<(), AdmissionError> {
         for field in ["name", "namespace", "uid"] {
-            let (new, old) = (meta::text(mutated, &["metadata", field]), meta::text(current, &["metadata", field]));
+            let new = meta::text(mutated, &["metadata", field]);
+            let old = meta::text(current, &["metadata", field]);
             if !new.is_empty() && !old.is_empty() && new != old {
                 let message = match field {
                     "namespace" => NAMESPACE_MISMATCH.to_owned(),

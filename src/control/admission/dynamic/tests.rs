@@ -212,7 +212,9 @@ fn a_dead_webhook_blocks_neither_its_configuration_nor_events_nor_node_leases() 
     configure(&mut world, MUTATING, "dead", json!({}));
     assert!(create(&mut world, PODS, pod("web", json!({}))).is_err());
     let (key, stored) = world.state.list(GROUP, MUTATING, None).next().expect("stored");
-    let (key, stored, mut cx) = (key.clone(), stored.clone(), world.cx());
+    let key = key.clone();
+    let stored = stored.clone();
+    let mut cx = world.cx();
     let node = record::parse(world.state.list("", "nodes", None).next().expect("a node").1).expect("readable");
     let lease = json!({"metadata": {"name": meta::name(&node), "namespace": "kube-node-lease"}});
     for intent in [

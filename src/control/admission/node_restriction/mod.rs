@@ -243,7 +243,8 @@ fn exceeds_clock_skew(time: Timestamp, now: Timestamp) -> bool {
 }
 
 fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
-    let (old, new) = (request.old.unwrap_or(&Value::Null), &*request.object);
+    let old = request.old.unwrap_or(&Value::Null);
+    let new = &*request.object;
     if meta::name(new) != node {
         return Err(format!("node {node:?} is not allowed to modify node {:?}", meta::name(new)));
     }

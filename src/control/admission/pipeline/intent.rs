@@ -108,7 +108,8 @@ pub async fn admit_intent(
 
     let mut ops = Vec::with_capacity(intent.writes.len());
     for write in intent.writes {
-        let (operation, is_event) = (write.operation(), write.is_event());
+        let operation = write.operation();
+        let is_event = write.is_event();
         let name_prefix = match &write.action {
             ObjectWriteAction::Create { object, .. } => meta::text(object, &["metadata", "generateName"]).to_owned(),
             _ => String::new(),
@@ -206,17 +207,21 @@ impl SingleWriteAdmitter<'_> {
     /// Shows the scheduler's binding to webhooks and policies as a Binding, whose annotations they may change. The API
     /// server has done that for the Binding of a client.
     async fn admit_binding(&self, put: PutObjectOp) -> Result<PutObjectOp, WriteAdmissionError> {
-        let (subresource, operation) = ("binding", AdmissionOperation::Create);
+        let subresource = "binding";
+        let operation = AdmissionOperation::Create;
         if matches!(self.author, WriteBatchAuthor::User(_)) || !self.has_webhooks(subresource, operation) {
             return Ok(put);
         }
 
-        let (kind, settings, Key { name, namespace, .. }) = (self.kind()?, &*self.cx.settings, self.key);
+        let kind = self.kind()?;
+        let settings = &*self.cx.settings;
+        let Key { name, namespace, .. } = self.key;
         let binding = json!({
             "metadata": {"name": name, "namespace": namespace, "uid": put.header.uid},
             "target": {"kind": "Node", "name": put.header.node},
         });
-        let (name, namespace) = (name.clone(), namespace.clone());
+        let name = name.clone();
+        let namespace = namespace.clone();
         let mut request = Box::new(DynamicAdmissionRequest::new(
             AdmissionTarget { kind, subresource, operation },
             DynamicAdmissionSubject { name, namespace, object: Some(binding), old_object: None },
@@ -305,7 +310,9 @@ impl SingleWriteAdmitter<'_> {
     ) -> Result<(), WriteAdmissionError> {
         let operation = if old.is_some() { self.operation } else { AdmissionOperation::Create };
         let kind = self.cx.kinds.version_of(self.kind()?, object);
-        let (user, now, settings) = (self.user, self.cx.now, &*self.cx.settings);
+        let user = self.user;
+        let now = self.cx.now;
+        let settings = &*self.cx.settings;
         let request = AdmissionRequest { kind, subresource, operation, object, old, user, now, seed, settings };
         admit(&mut WriteUnderAdmission::new(request, writer, self.state)).await
     }

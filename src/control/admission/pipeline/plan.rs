@@ -50,12 +50,16 @@ pub async fn admit_plan(
     cx: &mut ReconcileContext,
 ) -> ReconcilePlanAdmissionResult {
     let mut limits = ReconcilePlanQuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
-    let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
+    let mut commands = Vec::new();
+    let mut bytes = 0;
+    let mut first_rejection = None;
     let mut rejected_resources = BTreeSet::new();
-    let (mut intents, mut batch_size) = (std::mem::take(&mut plan.writes).into_iter(), 1);
+    let mut intents = std::mem::take(&mut plan.writes).into_iter();
+    let mut batch_size = 1;
 
     loop {
-        let (mut batch, mut created_keys) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut created_keys = Vec::new();
         while batch.len() < batch_size
             && let Some(intent) = intents.next()
         {
@@ -83,7 +87,8 @@ pub async fn admit_plan(
                     commands.push(command);
                 }
                 Err(rejection) if cx.rejection.is_none() => {
-                    let (requeue_after, rejection) = (plan.requeue_after, Some(rejection));
+                    let requeue_after = plan.requeue_after;
+                    let rejection = Some(rejection);
                     return ReconcilePlanAdmissionResult { commands, requeue_after, rejection };
                 }
                 Err(rejection) => {
@@ -183,7 +188,8 @@ pub async fn admit_all(
     cx: &mut ReconcileContext,
 ) -> AdmittedCommandsAndRejections {
     let mut admitted = AdmittedCommandsAndRejections::default();
-    let (mut intents, mut batch_size) = (intents.into_iter(), 1);
+    let mut intents = intents.into_iter();
+    let mut batch_size = 1;
     while !intents.as_slice().is_empty() {
         let batch = Vec::from_iter(intents.by_ref().take(batch_size));
         let results = admit_batch(batch, &mut batch_size, state, cx).await;

@@ -108,7 +108,8 @@ pub struct WriteUnderAdmission<'a> {
 impl<'a> WriteUnderAdmission<'a> {
     /// Starts a write that is admitted against `state`.
     pub fn new(request: AdmissionRequest<'a>, writer: WriteOrigin<'a>, state: &'a State) -> Self {
-        let (diagnostics, options) = (AdmissionWarningsAndAnnotations::default(), AdmissionRequestOptions::default());
+        let diagnostics = AdmissionWarningsAndAnnotations::default();
+        let options = AdmissionRequestOptions::default();
         Self { request, diagnostics, options, state, writer, managed_fields: None, before_webhooks: None }
     }
 
@@ -230,8 +231,12 @@ impl<'a> WriteUnderAdmission<'a> {
 
     /// Applies defaults to what admission has added, and sets the fields that only the server writes.
     pub(crate) fn prepare(&mut self) {
-        let (kind, old, now, target) = (self.request.kind, self.request.old, self.request.now, self.target());
-        let (object, user) = (&mut *self.request.object, self.request.user);
+        let kind = self.request.kind;
+        let old = self.request.old;
+        let now = self.request.now;
+        let target = self.target();
+        let object = &mut *self.request.object;
+        let user = self.request.user;
         match (&self.writer, old, &self.before_webhooks) {
             (WriteOrigin::Client(client), None, _) => {
                 kind.default(object);
@@ -265,7 +270,9 @@ impl<'a> WriteUnderAdmission<'a> {
 
     /// Validates the object's fields.
     pub(crate) fn validate_object(&self) -> Result<(), WriteAdmissionError> {
-        let (kind, object, target) = (self.request.kind, &*self.request.object, self.target());
+        let kind = self.request.kind;
+        let object = &*self.request.object;
+        let target = self.target();
         let without_stored = |mut errors: Vec<FieldError>, stored: &Value, is_same: fn(&_, &_) -> bool| {
             if !errors.is_empty() {
                 let stored = kind.validate(stored, None);

@@ -60,7 +60,8 @@ fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
     let mut world = ControllerTestHarness::new();
     let key = world.create("", "configmaps", json!({"metadata": {"name": "owner", "namespace": "default"}}));
     let mut admit = |rejection| {
-        let (mut plan, mut cx) = (ReconcilePlan::default(), crate::ReconcileContext { rejection, ..world.cx() });
+        let mut plan = ReconcilePlan::default();
+        let mut cx = crate::ReconcileContext { rejection, ..world.cx() };
         for name in ["first", "Not A Name", "skipped"] {
             plan.create(("", "serviceaccounts"), json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
         }
@@ -81,8 +82,10 @@ fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
     let mut world = ControllerTestHarness::new();
     let mut invalid = with(deployment("old", 1), "spec.minReadySeconds", (-1).into());
     invalid["metadata"]["finalizers"] = json!(["example.com/first", "not a finalizer"]);
-    let (key, cx) = (world.create("apps", "deployments", invalid), world.cx());
-    let (current, stored) = (world.state.get(&key).expect("stored").clone(), world.object(&key));
+    let key = world.create("apps", "deployments", invalid);
+    let cx = world.cx();
+    let current = world.state.get(&key).expect("stored").clone();
+    let stored = world.object(&key);
     let set = |path, value: i32| with(stored.clone(), path, value.into());
     let admit = |intent: Option<PreAdmissionWriteBatch>| world.admit(intent.expect("a change"));
     for intent in [
@@ -110,7 +113,8 @@ fn a_node_with_full_annotations_is_still_marked_unreachable() {
 #[test]
 fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
     let mut world = with_webhooks();
-    let (key, mut cx) = (world.create("", "pods", pod("forbidden-later", json!({}))), world.cx());
+    let key = world.create("", "pods", pod("forbidden-later", json!({})));
+    let mut cx = world.cx();
     let intent = write::remove(&key, world.state.get(&key).expect("stored"));
     let admitted = poll_once(admit_all(vec![intent], "test", &world.state, &mut cx)).expect("no waiting");
     assert_eq!(admitted.rejections.len(), 1);
@@ -137,7 +141,8 @@ fn a_pod_whose_binding_waits_keeps_its_capacity_until_it_is_released() {
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}});
     let [waiting, other] =
         ["a", "b"].map(|name| world.create("", "pods", named(name, json!({"containers": [container]}))));
-    let (mut scheduler, mut cx) = (Scheduler::default(), world.cx());
+    let mut scheduler = Scheduler::default();
+    let mut cx = world.cx();
     let mut bound = |held: &[(Key, Option<String>)]| {
         let outcomes = scheduler.schedule_except(&world.state, &held.iter().cloned().collect(), &mut cx).into_iter();
         Vec::from_iter(outcomes.filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).map(|one| one.pod))

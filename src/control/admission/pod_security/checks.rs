@@ -317,7 +317,8 @@ fn host_ports(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
         ports.extend(taken);
         takes
     });
-    let (uses, what) = (plural("uses", "use", containers.len()), plural("hostPort", "hostPorts", ports.len()));
+    let uses = plural("uses", "use", containers.len());
+    let what = plural("hostPort", "hostPorts", ports.len());
     let ports = ports.into_iter().collect::<Vec<_>>().join(", ");
     container_violation("hostPort", &containers, &format!("{uses} {what} {ports}"))
 }
@@ -386,7 +387,9 @@ fn masked_proc(pod: &CheckedPod, _: u32) -> Option<PodSecurityViolation> {
 }
 
 fn selinux(pod: &CheckedPod, minor: u32) -> Option<PodSecurityViolation> {
-    let (mut types, mut user, mut role) = (BTreeSet::new(), false, false);
+    let mut types = BTreeSet::new();
+    let mut user = false;
+    let mut role = false;
     let setters = pod.matching_contexts(|context| {
         let Some(options) = context.se_linux_options else { return false };
         let kind = text(&options.type_);

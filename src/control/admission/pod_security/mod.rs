@@ -174,13 +174,16 @@ fn is_significant_change(request: &AdmissionRequest<'_>) -> bool {
 
 /// Returns warnings about the existing pods that violate a namespace's new, stricter enforce level.
 fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String> {
-    let (before, now) = (policy_from_object(old).0.enforce, policy_from_object(new).0.enforce);
+    let before = policy_from_object(old).0.enforce;
+    let now = policy_from_object(new).0.enforce;
     let relaxed = now.minor == before.minor && now.level <= before.level;
     if now.level == PodSecurityLevel::Privileged || relaxed {
         return Vec::new();
     }
     // The pods of one controller are alike, so check one pod of each controller first.
-    let (mut pods, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut pods = Vec::new();
+    let mut others = Vec::new();
+    let mut controllers = BTreeSet::new();
     for (key, pod) in state.list("", "pods", Some(meta::name(new))) {
         let controller = pod.header.owners.iter().find(|owner| owner.controller);
         let is_first = controller.is_none_or(|owner| controllers.insert(owner.uid.as_str()));

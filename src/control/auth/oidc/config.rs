@@ -91,7 +91,8 @@ pub fn parse_authentication_config(text: &str) -> Result<Vec<JwtAuthenticator>, 
     let yaml: serde_yaml::Value =
         objects::yaml::from_str(text).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
     let json = serde_json::to_value(yaml).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
-    let (root, mut errors) = (JsonFieldPathAndValue::root(&json), FieldErrors::default());
+    let root = JsonFieldPathAndValue::root(&json);
+    let mut errors = FieldErrors::default();
     check_shape(&root, &CONFIGURATION, &mut errors);
     let authenticators = if errors.is_empty() { compile_configuration(&root, &mut errors) } else { Vec::new() };
     if errors.is_empty() { Ok(authenticators) } else { Err(AuthenticationConfigError::Invalid(errors.into_vec())) }
@@ -132,7 +133,8 @@ fn compile_configuration(root: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
     let jwt = root.field("jwt");
     jwt.max_items(MAX_AUTHENTICATORS, errors);
-    let (mut urls, mut discovery_urls) = (BTreeSet::new(), BTreeSet::new());
+    let mut urls = BTreeSet::new();
+    let mut discovery_urls = BTreeSet::new();
     let mut authenticators = Vec::new();
     for at in jwt.items().take(MAX_AUTHENTICATORS) {
         authenticators.push(compile_authenticator(&at, errors));
@@ -173,7 +175,8 @@ fn compile_authenticator(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
             ));
         }
     }
-    let (mut user_rules, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut user_rules = Vec::new();
+    let mut seen = BTreeSet::new();
     for rule in at.field("userValidationRules").items() {
         check_unique(&rule.field("expression"), &mut seen, errors);
         user_rules.extend(compile_rule(&rule, &Environment::user_info(), errors));
@@ -182,7 +185,8 @@ fn compile_authenticator(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 fn validate_issuer(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> JwtIssuer {
-    let (url, discovery) = (at.field("url"), at.field("discoveryURL"));
+    let url = at.field("url");
+    let discovery = at.field("discoveryURL");
     match url.text() {
         "" => errors.push(url.required("")),
         tokens::ISSUER => {
@@ -201,7 +205,8 @@ fn validate_issuer(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> 
         discovery.text().to_owned()
     };
 
-    let (audiences, policy) = (at.field("audiences"), at.field("audienceMatchPolicy"));
+    let audiences = at.field("audiences");
+    let policy = at.field("audienceMatchPolicy");
     let mut seen = BTreeSet::new();
     for audience in audiences.items() {
         if audience.is_empty() {
@@ -251,8 +256,10 @@ fn compile_claim_rules(
     rules: &JsonFieldPathAndValue<'_>,
     errors: &mut FieldErrors,
 ) -> (Vec<(String, String)>, Vec<ValidationRule>) {
-    let (mut required_claims, mut compiled) = (Vec::new(), Vec::new());
-    let (mut claims, mut expressions) = (BTreeSet::new(), BTreeSet::new());
+    let mut required_claims = Vec::new();
+    let mut compiled = Vec::new();
+    let mut claims = BTreeSet::new();
+    let mut expressions = BTreeSet::new();
     for rule in rules.items() {
         let [claim, value, expression, message] =
             ["claim", "requiredValue", "expression", "message"].map(|name| rule.field(name));
@@ -288,7 +295,8 @@ fn compile_rule(
 }
 
 fn compile_mapping(at: &JsonFieldPathAndValue<'_>, has_prefix: bool, errors: &mut FieldErrors) -> ClaimMapping {
-    let (prefix, expression) = (at.field("prefix"), at.field("expression"));
+    let prefix = at.field("prefix");
+    let expression = at.field("expression");
     match (at.field("claim").text(), expression.text()) {
         ("", "") => ClaimMapping::Unset,
         (claim, "") => {
@@ -314,7 +322,8 @@ fn compile_mapping(at: &JsonFieldPathAndValue<'_>, has_prefix: bool, errors: &mu
 }
 
 fn compile_extra(mappings: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Vec<(String, Program)> {
-    let (mut extra, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut extra = Vec::new();
+    let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
         let key = mapping.field("key");
         match key.text() {

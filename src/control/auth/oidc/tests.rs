@@ -24,7 +24,8 @@ fn authenticator(text: &str) -> JwtAuthenticator {
 #[test]
 fn invalid_fields_are_named() {
     let extra = |key: &str| json!([{"key": key, "valueExpression": "'a'"}]);
-    let (username, claim_rules) = ("claimMappings.username", "claimValidationRules");
+    let username = "claimMappings.username";
+    let claim_rules = "claimValidationRules";
     for (path, value, expected) in [
         ("issuer.URL", json!("x"), "jwt[0].issuer.URL: Forbidden: unknown field"),
         ("issuer.audiences", json!("hactl"), "jwt[0].issuer.audiences: Invalid value: must be a list"),

@@ -239,7 +239,8 @@ mod tests {
             verbs: many.clone(),
             ..RbacPolicyRule::default()
         };
-        let (all, other) = (rule("*;*;*"), rule("get;a;b"));
+        let all = rule("*;*;*");
+        let other = rule("get;a;b");
         assert_eq!(uncovered(&[&other], &[huge()]), Err(TooManyRbacRulesError));
         let one = |length| vec!["x".repeat(length)];
         let verbs = (0..MAX_ATOMIC_RULES).map(|number| number.to_string()).collect();

@@ -513,7 +513,8 @@ fn repair(current: &Value, default: &Value) -> Option<Value> {
 fn repair_role(role: &mut Value, default: &Value) {
     let rules =
         |object: &Value| -> Vec<RbacPolicyRule> { serde_json::from_value(object["rules"].clone()).unwrap_or_default() };
-    let (held, wanted_rules) = (rules(role), rules(default));
+    let held = rules(role);
+    let wanted_rules = rules(default);
     // If the role is too large to compare, add all default rules; that cannot remove a permission.
     let missing_entries = covers::uncovered(&held.iter().collect::<Vec<_>>(), &wanted_rules).unwrap_or(wanted_rules);
     add(role, "rules", covers::compact(missing_entries).into_iter().map(|rule| json!(rule)));

@@ -226,7 +226,8 @@ impl RbacIndex {
     /// Returns all rules that apply to a user in a namespace (empty means cluster-wide only), and an error for each
     /// missing role.
     pub fn held_rules(&self, user: &UserIdentity, namespace: &str) -> (Vec<&RbacPolicyRule>, Vec<String>) {
-        let (mut rules, mut missing) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut missing = Vec::new();
         for bound in self.once_per_role(user, namespace) {
             match self.rules(&bound.binding) {
                 Ok(of_role) => rules.extend(of_role),
@@ -257,7 +258,8 @@ impl RbacIndex {
                 rules.resources.push(RbacPolicyRule { non_resource_urls: Vec::new(), ..rule.clone() });
             }
             if !rule.non_resource_urls.is_empty() {
-                let (urls, verbs) = (rule.non_resource_urls.clone(), rule.verbs.clone());
+                let urls = rule.non_resource_urls.clone();
+                let verbs = rule.verbs.clone();
                 rules.paths.push(RbacPolicyRule { non_resource_urls: urls, verbs, ..RbacPolicyRule::default() });
             }
         }

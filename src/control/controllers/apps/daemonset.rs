@@ -69,7 +69,8 @@ fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTem
     }
     let tolerations = spec.tolerations.get_or_insert_default();
     for (key, effect) in tolerated {
-        let (key, effect) = (Some(format!("node.kubernetes.io/{key}")), Some(effect.to_owned()));
+        let key = Some(format!("node.kubernetes.io/{key}"));
+        let effect = Some(effect.to_owned());
         tolerations.retain(|toleration| toleration.key != key || toleration.effect != effect);
         tolerations.push(Toleration { key, effect, operator: Some("Exists".into()), ..Toleration::default() });
     }
@@ -113,7 +114,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
 /// Creates a pod for each of the nodes, until one is rejected or the plan is full.
 fn create_pods(set: &mut DaemonSetSync<'_>, template: &TypedApiObject<PodTemplateSpec>, nodes: &[&str]) {
-    let (template, name_prefix) = (template.to_json(), format!("{}-", set.key.name));
+    let template = template.to_json();
+    let name_prefix = format!("{}-", set.key.name);
     for node in nodes {
         let pin = |pod: &mut Pod| {
             let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
@@ -184,7 +186,8 @@ fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, index: &'a DaemonSetNodeIndex
 }
 
 fn update_status(set: &mut DaemonSetSync<'_>, index: &DaemonSetNodeIndex) {
-    let (desired, available) = (index.count(NodeClass::Desired), index.count(NodeClass::Available));
+    let desired = index.count(NodeClass::Desired);
+    let available = index.count(NodeClass::Available);
     let status = &mut set.status;
     status.desired_number_scheduled = typed::int32(desired);
     status.current_number_scheduled = typed::int32(index.count(NodeClass::Scheduled));

@@ -170,7 +170,9 @@ impl DaemonSetNode {
         }
         let is_updated = |pod: &Record| pod.header.labels.get(REVISION_HASH_LABEL) == Some(inputs.hash.as_str());
         // Whether the old and the new pod are available, if they exist.
-        let (mut old, mut new, mut has_leftover_pod) = (None, None, false);
+        let mut old = None;
+        let mut new = None;
+        let mut has_leftover_pod = false;
         for (at, pod) in pods().enumerate() {
             let slot = if is_updated(pod) { &mut new } else { &mut old };
             if PodHeader::new(pod).is_active() && slot.is_none() {

@@ -208,7 +208,8 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
 
 /// Selects the pods to delete when scaling down, in the order of [`PodDeletionOrder`].
 fn pods_to_delete(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>, count: usize) -> Vec<Key> {
-    let (state, namespace) = (set.state, &set.key.namespace);
+    let state = set.state;
+    let namespace = &set.key.namespace;
     let of_owner = query::controller_of(set.current).into_iter().flat_map(|owner| state.dependents(owner));
     let siblings = of_owner
         .filter(|(key, _)| query::is_builtin(key, REPLICA_SETS.1) && key.namespace == *namespace && *key != set.key)
@@ -260,7 +261,8 @@ mod tests {
         let (mut world, key) = running(2, 1);
         let pods = world.pods();
         assert_eq!(pods.len(), 2);
-        let (name, first) = (&pods[0].0, world.object(&pods[0].0));
+        let name = &pods[0].0;
+        let first = world.object(&pods[0].0);
         assert!(name.name.starts_with("web-") && name.name.len() == "web-".len() + 5, "{name}");
         assert_eq!(meta::controller(&first).expect("owned").uid, meta::uid(&world.object(&key)));
         world.delete(name);

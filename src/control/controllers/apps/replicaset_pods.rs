@@ -80,7 +80,8 @@ impl PodIndex for ReplicaSetPodIndex {
         if !self.claimed.apply(&inputs.rule, key, pod, change) {
             return false;
         }
-        let (header, counts) = (PodHeader::new(pod), &mut self.counts);
+        let header = PodHeader::new(pod);
+        let counts = &mut self.counts;
         if !header.is_active() {
             change.count_if(&mut counts.terminating, !header.is_finished());
             change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));

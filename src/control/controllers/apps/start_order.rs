@@ -88,7 +88,8 @@ pub fn is_awaited(state: &State, key: &Key) -> Result<bool, DecodeError> {
 }
 
 fn waits_for_itself(state: &State, key: &Key) -> Result<bool, DecodeError> {
-    let (mut seen, mut open) = (BTreeSet::new(), vec![key.clone()]);
+    let mut seen = BTreeSet::new();
+    let mut open = vec![key.clone()];
     while let Some(next) = open.pop() {
         open.extend(unready_predecessors(state, &next)?.into_iter().filter(|key| seen.insert(key.clone())));
     }
@@ -112,7 +113,8 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
     /// # Errors
     /// Fails if the record of a predecessor or of the workload's Deployment is damaged.
     pub fn may_start(&mut self, has_pods: bool) -> Result<bool, DecodeError> {
-        let (state, conditions) = (self.state, T::conditions(&mut self.status));
+        let state = self.state;
+        let conditions = T::conditions(&mut self.status);
         let owner_key = query::controller_of(self.current).and_then(|uid| state.by_uid(uid));
         let key = owner_key.filter(|key| key.group == "apps" && key.resource == "deployments").unwrap_or(self.key);
         if predecessors(state, key).is_empty() {

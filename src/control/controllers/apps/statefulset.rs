@@ -93,7 +93,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(workload.plan);
     };
     let pods = workload.claim(PODS, |pod| ordinal(key, pod).is_some())?;
-    let (spec, current) = (workload.spec(), workload.status.current_revision.as_deref());
+    let spec = workload.spec();
+    let current = workload.status.current_revision.as_deref();
     let replicas = spec.replicas.ok_or_else(|| DecodeError::missing::<StatefulSet>("spec.replicas"))?;
     let first = typed::size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
@@ -120,7 +121,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     set.update_revisions();
     count_pods(&mut workload, &pods);
-    let (current, limit) = (workload.status.current_revision.clone(), workload.spec().revision_history_limit);
+    let current = workload.status.current_revision.clone();
+    let limit = workload.spec().revision_history_limit;
     let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
     workload.truncate_history(&history, &of_pods.chain(current.as_deref()).collect(), limit);
     Ok(workload.finish())
@@ -171,7 +173,9 @@ impl StatefulSetReconciler<'_, '_> {
     /// Sets each claim's owner according to the retention policy: its pod, the StatefulSet, or none. Returns whether
     /// all claims were already correct.
     fn sync_claim_owners(&mut self) -> Result<bool, DecodeError> {
-        let (state, set_key, set) = (self.workload.state, self.workload.key, self.workload.current);
+        let state = self.workload.state;
+        let set_key = self.workload.key;
+        let set = self.workload.current;
         // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
         let may_shrink = !self.ordered
             || self
@@ -283,8 +287,10 @@ impl StatefulSetReconciler<'_, '_> {
     /// Creates the pod with this ordinal. Its claims are created first, so that admission sees their access modes.
     /// Returns false if a creation was rejected.
     fn create_pod(&mut self, ordinal: usize) -> bool {
-        let (state, set) = (self.workload.state, self.workload.key);
-        let (name, claims) = (format!("{}-{ordinal}", set.name), Vec::from_iter(self.claims(ordinal)));
+        let state = self.workload.state;
+        let set = self.workload.key;
+        let name = format!("{}-{ordinal}", set.name);
+        let claims = Vec::from_iter(self.claims(ordinal));
         let is_being_deleted = |claim: &Record| {
             claim.header.deletion_ms != 0 || query::controller_of(claim).is_some_and(|uid| state.by_uid(uid).is_none())
         };
@@ -325,7 +331,9 @@ impl StatefulSetReconciler<'_, '_> {
 
     /// Creates a claim for the named pod. Returns false if it was rejected.
     fn create_claim(&mut self, claim: &StatefulSetPodVolumeClaim, pod: &str) -> bool {
-        let (object, name, set) = (self.new_claim(claim), &claim.key.name, self.workload.key);
+        let object = self.new_claim(claim);
+        let name = &claim.key.name;
+        let set = self.workload.key;
         match self.workload.creation(("", CLAIMS), object) {
             Ok(creation) => {
                 let message = format!("create Claim {name} Pod {pod} in StatefulSet {} success", set.name);

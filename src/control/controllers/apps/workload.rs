@@ -337,7 +337,8 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         resource: (&'a str, &'a str),
         may_have: impl Fn(&Key) -> bool,
     ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
-        let (selector, uid) = (self.selector(), &self.current.header.uid);
+        let selector = self.selector();
+        let uid = &self.current.header.uid;
         let fits = |(key, owned): &KeyedRecord<'_>| query::is_selected(selector, owned) && may_have(key);
         let (mut owned, others): (Vec<_>, Vec<_>) = query::controlled_by(self.state, uid, resource).partition(fits);
         if !self.is_alive() {
@@ -362,7 +363,8 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// # Errors
     /// Fails if the record of an orphan is damaged.
     pub fn claim_indexed(&mut self, pods: &ClaimedPods) -> Result<(), DecodeError> {
-        let (state, uid) = (self.state, &self.current.header.uid);
+        let state = self.state;
+        let uid = &self.current.header.uid;
         let releases = pods.to_release.iter().filter_map(|key| write::remove_owner(key, state.get(key)?, uid, self.cx));
         self.plan.writes.extend(releases);
         self.pending_bytes += pods.pending_bytes;
@@ -494,7 +496,8 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// Returns whether a pod, which may be terminating, has been ready for `minReadySeconds`. If it is ready but not
     /// yet available, requeues the workload for that time. Upstream: `IsPodAvailable`.
     pub fn has_been_ready(&mut self, pod: &Record) -> bool {
-        let (pod, wait_ms) = (PodHeader::new(pod), self.min_ready_ms());
+        let pod = PodHeader::new(pod);
+        let wait_ms = self.min_ready_ms();
         pod.is_ready()
             && !pod.is_finished()
             && (wait_ms == 0 || self.plan.is_due(pod.ready_since_ms().unwrap_or(0) + wait_ms, self.cx))

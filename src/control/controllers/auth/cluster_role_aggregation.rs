@@ -52,7 +52,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 /// rules would be too large.
 fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<Vec<RbacPolicyRule>>, DecodeError> {
     let Some(aggregation) = &role.aggregation_rule else { return Ok(None) };
-    let (mut rules, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut rules = Vec::new();
+    let mut seen = BTreeSet::new();
     for selector in items(&aggregation.cluster_role_selectors) {
         let selected = query::selected(state, (GROUP, CLUSTER_ROLES), "", &LabelSelector::from_typed(Some(selector)));
         for (_, part) in selected.into_iter().filter(|(part, _)| *part != key) {

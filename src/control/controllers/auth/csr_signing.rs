@@ -115,8 +115,10 @@ mod tests {
         let mut ask = |request: &str, usages: &[&str]| {
             world.create(GROUP, CSR_RESOURCE, signing_request(&request.replace('/', "-"), request, usages))
         };
-        let (good, odd) = (ask("jane/dev", &["client auth"]), ask("joe", &["server auth"]));
-        let (denied, pending) = (ask("eve", &["client auth"]), ask("max", &["client auth"]));
+        let good = ask("jane/dev", &["client auth"]);
+        let odd = ask("joe", &["server auth"]);
+        let denied = ask("eve", &["client auth"]);
+        let pending = ask("max", &["client auth"]);
         let mut others = signing_request("others", "kim", &["client auth"]);
         others["spec"]["signerName"] = "example.com/web".into();
         let others = world.create(GROUP, CSR_RESOURCE, others);

@@ -49,7 +49,9 @@ fn resync(state: &State) -> Vec<Key> {
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
-    let (mut plan, group, kinds) = (ReconcilePlan::default(), group_of(key), cx.kinds.clone());
+    let mut plan = ReconcilePlan::default();
+    let group = group_of(key);
+    let kinds = cx.kinds.clone();
     let mut missing: BTreeSet<&str> = BTreeSet::new();
     for resource in kinds.custom_resources_in(group) {
         missing.extend(resource.served().map(|kind| kind.version.as_str()));

@@ -35,7 +35,8 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         }
         // A name was released, for which another definition of the same API group may wait.
         let group_of = |name: &str| name.split_once('.').map(|(_, group)| group.to_owned());
-        let (released_in, all) = (group_of(name), state.list(group, resource, None).map(|(key, _)| key));
+        let released_in = group_of(name);
+        let all = state.list(group, resource, None).map(|(key, _)| key);
         return all.filter(|key| group_of(&key.name) == released_in).cloned().collect();
     }
     // A deleted object may have been the last one of a terminating definition, whose group always has a dot.

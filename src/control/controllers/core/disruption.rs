@@ -250,7 +250,8 @@ fn expected_scale(
     let controllers = pods.by_controller.iter().filter_map(|(uid, names)| Some((names.first()?, uid.as_str())));
     for (pod, owner) in BTreeMap::from_iter(controllers) {
         let none = || PdbExpectedPodCountError::NoController(pod.clone());
-        let (mut owner_key, mut owner) = (state.by_uid(owner).ok_or_else(none)?, owner);
+        let mut owner_key = state.by_uid(owner).ok_or_else(none)?;
+        let mut owner = owner;
         // A Deployment gives the total for all its ReplicaSets.
         if query::is_builtin(owner_key, "replicasets")
             && let Some(uid) = state.get(owner_key).and_then(|set| query::controller_of(set))

@@ -135,7 +135,8 @@ pub(crate) fn has_unknown_owner(state: &State, kinds: &ServedKindSet, key: &Key,
 /// Returns whether the history shows that a custom kind was removed, with all its objects, after `dependent` was
 /// created. The definition is often gone before the dependents of its last objects are collected.
 fn was_definition_deleted(state: &State, group: &str, kind: &str, dependent: &Record) -> bool {
-    let (topic, name) = (WatchTopic::resource(crd::RESOURCE.0, crd::RESOURCE.1), kind_name_allocation(group, kind));
+    let topic = WatchTopic::resource(crd::RESOURCE.0, crd::RESOURCE.1);
+    let name = kind_name_allocation(group, kind);
     let mut events = state.events_on(topic, dependent.created.max(state.compacted())).into_iter().flatten();
     state.allocation_holder(&name).is_none()
         && events.any(|event| event.new.is_none() && event.old.iter().any(|old| old.header.allocations.contains(&name)))
@@ -259,7 +260,8 @@ mod tests {
         let mut world = ControllerTestHarness::new();
         let a = world.create("", "configmaps", config_map("a", &[]));
         let b = world.create("", "configmaps", config_map("b", &[]));
-        let (owner_a, owner_b) = (world.object(&a), world.object(&b));
+        let owner_a = world.object(&a);
+        let owner_b = world.object(&b);
         let both = world.create("", "configmaps", config_map("both", &[(&owner_a, true), (&owner_b, true)]));
         let one = world.create("", "configmaps", config_map("one", &[(&owner_a, true)]));
         world.settle_and_verify();

@@ -130,8 +130,10 @@ fn set_deletion_conditions(
         let parts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n} resource instances")).collect();
         parts.join(", ")
     };
-    let (resources, finalizers) = (counted(&remains.by_resource), counted(&remains.by_finalizer));
-    let (has_content, has_finalizers) = (!remains.by_resource.is_empty(), !remains.by_finalizer.is_empty());
+    let resources = counted(&remains.by_resource);
+    let finalizers = counted(&remains.by_finalizer);
+    let has_content = !remains.by_resource.is_empty();
+    let has_finalizers = !remains.by_finalizer.is_empty();
     let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",

@@ -70,7 +70,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         plan.writes.extend(left.and_then(|endpoints| write::delete(&endpoints_key, endpoints, cx)));
         return Ok(plan);
     };
-    let (header, service) = (&service.header, record::decode::<Service>(service)?);
+    let header = &service.header;
+    let service = record::decode::<Service>(service)?;
     if header.deletion_ms != 0 {
         return Ok(plan);
     }
@@ -151,7 +152,9 @@ fn readiness(subsets: &Option<Vec<EndpointSubset>>) -> BTreeSet<(&str, bool)> {
 /// Returns the key by which Kubernetes orders the ports of a subset: the MD5 hash of the port's Go representation.
 /// Clients that take the first port thus get the same one. Upstream: `portsByHash`.
 fn port_order(EndpointPort { name, port, protocol, app_protocol }: &EndpointPort) -> Vec<u8> {
-    let (name, protocol, app_protocol) = (text(name), text(protocol), app_protocol.as_deref().unwrap_or("<nil>"));
+    let name = text(name);
+    let protocol = text(protocol);
+    let app_protocol = app_protocol.as_deref().unwrap_or("<nil>");
     let fields = format!("Name:(string){name} Port:(int32){port} Protocol:(v1.Protocol){protocol}");
     Md5::digest(format!("(v1.EndpointPort){{{fields} AppProtocol:(*string){app_protocol}}}")).to_vec()
 }

@@ -168,7 +168,8 @@ impl<'a> EndpointSliceSources<'a> {
             groups.insert(Vec::new(), EndpointSlicePortGroup::default());
         }
         let open = Vec::from_iter(self.slices.iter().copied().filter(|(key, _)| !index.is_settled(&key.name)));
-        let (mut obsolete, mut is_incomplete) = (Vec::new(), false);
+        let mut obsolete = Vec::new();
+        let mut is_incomplete = false;
         // Only one slice at a time is kept decoded, because a Service can own any number of them.
         for (key, record) in open {
             let slice: EndpointSlice = record::decode(record)?;
@@ -387,7 +388,8 @@ pub(crate) fn create_slice(
     mut slice: EndpointSlice,
     cx: &mut ReconcileContext,
 ) -> PreAdmissionWriteBatch {
-    let (base, owner_exists) = (format!("{}-", owner_key.name), Precondition::uid(owner_key.clone(), &owner.uid));
+    let base = format!("{}-", owner_key.name);
+    let owner_exists = Precondition::uid(owner_key.clone(), &owner.uid);
     slice.metadata.name = Some(meta::generated_name(&base, cx.next_random()));
     slice.metadata.generate_name = Some(base);
     slice.metadata.namespace = Some(owner_key.namespace.clone());
@@ -466,7 +468,8 @@ mod tests {
         world.create("", "pods", pod("web", json!({})));
         world.settle();
         world.change(&Key::node("node-1"), "metadata.labels", json!({ placement::ZONE: "a" }));
-        let (zones, nodes) = (json!([{ "name": "a" }]), json!([{ "name": "node-1" }]));
+        let zones = json!([{ "name": "a" }]);
+        let nodes = json!([{ "name": "node-1" }]);
         for (distribution, hints) in [
             (Value::Null, Value::Null),
             ("PreferSameZone".into(), json!({ "forZones": zones })),

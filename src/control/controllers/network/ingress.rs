@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn the_status_omits_nodes_that_have_lost_a_needed_port() {
-        let (mut world, node_key) = (ControllerTestHarness::with_nodes(1), Key::node("node-1"));
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let node_key = Key::node("node-1");
         let ingresses = [("plain", json!([])), ("secure", json!([{"secretName": "site"}]))].map(|(name, tls)| {
             let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
             let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend, "tls": tls});

@@ -61,7 +61,8 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
     }
     let pool = cx.settings.network.load_balancer_pool.clone();
     // Each Service is decoded twice, so that those of all namespaces are never in memory together.
-    let (mut taken, mut services) = (BTreeSet::new(), Vec::new());
+    let mut taken = BTreeSet::new();
+    let mut services = Vec::new();
     for (key, current) in state.list("", "services", None).filter(|(_, service)| is_load_balancer(service)) {
         let service: Service = record::decode(current)?;
         taken.insert(address(&service).to_owned());

@@ -95,7 +95,8 @@ mod tests {
 
         let spec = json!({"parentRef": {"resource": "others", "name": "a"}});
         let foreign = world.create(GROUP, ADDRESSES.1, json!({"metadata": {"name": "10.96.0.78"}, "spec": spec}));
-        let (address, mut previous) = (Key::new(GROUP, ADDRESSES.1, "", "10.96.0.77"), None);
+        let address = Key::new(GROUP, ADDRESSES.1, "", "10.96.0.77");
+        let mut previous = None;
         for name in [Some("a"), Some("b"), None] {
             if let Some(service) = previous.take() {
                 world.remove(&service);

@@ -81,7 +81,8 @@ impl SettledSlices {
 
     /// Records that the stored slice with this name and revision has exactly the desired `endpoints`.
     pub fn settle(&mut self, name: &str, revision: Revision, ports: &[ServiceBackendPort], endpoints: &[Endpoint]) {
-        let (name, mut pods) = (Arc::<str>::from(name), Vec::with_capacity(endpoints.len()));
+        let name = Arc::<str>::from(name);
+        let mut pods = Vec::with_capacity(endpoints.len());
         for pod in endpoints.iter().filter_map(|endpoint| endpoint.target_ref.as_ref()) {
             let uid = Arc::<str>::from(text(&pod.uid));
             self.slice_of_pod.insert(uid.clone(), name.clone());

@@ -62,7 +62,8 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
 }
 
 fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
-    let (mut plan, mut zones) = (ReconcilePlan::default(), BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new());
+    let mut plan = ReconcilePlan::default();
+    let mut zones = BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new();
     let has_pods = |(key, _): &&KeyedNode<'_>| state.on_node(&key.name).next().is_some();
     for (key, node) in state.list("", "nodes", None) {
         let (ready, failed) = zones.entry(zone(node)).or_default();

@@ -156,7 +156,8 @@ fn is_fenced_off(node: &Record, pod: &Record) -> bool {
 /// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
 /// `ContainersReady`.
 fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    let (node_header, pod_header) = (NodeHeader::new(node), PodHeader::new(pod));
+    let node_header = NodeHeader::new(node);
+    let pod_header = PodHeader::new(pod);
     let is_unreachable = !node_header.is_ready() && node_header.pods_unreachable_since_ms().is_some();
     let is_down = is_unreachable || is_fenced_off(node, pod);
     if pod_header.is_finished() || pod_header.is_ready() != is_down {

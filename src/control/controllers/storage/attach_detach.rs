@@ -60,8 +60,10 @@ fn is_managed(node: &Record) -> Result<bool, DecodeError> {
 }
 
 fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
-    let (key, records) = (&event.key, [&event.old, &event.new].into_iter().flatten());
-    let (mut found, mut volumes) = (Vec::new(), BTreeSet::new());
+    let key = &event.key;
+    let records = [&event.old, &event.new].into_iter().flatten();
+    let mut found = Vec::new();
+    let mut volumes = BTreeSet::new();
     match key.resource.as_str() {
         "pods" if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished())) => {
             let claims = records.flat_map(|pod| storage::claims_of(&key.namespace, pod));

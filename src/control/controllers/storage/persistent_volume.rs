@@ -314,7 +314,8 @@ fn sync_volume(
     cx: &mut ReconcileContext,
 ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
     let mut volume = record::read::<PersistentVolume>(current)?;
-    let (uid, provisioner) = (storage::bound_uid(&volume), provision::provisioner_of(&volume));
+    let uid = storage::bound_uid(&volume);
+    let provisioner = provision::provisioner_of(&volume);
     let claim = storage::claim_of(current).and_then(|claim| state.get(&claim)).filter(|claim| claim.header.uid == uid);
     let deletes = storage::reclaim_policy(&volume) == "Delete" && storage::is_builtin_provisioner(provisioner);
     if deletes && !uid.is_empty() && claim.is_none() {
@@ -368,7 +369,8 @@ fn unbind(volume: &mut PersistentVolume) {
 
 /// Returns the Event reason and the message for a released volume whose reclaim policy nothing can carry out.
 fn reclaim_failure(volume: &PersistentVolume) -> Option<(&'static str, String)> {
-    let (spec, name) = (volume.spec.as_ref()?, text(&volume.metadata.name));
+    let spec = volume.spec.as_ref()?;
+    let name = text(&volume.metadata.name);
     let has_external_deleter = spec.csi.as_ref().is_some_and(|source| csi::is_external(&source.driver));
     let message = match (storage::reclaim_policy(volume), &spec.host_path) {
         ("Recycle", _) => {
@@ -468,7 +470,8 @@ mod tests {
         world.create(CLASSES.0, CLASSES.1, class);
         volume(&mut world, "a", "2Gi", Some("node-1"));
         volume(&mut world, "b", "3Gi", Some("node-2"));
-        let (data, other) = (claim(&mut world, "data"), claim(&mut world, "other"));
+        let data = claim(&mut world, "data");
+        let other = claim(&mut world, "other");
         assert_eq!(at(&mut world, &data, "status.phase"), "Pending");
         pod_with_claim(&mut world, "p", "data", "node-2");
         let late = pod_with_claim(&mut world, "q", "other", "node-2");

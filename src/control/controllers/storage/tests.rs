@@ -107,7 +107,8 @@ fn a_pod_keeps_its_capacity_but_is_not_bound_until_its_volume_exists() {
 fn a_volume_moves_only_after_its_node_has_unmounted_it_or_is_deleted() {
     for is_node_deleted in [false, true] {
         let mut world = cluster();
-        let ([claim, first], node) = (claim_and_pod(&mut world, "data", on("node-1")), Key::node("node-1"));
+        let [claim, first] = claim_and_pod(&mut world, "data", on("node-1"));
+        let node = Key::node("node-1");
         provision(&mut world, &claim);
         assert_eq!(attached_nodes(&mut world), ["node-1"]);
         let attachment = csi::attachments_of_node(&world.state, "node-1")[0].0.clone();
@@ -132,7 +133,8 @@ fn a_volume_moves_only_after_its_node_has_unmounted_it_or_is_deleted() {
 
 #[test]
 fn attachments_have_the_names_that_kubernetes_gives_them() {
-    let (driver, handle) = ("a.b".to_owned(), "h".to_owned());
+    let driver = "a.b".to_owned();
+    let handle = "h".to_owned();
     let volume = csi::CsiVolume {
         driver,
         handle,

@@ -84,7 +84,8 @@ fn an_autoscaler_scales_a_custom_object_by_its_own_path() {
 
 #[test]
 fn the_dependents_of_a_custom_object_are_collected_after_its_definition_is_gone() {
-    let (mut world, definition) = (cluster(), definition_key("widgets.example.com"));
+    let mut world = cluster();
+    let definition = definition_key("widgets.example.com");
     let widget = world.create(GROUP, "widgets", object("default", "widget"));
     let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
     world.settle();
@@ -98,7 +99,8 @@ fn the_dependents_of_a_custom_object_are_collected_after_its_definition_is_gone(
 #[test]
 fn a_finalizer_of_a_custom_object_keeps_its_definition_until_either_is_released() {
     for releases_definition in [false, true] {
-        let (mut world, definition) = (cluster(), definition_key("widgets.example.com"));
+        let mut world = cluster();
+        let definition = definition_key("widgets.example.com");
         let mut held = object("default", "held");
         held["metadata"]["finalizers"] = json!(["example.com/hold"]);
         let held = world.create(GROUP, "widgets", held);
@@ -126,7 +128,8 @@ fn a_custom_resource_with_a_built_in_name_is_not_reconciled() {
     let mut pod = owned_by(&world, "set-0", ("example.com/v1", "StatefulSet"), &set);
     pod["metadata"]["ownerReferences"][0]["controller"] = true.into();
     pod["spec"] = json!({"containers": [{"name": "c", "image": "i"}]});
-    let (pod, before) = (world.create("", "pods", pod), world.object(&set));
+    let pod = world.create("", "pods", pod);
+    let before = world.object(&set);
     world.settle_and_verify();
     assert!(world.state.get(&pod).is_some() && world.object(&set) == before);
 }
@@ -136,7 +139,9 @@ fn an_owner_of_an_aggregated_api_that_hides_a_definition_keeps_its_dependents() 
     let mut world = cluster();
     let widget = world.create(GROUP, "widgets", object("default", "widget"));
     let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
-    let (group, resource, name) = ("apiregistration.k8s.io", "apiservices", "v1.example.com");
+    let group = "apiregistration.k8s.io";
+    let resource = "apiservices";
+    let name = "v1.example.com";
     let service = json!({"namespace": "default", "name": "widgets", "port": 443});
     let spec = json!({"group": GROUP, "version": "v1", "service": service});
     world.remove(&Key::new(group, resource, "", name));

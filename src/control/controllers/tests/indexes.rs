@@ -44,7 +44,8 @@ fn cost_of_rollouts(size: usize) -> BTreeMap<&'static str, u64> {
 
 #[test]
 fn the_cost_of_a_rollout_is_linear() {
-    let (small, large) = (cost_of_rollouts(6), cost_of_rollouts(24));
+    let small = cost_of_rollouts(6);
+    let large = cost_of_rollouts(24);
     for controller in ["daemonset", "deployment", "disruption", "replicaset"] {
         assert!(large[controller] < 5 * small[controller], "{controller}: {small:?} {large:?}");
     }
@@ -89,7 +90,8 @@ fn updated_indexes_give_the_same_plans_as_new_ones() {
         let mut generator = world.cx();
         generator.seed = surge;
         for step in 0..300 {
-            let (action, random) = (generator.next_random() % 24, generator.next_random() as usize);
+            let action = generator.next_random() % 24;
+            let random = generator.next_random() as usize;
             match action {
                 0..=4 => change_a_pod(&mut world, action as usize, random),
                 5 | 6 => change_a_node(&mut world, random),
@@ -124,7 +126,8 @@ fn a_change_of_one_backend_reads_one_slice_and_its_pods() {
     let item = (ALL.iter().position(|one| one.name == "endpointslice").expect("a controller"), service);
     // Reconciles until nothing is written, and returns the number of writes and the most visits of one reconcile.
     let converge = |world: &mut ControllerTestHarness| {
-        let (mut writes, mut most) = (0, 0);
+        let mut writes = 0;
+        let mut most = 0;
         loop {
             world.visits.clear();
             let written = world.reconcile(&item);

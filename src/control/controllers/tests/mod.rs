@@ -109,7 +109,8 @@ fn apply_step(world: &mut ControllerTestHarness, step: &ConvergenceTestStep) {
 }
 
 fn run_one(world: &mut ControllerTestHarness, queued: usize) {
-    let (waiting, work) = (world.queued(), world.kubelet_work());
+    let waiting = world.queued();
+    let work = world.kubelet_work();
     match queued % (waiting.len() + work.len() + 1) {
         n if n < waiting.len() => {
             world.reconcile(&waiting[n]);
@@ -204,7 +205,8 @@ fn a_change_of_one_pod_costs_the_same_however_many_objects_there_are() {
     };
     let changes: [&dyn Fn(&ControllerTestHarness) -> Value; 2] = [&becomes_unready, &orphan_appears];
     for change in changes {
-        let (few, many) = (cost_of_a_change(5, change), cost_of_a_change(200, change));
+        let few = cost_of_a_change(5, change);
+        let many = cost_of_a_change(200, change);
         assert_eq!(few, many);
         assert!(few["replicaset"] > 0 && few["endpointslice"] > 0, "{few:?}");
     }

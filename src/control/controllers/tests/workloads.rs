@@ -66,10 +66,8 @@ fn a_stateful_set_updates_in_order_up_to_its_partition_and_rolls_back() {
 
 #[test]
 fn claims_are_provisioned_expanded_and_retained_by_policy() {
-    let (both, claim) = (
-        "data-db-0 data-db-1",
-        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}),
-    );
+    let both = "data-db-0 data-db-1";
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     for (policy, scaled, deleted) in [
         (json!({}), both, both),
         (json!({"whenScaled": "Delete"}), "data-db-0", "data-db-0"),
@@ -77,10 +75,8 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
     ] {
         let mut world = ControllerTestHarness::with_nodes(2);
         let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim.clone())], "persistentVolumeClaimRetentionPolicy": policy});
-        let (db, first) = (
-            create_workload(&mut world, "statefulsets", "db", spec),
-            Key::new("", storage::CLAIMS, "default", "data-db-0"),
-        );
+        let db = create_workload(&mut world, "statefulsets", "db", spec);
+        let first = Key::new("", storage::CLAIMS, "default", "data-db-0");
         world.settle_and_verify();
         world.change(&first, "spec.resources.requests.storage", "2Gi".into());
         assert_eq!(world.object(&first)["status"]["capacity"]["storage"], "2Gi");
@@ -253,7 +249,9 @@ proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(64))]
     #[test]
     fn no_pod_is_too_many_or_too_few_whenever_leaders_die(kind in 0..5_usize, steps in proptest::collection::vec(0..usize::MAX, 60)) {
-        let (mut world, mut desired, mut tag) = (ControllerTestHarness::with_nodes(3), 3, 1);
+        let mut world = ControllerTestHarness::with_nodes(3);
+        let mut desired = 3;
+        let mut tag = 1;
         let (resource, spec) = [
             ("daemonsets", json!({})),
             ("daemonsets", json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 2, "maxUnavailable": 0}}})),
@@ -437,8 +435,8 @@ fn only_a_data_change_triggers_restart_on_change() {
         world.change(&map, path, "2".into());
         assert_eq!(names(&world, "", "pods") != before, restarts, "{path}");
     }
-    let (before, same) =
-        (names(&world, "", "pods"), json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "2"}}));
+    let before = names(&world, "", "pods");
+    let same = json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "2"}});
     world.remove(&map);
     world.create("", "configmaps", same);
     world.settle_and_verify();

@@ -52,7 +52,8 @@ fn old_or_limited_software_is_reported() {
         ("28.0.0", "vfs", true, ("warning", "data-root")),
         ("28.0.0", "overlay2", false, ("warning", "systemctl reload docker")),
     ] {
-        let (version, storage_driver) = (version.to_owned(), driver.to_owned());
+        let version = version.to_owned();
+        let storage_driver = driver.to_owned();
         let report = DockerPreflightReport { version, storage_driver, has_live_restore, ..Default::default() };
         expect(expected, |findings| evaluate::docker(&report, findings));
     }

@@ -453,7 +453,8 @@ impl KubeletInflightRequests {
 /// Logs a write that the master rejected permanently, such as the removal of a pod that it considers alive. The next
 /// assignment resolves this.
 fn log_rejected_write(key: &StatusUpdateDedupKey, result: &pb::WriteResult) {
-    let (code, message) = (result.code, &result.message);
+    let code = result.code;
+    let message = &result.message;
     if matches!(key, StatusUpdateDedupKey::Event(_)) {
         tracing::debug!(code, message, ?key, "the master rejected a write");
     } else {

@@ -219,10 +219,8 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 }
 
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
-    let (host, guard) = (
-        Arc::new(crate::node::host::LinuxHost),
-        Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(runtime.clone())),
-    );
+    let host = Arc::new(crate::node::host::LinuxHost);
+    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(runtime.clone()));
     crate::run::run_with_certificates(
         config,
         |uplink| crate::KubeletDependencies {
@@ -255,7 +253,8 @@ fn next(outbox: &KubeletStatusUpdateQueue, in_flight: &mut KubeletInflightReques
 
 #[tokio::test]
 async fn retried_write_is_never_sent_after_a_newer_one() {
-    let (outbox, mut in_flight) = (KubeletStatusUpdateQueue::default(), KubeletInflightRequests::default());
+    let outbox = KubeletStatusUpdateQueue::default();
+    let mut in_flight = KubeletInflightRequests::default();
     let response = |id, code| pb::WriteResult { id, code, message: String::new() };
     outbox.push_node_status("old".into());
     let (id, _) = next(&outbox, &mut in_flight).expect("the old one");
@@ -280,7 +279,8 @@ async fn retried_write_is_never_sent_after_a_newer_one() {
 #[tokio::test]
 async fn node_registers_runs_pods_reports_status_and_fails_over() {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
-    let (mut first, mut second) = (master(&issuers).await, master(&issuers).await);
+    let mut first = master(&issuers).await;
+    let mut second = master(&issuers).await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path(), &issuers, vec![first.address.clone()]);
     let runtime = Arc::new(HollowRuntime::new("c", "n"));
@@ -333,7 +333,8 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
 #[tokio::test]
 async fn usage_is_reported_to_the_next_master() {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
-    let (mut old, mut new) = (master(&issuers).await, master(&issuers).await);
+    let mut old = master(&issuers).await;
+    let mut new = master(&issuers).await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path(), &issuers, vec![old.address.clone()]);
     let stop = CancellationToken::new();
@@ -373,8 +374,10 @@ async fn usage_is_reported_to_the_next_master() {
 #[tokio::test]
 async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_out() {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
-    let (mut master, dir) = (master(&issuers).await, tempfile::tempdir().expect("a directory"));
-    let (config, stop) = (config(dir.path(), &issuers, vec![master.address.clone()]), CancellationToken::new());
+    let mut master = master(&issuers).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = config(dir.path(), &issuers, vec![master.address.clone()]);
+    let stop = CancellationToken::new();
     let node = tokio::spawn(run_on(config, Arc::new(HollowRuntime::new("c", "n")), stop.clone()));
     let (down, _) = master.welcome().await;
     let started = tokio::time::Instant::now();

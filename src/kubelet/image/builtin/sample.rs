@@ -179,17 +179,25 @@ fn run(environment: *const *const u8) -> ! {
     if signals < 0 || listener < 0 {
         fail("socket");
     }
-    let (signals, listener) = (signals as usize, listener as usize);
+    let signals = signals as usize;
+    let listener = listener as usize;
     let one = 1_i32;
     call(nr::SETSOCKOPT, listener, 1, 2, &raw const one as usize, 4);
     let mut address = [0_u8; 16];
     address[0] = 2;
     address[2..4].copy_from_slice(&port.to_be_bytes());
-    if call(nr::BIND, listener, address.as_ptr() as usize, 16, 0, 0) < 0 || call(nr::LISTEN, listener, 128, 0, 0, 0) < 0 {
+    if call(nr::BIND, listener, address.as_ptr() as usize, 16, 0, 0) < 0 || call(nr::LISTEN, listener, 128, 0, 0, 0) < 0
+    {
         fail("listening");
     }
     let mut hello = FixedSizeTextBuffer::new();
-    hello.add(b"sample version ").add(VERSION.as_bytes()).add(b" listening on port ").number(usize::from(port)).add(b"\n").send(1);
+    hello
+        .add(b"sample version ")
+        .add(VERSION.as_bytes())
+        .add(b" listening on port ")
+        .number(usize::from(port))
+        .add(b"\n")
+        .send(1);
     let patience = number(environment, b"EXIT_AFTER=").map_or(-1, |seconds| seconds as i64 * 1000);
     loop {
         match wait([signals, listener], patience) {

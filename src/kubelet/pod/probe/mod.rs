@@ -161,7 +161,8 @@ pub fn start(
     let timeout = Duration::from_secs(u64::from(positive(probe.timeout_seconds, 1)));
     let delay =
         Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0))).saturating_sub(target.since_start);
-    let (container, container_id) = (target.spec.name.clone(), target.id.to_owned());
+    let container = target.spec.name.clone();
+    let container_id = target.id.to_owned();
     let execs = matches!(check, ProbeAction::Exec(_)).then(|| target.execs.clone());
     let results = target.results.clone();
     let task = base::task::spawn(
@@ -195,7 +196,8 @@ pub fn start(
                 if verdict.is_none() && event.is_none() {
                     continue;
                 }
-                let (container, container_id) = (container.clone(), container_id.clone());
+                let container = container.clone();
+                let container_id = container_id.clone();
                 let report = ProbeUpdate { container_id, container, kind, new_state: verdict, event };
                 // A startup probe stops after its first decision, a liveness probe after it has failed.
                 let last = match kind {

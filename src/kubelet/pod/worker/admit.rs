@@ -140,9 +140,11 @@ impl PodWorker {
     }
 
     pub(super) async fn resize(&mut self, pod: &core::Pod, container: &RuntimeContainer) {
-        let (id, name) = (&container.id, container.label(label::CONTAINER));
+        let id = &container.id;
+        let name = container.label(label::CONTAINER);
         let Some(desired) = podspec::find_container(pod, name) else { return };
-        let (runtime, resources) = (&self.context.runtime, podspec::resources(&desired));
+        let runtime = &self.context.runtime;
+        let resources = podspec::resources(&desired);
         let used = runtime
             .list_container_stats(std::slice::from_ref(id))
             .await

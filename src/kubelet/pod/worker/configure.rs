@@ -64,8 +64,10 @@ impl PodWorker {
         downward_api: &env::DownwardApiValues,
     ) -> Result<env::ExpandedEnvAndCommand, ContainerStartFailure> {
         let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
-        let (context, pod, mut desired, downward_api) =
-            (self.context.clone(), pod.clone(), desired.clone(), downward_api.clone());
+        let context = self.context.clone();
+        let pod = pod.clone();
+        let mut desired = desired.clone();
+        let downward_api = downward_api.clone();
         if context.store.withheld_reason(&pod).is_some() {
             crate::pod::withheld::require_env_sources(&mut desired);
         }
@@ -97,8 +99,10 @@ impl PodWorker {
         let downward_api = self.downward_api_values(pod);
         let environment = Arc::new(self.environment(pod, desired, &downward_api).await?);
         self.secrets.insert(desired.name.clone(), environment.secrets.clone());
-        let (context, pod_in, mut wanted_in, environment_in) =
-            (self.context.clone(), pod.clone(), desired.clone(), environment.clone());
+        let context = self.context.clone();
+        let pod_in = pod.clone();
+        let mut wanted_in = desired.clone();
+        let environment_in = environment.clone();
         for mount in wanted_in.volume_mounts.iter_mut().flatten().filter(|mount| read_only.contains(&mount.name)) {
             mount.read_only = Some(true);
         }

@@ -86,7 +86,8 @@ impl PodWorker {
         if !self.guarded {
             return None;
         }
-        let (leases, uid) = (self.context.leases.clone(), self.uid.clone());
+        let leases = self.context.leases.clone();
+        let uid = self.uid.clone();
         Some(Box::new(move |id| {
             Box::pin(async move {
                 leases.register_container(&uid, &id).await.map_err(|error| Error::Rejected(error.to_string()))

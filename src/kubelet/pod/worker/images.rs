@@ -50,7 +50,9 @@ impl PodWorker {
         let cancel = CancellationToken::new();
         let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
         self.image_requests.insert(container.to_owned(), request);
-        let (context, results, container) = (self.context.clone(), self.pull_results.0.clone(), container.to_owned());
+        let context = self.context.clone();
+        let results = self.pull_results.0.clone();
+        let container = container.to_owned();
         base::task::spawn(
             "image-pull",
             Suspect::current().attach(async move {

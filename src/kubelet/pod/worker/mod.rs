@@ -420,7 +420,8 @@ impl PodWorker {
 
     fn record_failure(&mut self, subject: &str, reason: &'static str, message: String) {
         let tries = self.state.failures.get(subject).map_or(0, |failure| failure.attempts) + 1;
-        let (at, message) = (Timestamp::now(), truncated(&message).to_owned());
+        let at = Timestamp::now();
+        let message = truncated(&message).to_owned();
         self.state.failures.insert(subject.to_owned(), PodSyncFailure { reason, message, at, attempts: tries });
     }
 

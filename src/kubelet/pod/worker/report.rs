@@ -209,7 +209,8 @@ impl PodWorker {
     async fn read_termination_message(&self, pod: &core::Pod, exited: &RuntimeContainer) -> String {
         let name = exited.label(label::CONTAINER);
         let pod_dir = volumes::dir_for_pod(&self.context.volumes.data_dir, pod);
-        let (container, attempt) = (name.to_owned(), exited.attempt());
+        let container = name.to_owned();
+        let attempt = exited.attempt();
         // An unreadable message is treated as empty.
         let text = crate::util::blocking::call(move || volumes::termination_message(&pod_dir, &container, attempt))
             .await
@@ -235,7 +236,8 @@ impl PodWorker {
         let (_, wait, _) = plan::back_off(exited);
         let name = exited.label(label::CONTAINER);
         if wait > 0 && podspec::find_container(pod, name).is_some_and(|desired| plan::restarts(pod, exited, &desired)) {
-            let (pod_name, namespace) = (podspec::name(pod), podspec::namespace(pod));
+            let pod_name = podspec::name(pod);
+            let namespace = podspec::namespace(pod);
             let text =
                 format!("Back-off restarting failed container {name} in pod {pod_name}_{namespace}({})", self.uid);
             self.context.recorder.record_pod_event(pod, Some(name), "Warning", "BackOff", &text);

@@ -82,7 +82,8 @@ impl PodWorker {
         if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > now) {
             return Some(until(retry_at, now));
         }
-        let (context, pod) = (self.context.clone(), pod.clone());
+        let context = self.context.clone();
+        let pod = pod.clone();
         self.renewal.request = Some(AbortOnDropHandle::new(base::task::spawn("token-renewal", async move {
             Ok(context.tokens.fetch(&pod, &due, Duration::ZERO).await?)
         })));

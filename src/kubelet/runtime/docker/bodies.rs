@@ -100,7 +100,8 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
         let names = names.iter().map(|name| name.to_uppercase().trim_start_matches("CAP_").to_owned());
         names.filter(|name| name == "ALL" || CAPABILITIES.split_whitespace().any(|known| known == name)).collect()
     };
-    let (mut add, mut drop) = (known(add), known(drop));
+    let mut add = known(add);
+    let mut drop = known(drop);
     add.retain(|name| !drop.contains(name));
     if !add.iter().chain(&drop).any(|name| name == "NET_RAW" || name == "ALL") {
         drop.push("NET_RAW".to_owned());

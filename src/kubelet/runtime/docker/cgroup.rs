@@ -196,7 +196,8 @@ fn metrics_below(root: &Path, id: &str) -> Option<ContainerMetrics> {
         read(&root.join(if is_v2 { "" } else { controller }).join(&name), file).unwrap_or_default()
     };
     let file = |file: &str| read_from(file.split('.').next().unwrap_or_default(), file);
-    let (mut files, mut statistics) = (BTreeMap::new(), BTreeMap::new());
+    let mut files = BTreeMap::new();
+    let mut statistics = BTreeMap::new();
     for StatisticSource(statistic, source, key, factor) in if is_v2 { V2_STATISTICS } else { V1_STATISTICS } {
         let text = files.entry(*source).or_insert_with(|| file(source));
         let value = match *key {
@@ -236,8 +237,10 @@ fn disks_v2(text: &str) -> BTreeMap<String, BlockDeviceCounters> {
     let disk = |line: &str| {
         let (device, fields) = line.split_once(' ')?;
         let field = |name: &str| fields.split(' ').find_map(|field| number(field.strip_prefix(name)?));
-        let (reads, writes) = (field("rios=")?, field("wios=")?);
-        let (read_bytes, written_bytes) = (field("rbytes=")?, field("wbytes=")?);
+        let reads = field("rios=")?;
+        let writes = field("wios=")?;
+        let read_bytes = field("rbytes=")?;
+        let written_bytes = field("wbytes=")?;
         Some((device.to_owned(), BlockDeviceCounters { reads, writes, read_bytes, written_bytes }))
     };
     text.lines().filter_map(disk).collect()
@@ -248,8 +251,10 @@ fn disks_v1(operations: &str, bytes: &str) -> BTreeMap<String, BlockDeviceCounte
     let disk = |line: &str| {
         let (device, reads) = line.split_once(" Read ")?;
         let of = |text: &str, operation: &str| entry(text, &format!("{device} {operation}"));
-        let (reads, writes) = (number(reads)?, of(operations, "Write")?);
-        let (read_bytes, written_bytes) = (of(bytes, "Read")?, of(bytes, "Write")?);
+        let reads = number(reads)?;
+        let writes = of(operations, "Write")?;
+        let read_bytes = of(bytes, "Read")?;
+        let written_bytes = of(bytes, "Write")?;
         Some((device.to_owned(), BlockDeviceCounters { reads, writes, read_bytes, written_bytes }))
     };
     operations.lines().filter_map(disk).collect()

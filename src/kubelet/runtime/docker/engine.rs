@@ -102,7 +102,9 @@ mod tests {
 
     #[test]
     fn the_open_files_limit_is_fixed_unless_the_runtime_cannot_set_it() {
-        let (all, without, host) = ("000001ffffffffff", "000001fffeffffff", "  0  0 4294967295\n");
+        let all = "000001ffffffffff";
+        let without = "000001fffeffffff";
+        let host = "  0  0 4294967295\n";
         for (capabilities, hard, uid_map, expected) in [
             (all, 524_288, host, OPEN_FILES),
             (all, 1_073_741_816, host, OPEN_FILES),
@@ -110,8 +112,8 @@ mod tests {
             (without, 20_000, host, 20_000),
             (all, 524_288, "0 100000 65536\n", 524_288),
         ] {
-            let (status, limits) =
-                (format!("CapEff:\t{capabilities}\n"), format!("Max open files  1024  {hard}  files\n"));
+            let status = format!("CapEff:\t{capabilities}\n");
+            let limits = format!("Max open files  1024  {hard}  files\n");
             assert_eq!(
                 allowed_open_files(&status, &limits, Some(uid_map), 1 << 30),
                 Some(expected),

@@ -626,7 +626,8 @@ impl RuntimeService for DockerRuntime {
 
     async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()> {
         let client = self.client().await?;
-        let (w, h) = (i32::from(width), i32::from(height));
+        let w = i32::from(width);
+        let h = i32::from(height);
         match terminal {
             TerminalResizeTarget::Container(id) => {
                 client.resize_container_tty(id, query::ResizeContainerTTYOptions { w, h }).await

@@ -130,7 +130,8 @@ impl DockerRuntime {
         let mut steps = Box::pin(client.create_image(Some(options), None, credentials));
         let mut layers: BTreeMap<String, LayerDownloadProgress> = BTreeMap::new();
         let mut download: Option<ImageDownloadHandle<'_>> = None;
-        let (began, mut last_step) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut last_step = Instant::now();
         loop {
             if let Ok(step) = tokio::time::timeout(CHECK_INTERVAL, steps.next()).await {
                 let Some(step) = step else { return Ok(()) };
@@ -216,7 +217,8 @@ mod tests {
         let mut slow = downloads.begin();
         advance(STALL_TIMEOUT).await;
         assert!(!slow.must_yield(), "nobody waits");
-        let (mut second, third) = (downloads.begin(), downloads.begin());
+        let mut second = downloads.begin();
+        let third = downloads.begin();
         advance(STALL_TIMEOUT).await;
         second.record(MIN_PROGRESS_BYTES);
         assert!(!slow.must_yield(), "another download has a slot");

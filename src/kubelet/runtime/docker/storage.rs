@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_volume_that_was_requested_by_name_is_not_the_containers() {
-        let (anonymous, named) = ("a".repeat(64), "b".repeat(64));
+        let anonymous = "a".repeat(64);
+        let named = "b".repeat(64);
         let volume = |name: &str, source: &str| json!({"Name": name, "Driver": "local", "Source": source});
         let inspect = json!({
             "Id": "app",
@@ -139,7 +140,8 @@ mod tests {
     #[test]
     fn a_mount_at_etc_hostname_does_not_hide_the_log() {
         let root = tempfile::tempdir().expect("a directory");
-        let (layer, directory) = (root.path().join("overlay2/layer/diff"), root.path().join("containers/app"));
+        let layer = root.path().join("overlay2/layer/diff");
+        let directory = root.path().join("containers/app");
         for path in [&layer, &directory] {
             std::fs::create_dir_all(path).expect("created");
         }

@@ -88,7 +88,8 @@ pub async fn serve(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (sources, (request, _)) = (sources.clone(), request.into_parts());
+        let sources = sources.clone();
+        let (request, _) = request.into_parts();
         async move { Ok::<_, Infallible>(respond(&sources, &request.method, request.uri.path()).await) }
     });
     let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(connection), service).await;
@@ -170,7 +171,8 @@ fn kubelet_metrics(sources: &KubeletStatsSources, storage: &PodStorageSnapshot) 
     page.metric("kubernetes_build_info", GAUGE, "The kubelet's version. The value is always 1.", [(build, 1.0)]);
     let expiry = sources.certificate.borrow().not_after;
     if expiry > 0 {
-        let (help, left) = ("Time until the node's certificate expires.", expiry - rpc::pki::unix_now());
+        let help = "Time until the node's certificate expires.";
+        let left = expiry - rpc::pki::unix_now();
         page.metric("kubelet_certificate_manager_client_ttl_seconds", GAUGE, help, unlabelled(left as f64));
     }
     volumes::render(&mut page, &storage.volumes);

@@ -7,7 +7,9 @@ use crate::stats::exposition::{COUNTER, GAUGE, PrometheusTextBuilder, labels, un
 /// Renders the response for `/metrics/resource`. Samples carry the time of the measurement, from which metrics-server
 /// computes rates.
 pub fn render(stats: &NodeStatsSnapshot) -> String {
-    let (mut containers, mut pods, mut starts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut containers = Vec::new();
+    let mut pods = Vec::new();
+    let mut starts = Vec::new();
     for pod in stats.pods.values() {
         pods.push((labels(&[("namespace", &pod.namespace), ("pod", &pod.name)]), pod.total.usage));
         for one in pod.app_containers() {

@@ -142,7 +142,8 @@ pub(super) async fn containers(sources: &Arc<KubeletStatsSources>) -> Result<Arc
         earlier => earlier.map(|(_, snapshot)| snapshot),
     };
     let measured = sources.runtime.profile().with_timeout(measure_containers(sources)).await?;
-    let (at, sources) = (Timestamp::now(), sources.clone());
+    let at = Timestamp::now();
+    let sources = sources.clone();
     let assemble = move || {
         let is_of_pods =
             |name: &str| name.starts_with("veth") || Path::new("/sys/class/net").join(name).join("bridge").exists();
@@ -212,7 +213,8 @@ pub(super) async fn storage(sources: &Arc<KubeletStatsSources>) -> Result<Arc<Po
     if let Some((_, snapshot)) = latest.clone().filter(|(at, _)| at.elapsed() < MAX_SNAPSHOT_AGE) {
         return Ok(snapshot);
     }
-    let (store, logs_dir) = (sources.store.clone(), sources.pod_logs_dir.clone());
+    let store = sources.store.clone();
+    let logs_dir = sources.pod_logs_dir.clone();
     let list = move || PodStorageSnapshot {
         volumes: volumes::list(&store),
         logs: logs_dir.map(|dir| measure_logs(&store, &dir)).unwrap_or_default(),

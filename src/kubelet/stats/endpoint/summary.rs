@@ -102,7 +102,9 @@ fn pod_stats(stats: &NodeStatsSnapshot, storage: &PodStorageSnapshot, uid: &str,
 
 /// Renders the response for `/stats/summary`. Values that this node cannot provide are omitted.
 pub fn render(stats: &NodeStatsSnapshot, storage: &PodStorageSnapshot) -> Value {
-    let (time, host, working_set) = (&format_time(stats.at), &stats.host, stats.working_set_bytes());
+    let time = &format_time(stats.at);
+    let host = &stats.host;
+    let working_set = stats.working_set_bytes();
     let rate = stats.rates.as_ref().and_then(|rates| rates.node).map(|node| node.cpu_nanos);
     let mut summary = json!({
         "node": {

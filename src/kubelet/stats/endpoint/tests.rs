@@ -50,7 +50,8 @@ fn measured(name: &str, cpu_ms: u64, memory_bytes: u64) -> MeasuredContainer {
 }
 
 fn stats() -> NodeStatsSnapshot {
-    let (mut sandbox, mut web) = (measured(label::SANDBOX, 500, 1), measured("web", 1500, 10));
+    let mut sandbox = measured(label::SANDBOX, 500, 1);
+    let mut web = measured("web", 1500, 10);
     let mut eth0 = NetworkInterfaceCounters { name: "eth0".into(), ..NetworkInterfaceCounters::default() };
     eth0.received.bytes = 77;
     sandbox.metrics.interfaces.push(eth0);
@@ -72,7 +73,8 @@ fn stats() -> NodeStatsSnapshot {
 #[test]
 fn metrics_have_the_names_and_labels_of_kubernetes() {
     let page = cadvisor::render(&stats()) + &resource::render(&stats());
-    let (pod, web) = (r#"namespace="shop",pod="web-1""#, r#"id="/g/web",image="i:1",name="x_web""#);
+    let pod = r#"namespace="shop",pod="web-1""#;
+    let web = r#"id="/g/web",image="i:1",name="x_web""#;
     let sandbox = r#"container="",id="/g/-sandbox-",image="i:1",interface="eth0",name="x_-sandbox-""#;
     for line in [
         format!(r#"container_cpu_usage_seconds_total{{container="web",cpu="total",{web},{pod}}} 1.5"#),

@@ -176,7 +176,8 @@ struct CachedReviewResource {
 
 impl CachedReviewResource {
     fn new(path: &'static str, verdict: &'static str) -> Self {
-        let (positive, negative) = (ReviewResultCache::default(), ReviewResultCache::default());
+        let positive = ReviewResultCache::default();
+        let negative = ReviewResultCache::default();
         Self {
             path,
             verdict,
@@ -246,9 +247,11 @@ impl KubeletRequestAuthorizer {
             }
             _ => self.token_user(&request.headers).await.ok_or(AccessError::Unauthorized)?,
         };
-        let (verb, subresources) = (verb(&request.method), subresources(request.uri.path()));
+        let verb = verb(&request.method);
+        let subresources = subresources(request.uri.path());
         let attributes = || {
-            let (name, subresources) = (user["username"].as_str().unwrap_or_default(), subresources.join(" "));
+            let name = user["username"].as_str().unwrap_or_default();
+            let subresources = subresources.join(" ");
             format!("user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresources}]")
         };
         for subresource in subresources {
@@ -325,7 +328,8 @@ pub(super) mod tests {
             if self.is_down.load(Ordering::Relaxed) {
                 return Err(ReviewError::Timeout);
             }
-            let (spec, groups) = (&review["spec"], json!(["system:authenticated"]));
+            let spec = &review["spec"];
+            let groups = json!(["system:authenticated"]);
             if path == TOKEN_REVIEWS {
                 let name = spec["token"].as_str().and_then(|token| token.strip_prefix("valid-"));
                 return Ok(json!({"authenticated": name.is_some(), "user": {"username": name, "groups": groups}}));

@@ -103,7 +103,8 @@ impl KubeletApiListener {
     /// Serves connections until the future is dropped, which closes them. The CAs are read again whenever the
     /// node's certificate report changes.
     pub async fn serve(mut self, sources: Arc<KubeletStatsSources>) {
-        let (mut connections, mut trust) = (OpenConnections::default(), sources.certificate.clone());
+        let mut connections = OpenConnections::default();
+        let mut trust = sources.certificate.clone();
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
@@ -117,7 +118,8 @@ impl KubeletApiListener {
             match accepted {
                 Ok((stream, from)) if connections.make_room(from.ip()) => {
                     let is_authorized = Arc::<AtomicBool>::default();
-                    let (authorizer, sources) = (self.authorizer.clone(), sources.clone());
+                    let authorizer = self.authorizer.clone();
+                    let sources = sources.clone();
                     let served = serve_connection(stream, self.tls.clone(), authorizer, sources, is_authorized.clone());
                     let task = AbortOnDropHandle::new(base::task::spawn("kubelet-connection", served));
                     connections.0.push(OpenConnection { from: from.ip(), is_authorized, task });
@@ -195,7 +197,9 @@ async fn serve_connection(
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         // The certificate is identified for each request, because it may expire while the connection is open.
         let certificate = clients.identify(chain.as_deref(), pki::unix_now());
-        let (authorizer, sources, is_authorized) = (authorizer.clone(), sources.clone(), is_authorized.clone());
+        let authorizer = authorizer.clone();
+        let sources = sources.clone();
+        let is_authorized = is_authorized.clone();
         let (request, _) = request.into_parts();
         async move {
             let response = match authorizer.check(certificate, &request).await {

@@ -18,7 +18,8 @@ fn user(issuer: &CertificateAuthorities, name: &str) -> CertifiedKeyPem {
 
 #[tokio::test(start_paused = true)]
 async fn certificates_and_tokens_are_accepted_over_tls() {
-    let (own, foreign) = (authorities(), authorities());
+    let own = authorities();
+    let foreign = authorities();
     let serving = pki::authority::self_signed_server("n", CERTIFICATE_TTL, pki::unix_now()).expect("signed");
     let certificate = ReloadableCertificate::new(&serving, "serving").expect("a certificate");
     let tls = KubeletPortTls::new(&certificate, &own.bundles()).expect("a configuration");

@@ -44,7 +44,8 @@ async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
         metrics: Some(|| "recorded 1\n".to_owned()),
     });
     let host_ip = watch::channel("192.0.2.1".to_owned()).1;
-    let (runtime, proxy) = (hollow.clone(), Default::default());
+    let runtime = hollow.clone();
+    let proxy = Default::default();
     let server = KubeletStreamingServer { runtime, store, host_ip, proxy, streams, stats, agent: None };
     (hollow, Arc::new(server))
 }

@@ -64,7 +64,8 @@ fn storage_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
 
 /// Returns the size in bytes to which the node must expand a claim's volume, if it must.
 fn pending_size(volume: &core::PersistentVolumeSpec, claim: &core::PersistentVolumeClaim) -> Option<i64> {
-    let (status, size) = (claim.status.as_ref()?, storage_bytes(volume.capacity.as_ref())?);
+    let status = claim.status.as_ref()?;
+    let size = storage_bytes(volume.capacity.as_ref())?;
     match status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage")).map(String::as_str) {
         // The resizer has yet to say whether the node has anything to do.
         Some("ControllerResizeInProgress") => None,
@@ -78,7 +79,8 @@ impl CsiPlugin {
     /// returns.
     pub(super) async fn maintain(&self) {
         let mut changes = self.config.store.objects_changed.subscribe();
-        let (mut running, mut checks) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut running = BTreeSet::new();
+        let mut checks = FuturesUnordered::new();
         loop {
             // The first call reads the records, which reports the volumes in use.
             let records = self.records.select(|_| true).await.unwrap_or_else(|error| {
@@ -90,7 +92,8 @@ impl CsiPlugin {
             for record in records.into_iter().filter(|record| running.insert(record.key())) {
                 checks.push(async move {
                     if let Err(error) = self.check(&record).await {
-                        let (pod, volume) = (&record.pod_name, &record.volume_name);
+                        let pod = &record.pod_name;
+                        let volume = &record.volume_name;
                         tracing::debug!(pod, volume, %error, "failed to check a CSI volume");
                     }
                     record.key()
@@ -163,8 +166,11 @@ impl CsiPlugin {
             return;
         }
         let report = |phase: Phase, message: String| {
-            let (namespace, name, uid) = (record.namespace.clone(), name.clone(), claim.metadata.uid.clone());
-            let (uid, phase) = (uid.unwrap_or_default(), phase.into());
+            let namespace = record.namespace.clone();
+            let name = name.clone();
+            let uid = claim.metadata.uid.clone();
+            let uid = uid.unwrap_or_default();
+            let phase = phase.into();
             let expansion = pb::ClaimExpansion { namespace, name, uid, phase, size_bytes, message };
             self.config.outbox.push_claim_expansion(expansion);
         };

@@ -220,7 +220,8 @@ impl CsiPlugin {
         requests: &CsiRequestBuilder<'_>,
         (pod_uid, spec_name): records::CsiRecordKey,
     ) -> Result<CsiVolumeRecord, VolumeError> {
-        let (volume, driver) = (requests.volume, requests.driver.info.name.clone());
+        let volume = requests.volume;
+        let driver = requests.driver.info.name.clone();
         let root = self.config.root_dir.as_deref().ok_or_else(|| CsiError::NotRegistered(driver.clone()))?;
         let handle = volume.spec.csi.as_ref().map(|source| source.volume_handle.clone()).unwrap_or_default();
         let mut record = CsiVolumeRecord {
@@ -257,8 +258,8 @@ impl CsiPlugin {
         requests: &CsiRequestBuilder<'_>,
         record: &CsiVolumeRecord,
     ) -> Result<HashMap<String, String>, CsiError> {
-        let (mut changes, deadline) =
-            (self.config.store.objects_changed.subscribe(), Instant::now() + ATTACHMENT_TIMEOUT);
+        let mut changes = self.config.store.objects_changed.subscribe();
+        let deadline = Instant::now() + ATTACHMENT_TIMEOUT;
         loop {
             if let Some(context) = requests.publish_context() {
                 return Ok(context);
@@ -276,7 +277,9 @@ impl CsiPlugin {
         path: &Path,
         creates_path: bool,
     ) -> Result<(), VolumeError> {
-        let (root, path, description) = (self.config.root_dir.clone(), path.to_owned(), requests.description());
+        let root = self.config.root_dir.clone();
+        let path = path.to_owned();
+        let description = requests.description();
         blocking::call(move || {
             root.as_deref().map_or(Ok(()), root_dir::prepare)?;
             root_dir::create_mount_dir(&path, &description, creates_path)
@@ -295,7 +298,8 @@ impl CsiPlugin {
         let staged = self.records.select(|other| other.has_same_volume(record) && other.staging == Mounted).await?;
         // Whatever removed a published mount may have removed the staged one too.
         if staged.is_empty() || record.publication == Mounted {
-            let (request, before) = (requests.stage(record, context)?, record.staging);
+            let request = requests.stage(record, context)?;
+            let before = record.staging;
             record.staging = Uncertain;
             self.records.save(record).await?;
             self.create_mount_dir(requests, &path, true).await?;
@@ -317,7 +321,8 @@ impl CsiPlugin {
         context: HashMap<String, String>,
     ) -> Result<(), VolumeError> {
         let request = requests.publish(record, context, &self.config.tokens).await?;
-        let (path, before) = (record.target_path.clone(), record.publication);
+        let path = record.target_path.clone();
+        let before = record.publication;
         record.publication = Uncertain;
         self.records.save(record).await?;
         self.create_mount_dir(requests, &path, false).await?;
@@ -328,7 +333,8 @@ impl CsiPlugin {
         }
         (record.publication, record.is_mount_point) = (Mounted, has_mounts(&path).await?);
         if requests.applies_fs_group() {
-            let (pod, failed) = (requests.volume.pod.clone(), io_context("applying the fsGroup to", &path));
+            let pod = requests.volume.pod.clone();
+            let failed = io_context("applying the fsGroup to", &path);
             blocking::call(move || apply_fs_group(&pod, &path)).await?.map_err(failed)?;
         }
         self.records.save(record).await
@@ -348,7 +354,9 @@ impl CsiPlugin {
             Err(error) => {
                 schedule.unmount.record_failure();
                 let CsiVolumeRecord { pod_uid, namespace, pod_name, volume_name, .. } = record;
-                let (uid, namespace, name) = (Some(pod_uid), Some(namespace), Some(pod_name));
+                let uid = Some(pod_uid);
+                let namespace = Some(namespace);
+                let name = Some(pod_name);
                 let metadata = ObjectMeta { uid, namespace, name, ..Default::default() };
                 let pod = core::Pod { metadata, ..Default::default() };
                 let message = format!("UnmountVolume.TearDown failed for volume {volume_name:?} : {error}");
@@ -364,7 +372,8 @@ impl CsiPlugin {
             let driver = self.registry.driver(&record.driver).await?;
             record.publication = Uncertain;
             self.records.save(&record).await?;
-            let (volume_id, target_path) = (record.handle.clone(), path_text(Some(&record.target_path)));
+            let volume_id = record.handle.clone();
+            let target_path = path_text(Some(&record.target_path));
             let result = driver.unpublish(NodeUnpublishVolumeRequest { volume_id, target_path }).await;
             check_unmounted(result, &record.target_path).await?;
             record.publication = Unmounted;
@@ -375,11 +384,13 @@ impl CsiPlugin {
             let driver = self.registry.driver(&record.driver).await?;
             record.staging = Uncertain;
             self.records.save(&record).await?;
-            let (volume_id, staging_target_path) = (record.handle.clone(), path_text(Some(&path)));
+            let volume_id = record.handle.clone();
+            let staging_target_path = path_text(Some(&path));
             let result = driver.unstage(NodeUnstageVolumeRequest { volume_id, staging_target_path }).await;
             check_unmounted(result, &path).await?;
         }
-        let (unmounted, is_last) = (record.clone(), others.is_empty());
+        let unmounted = record.clone();
+        let is_last = others.is_empty();
         blocking::call(move || root_dir::remove_directories(&unmounted, is_last)).await??;
         self.records.remove(&record).await
     }

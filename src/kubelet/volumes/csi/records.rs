@@ -189,7 +189,8 @@ impl CsiVolumeRecordStore {
     /// Fails if it cannot be written. The previous version stays in force.
     pub async fn save(&self, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
         let record = CsiVolumeRecord { boot_id: self.boot_id.clone(), ..record.clone() };
-        let (directory, path) = (self.directory.clone(), self.path(&record));
+        let directory = self.directory.clone();
+        let path = self.path(&record);
         let failed = io_context("writing", &path);
         let json = serde_json::to_vec(&record).map_err(io::Error::other)?;
         let written = blocking::call(move || {
@@ -209,7 +210,8 @@ impl CsiVolumeRecordStore {
     /// # Errors
     /// Fails if the file cannot be removed.
     pub async fn remove(&self, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
-        let (directory, path) = (self.directory.clone(), self.path(record));
+        let directory = self.directory.clone();
+        let path = self.path(record);
         let failed = io_context("removing", &path);
         let removed = blocking::call(move || crate::util::tree::remove(&path).and(base::fs::sync(&directory)));
         removed.await?.map_err(failed)?;

@@ -84,7 +84,8 @@ impl CsiDriverRegistry {
         let mut scans = tokio::time::interval(SCAN_INTERVAL);
         scans.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // A node that never had the directory reports nothing.
-        let (mut has_directory, mut is_failing) = (false, false);
+        let mut has_directory = false;
+        let mut is_failing = false;
         loop {
             tokio::select! {
                 _ = scans.tick() => {
@@ -154,7 +155,9 @@ impl PluginSocketState {
 
 /// Returns the newest sockets in a directory and its subdirectories, except hidden ones. Blocks.
 fn scan(directory: &Path) -> io::Result<Vec<PluginSocketId>> {
-    let (mut pending, mut found, mut budget) = (vec![fs::read_dir(directory)?], Vec::new(), MAX_SCANNED_ENTRIES);
+    let mut pending = vec![fs::read_dir(directory)?];
+    let mut found = Vec::new();
+    let mut budget = MAX_SCANNED_ENTRIES;
     while let Some(entries) = pending.pop() {
         for entry in entries.take(budget) {
             budget -= 1;

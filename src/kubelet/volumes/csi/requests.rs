@@ -182,7 +182,8 @@ impl<'a> CsiRequestBuilder<'a> {
 
     fn secrets(&self, reference: Option<&core::SecretReference>) -> Result<HashMap<String, String>, CsiError> {
         let Some(core::SecretReference { namespace, name }) = reference else { return Ok(HashMap::new()) };
-        let (namespace, name) = (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
+        let namespace = namespace.as_deref().unwrap_or_default();
+        let name = name.as_deref().unwrap_or_default();
         let failed = |reason| CsiError::Secret { namespace: namespace.to_owned(), name: name.to_owned(), reason };
         let resource = if self.is_inline() { "secrets" } else { VOLUME_SECRETS };
         let secret: core::Secret = self.store.object(resource, namespace, name).ok_or_else(|| failed("not found"))?;

@@ -168,7 +168,8 @@ impl MountedCloudDisks {
 
     /// Polls the mounted cloud disks while there are any, and grows each file system when its disk was expanded.
     pub async fn monitor(self) {
-        let (mut disks, mut sizes) = (self.0.subscribe(), BTreeMap::new());
+        let mut disks = self.0.subscribe();
+        let mut sizes = BTreeMap::new();
         while disks.wait_for(|all| !all.is_empty()).await.is_ok() {
             let all = disks.borrow().clone();
             sizes = blocking::call(move || all.into_iter().filter_map(|disk| grow(disk, &sizes)).collect())

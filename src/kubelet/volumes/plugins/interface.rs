@@ -115,7 +115,9 @@ impl BoundVolume {
             spec.nfs.as_ref().and_then(|source| source.read_only),
         ]
         .contains(&Some(true));
-        let (pod, name, node_name) = (pod.clone(), volume.name.clone(), store.node_name.clone());
+        let pod = pod.clone();
+        let name = volume.name.clone();
+        let node_name = store.node_name.clone();
         Ok(Some(Self { pod, name, claim, node_name, metadata, spec, read_only }))
     }
 
@@ -154,7 +156,8 @@ impl BoundVolume {
 
 /// Returns the name of the claim of a generic ephemeral volume, after checking that the pod controls that claim.
 fn ephemeral_claim(store: &KubeletStateStore, pod: &core::Pod, volume: &str) -> Result<String, VolumeError> {
-    let (namespace, pod_name) = (podspec::namespace(pod), podspec::name(pod));
+    let namespace = podspec::namespace(pod);
+    let pod_name = podspec::name(pod);
     let name = format!("{pod_name}-{volume}");
     let claim: core::PersistentVolumeClaim =
         store.object("persistentvolumeclaims", namespace, &name).ok_or_else(|| VolumeError::Unbound(name.clone()))?;

@@ -22,7 +22,8 @@ pub fn all(
     disks: MountedCloudDisks,
     csi: impl VolumePlugin + 'static,
 ) -> Vec<Box<dyn VolumePlugin>> {
-    let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
+    let volumes = &services.volumes;
+    let driver = services.runtime.profile().volume_driver;
     vec![
         Box::new(host_path::HostPathPlugin),
         Box::new(local::LocalProvisionerPlugin { root: provisioned(data_dir) }),

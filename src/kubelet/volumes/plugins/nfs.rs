@@ -256,7 +256,8 @@ mod tests {
     #[tokio::test]
     async fn an_export_is_mounted_once_and_keeps_its_files() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (export, link) = (dir.path().join("export"), dir.path().join("link"));
+        let export = dir.path().join("export");
+        let link = dir.path().join("link");
         fs::create_dir(&export).expect("created");
         let plugin = plugin(dir.path(), r#"echo >> "$0/calls"; mount --bind "$0/export" "$5""#);
         let volume = volume(json!({"nfs": {"server": "s", "path": "/"}}), false);

@@ -47,7 +47,8 @@ impl SchedulingPassMetrics {
     /// Records the attempts, given the state after the pass's writes and the time in Unix milliseconds. A binding that
     /// is not in that state counts as an error.
     pub fn record(self, state: &State, now_ms: i64) {
-        let (elapsed, mut bound) = (self.started.elapsed(), 0);
+        let elapsed = self.started.elapsed();
+        let mut bound = 0;
         for pod in self.placed.iter().filter_map(|key| state.get(key)).filter(|pod| !pod.header.node.is_empty()) {
             let least_age_ms = now_ms.saturating_sub(pod.header.creation_ms).saturating_sub(CREATION_PRECISION_MS);
             let least_age = Duration::from_millis(u64::try_from(least_age_ms).unwrap_or(0));

@@ -36,9 +36,11 @@ impl TestSession {
 
 #[tokio::test(start_paused = true)]
 async fn the_interval_grows_only_beyond_500_nodes() {
-    let (mut state, names) = (cluster(), Vec::from_iter((1..=501).map(|number| format!("node-{number}"))));
+    let mut state = cluster();
+    let names = Vec::from_iter((1..=501).map(|number| format!("node-{number}")));
     names.iter().for_each(|name| store(&mut state, "nodes", &json!({"metadata": {"name": name, "uid": name}})));
-    let ((sessions, _senders), mut open) = (sessions(state), Vec::new());
+    let (sessions, _senders) = sessions(state);
+    let mut open = Vec::new();
     for name in &names {
         open.push(TestSession::open(&sessions, name).await);
         assert_eq!(open[0].heartbeat(0).await.extra_interval_seconds, u32::from(open.len() > 500), "{name}");
@@ -57,7 +59,8 @@ async fn silence_counts_from_the_end_of_the_announced_interval_on_every_master()
         let (sessions, _senders) = sessions(cluster());
         let mut session = TestSession::open(&sessions, "n1").await;
         session.heartbeat(announced_seconds).await;
-        let (own, other) = (&sessions.0.deps.heartbeats, NodeHeartbeats::default());
+        let own = &sessions.0.deps.heartbeats;
+        let other = NodeHeartbeats::default();
         // A lapse of the leader lease does not shorten the interval.
         own.exclude_outage(Duration::from_millis(100));
         other.record_report(&own.report(sessions.nodes()));

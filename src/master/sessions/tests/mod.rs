@@ -84,7 +84,8 @@ fn cluster() -> State {
         store(&mut state, "namespaces", &json!({"metadata": {"name": name, "uid": name}}));
     }
     for number in [1, 2] {
-        let (name, cidr) = (format!("n{number}"), format!("10.244.{number}.0/24"));
+        let name = format!("n{number}");
+        let cidr = format!("10.244.{number}.0/24");
         let status = node_status(&format!("192.0.2.{number}"), &name);
         let node = json!({"metadata": {"name": name, "uid": name}, "spec": {"podCIDR": cidr}, "status": status});
         store(&mut state, "nodes", &node);

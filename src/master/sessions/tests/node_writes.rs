@@ -129,7 +129,8 @@ async fn a_node_neither_sets_nor_removes_an_external_address() {
 
 #[tokio::test(start_paused = true)]
 async fn only_nodes_of_one_machine_share_a_wireguard_key() {
-    let (sessions, key) = (start(|_| {}), "k".repeat(44));
+    let sessions = start(|_| {});
+    let key = "k".repeat(44);
     let announce = async |node: &str| {
         let Some(intent) = sessions.record_wireguard_key(node, &key) else { return false };
         sessions.write_for_node(intent, crate::sessions::StoreSizeQuotaTier::Normal).await.is_ok()

@@ -140,7 +140,8 @@ impl SnapshotDestination {
         let measure = move || dir.ancestors().find_map(|path| nix::sys::statvfs::statvfs(path).ok());
         let measured = task::catch_panic("snapshot", "free space", task::blocking(measure)).await;
         let Some(stat) = measured.map_err(storage_error)? else { return Ok(()) };
-        let (capacity, free) = (stat.blocks() * stat.fragment_size(), stat.blocks_available() * stat.fragment_size());
+        let capacity = stat.blocks() * stat.fragment_size();
+        let free = stat.blocks_available() * stat.fragment_size();
         let headroom = (capacity / 8).min(MAX_HEADROOM_BYTES).max(reserve_bytes.saturating_mul(2));
         let needed = headroom.saturating_add(bytes);
         // Some network file systems report no size.
@@ -162,7 +163,8 @@ impl SnapshotDestination {
     pub async fn put(&self, name: &str, source: SnapshotFileInputs) -> Result<(), Error> {
         match self {
             Self::Directory(dir) => {
-                let (dir, name) = (dir.clone(), name.to_owned());
+                let dir = dir.clone();
+                let name = name.to_owned();
                 let written = task::blocking(move || write_to_directory(&dir, &name, source));
                 task::catch_panic("snapshot", "write", written).await.map_err(storage_error)?
             }

@@ -58,7 +58,8 @@ fn a_plan_names_every_unmet_precondition() {
         (1, |world, _| world.machines.values_mut().for_each(|one| one.blocker = "no systemd"), "no machine can", "m1"),
     ];
     for (masters, change, error, warning) in cases {
-        let (cluster, mut request) = (cluster(*masters), request(&["amd64"]));
+        let cluster = cluster(*masters);
+        let mut request = request(&["amd64"]);
         change(&mut cluster.world(), &mut request);
         let plan = plan(&request, &described(&cluster.world()));
         for (messages, want) in [(&plan.errors, error), (&plan.warnings, warning)] {
@@ -87,7 +88,8 @@ fn decide(
     change(&mut world);
     let binary = TargetBinary { sha256: checksum("amd64", true), architecture: "amd64".into(), ..Default::default() };
     let header = UpgradeHeader { id: "id".into(), epoch: 1, phase, binaries: vec![binary], ..Default::default() };
-    let (upgrade, mut view) = (UpgradeRecord { header, machines }, world.view());
+    let upgrade = UpgradeRecord { header, machines };
+    let mut view = world.view();
     for name in machines_to_describe(&upgrade, "m1") {
         view.machines.get_mut(&name).expect("a machine").description = Some(world.describe(&name));
     }

@@ -187,7 +187,8 @@ impl FakeWorld {
             };
             (name.clone(), view)
         });
-        let (epoch, leader) = (self.epoch, self.leader.clone());
+        let epoch = self.epoch;
+        let leader = self.leader.clone();
         let machines = machines.collect();
         ClusterView { epoch, state_version: STATE_VERSION, leader, is_cloud: self.is_cloud, machines }
     }
@@ -316,7 +317,8 @@ impl MachineAgent for FakeAgent {
                 machine.restore("the leader rolled it back");
             }
             None => {
-                let (upgrade_id, phase) = (fence.upgrade_id.clone(), Phase::RolledBack.into());
+                let upgrade_id = fence.upgrade_id.clone();
+                let phase = Phase::RolledBack.into();
                 return Ok(pb::UpgradeAttempt { upgrade_id, phase, ..Default::default() });
             }
         }

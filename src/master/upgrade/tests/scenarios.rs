@@ -84,7 +84,8 @@ impl UpgradeSimulation {
         let revision = record::revision(&self.state());
         let mut world = self.cluster.world();
         world.machines.values_mut().for_each(FakeMachine::tick);
-        let (running, progress) = (world.running_masters(), (revision, world.changes));
+        let running = world.running_masters();
+        let progress = (revision, world.changes);
         let is_deposed = self.unstable && std::mem::replace(&mut self.progress, progress) != progress;
         if is_deposed || !running.contains(&world.leader) {
             let next = running.iter().find(|name| **name > world.leader).or(running.first()).cloned();
@@ -148,7 +149,8 @@ impl UpgradeSimulation {
 #[tokio::test(start_paused = true)]
 async fn nodes_then_followers_then_the_leader_are_upgraded_once() {
     for (masters, restarts) in [(3, "+n1 +n2 +m2 +m3 +m1"), (1, "+n1 +n2 +m1")] {
-        let (mut simulation, started) = (UpgradeSimulation::new(masters).await, Instant::now());
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        let started = Instant::now();
         simulation.start().await;
         assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
         assert!(started.elapsed() < Duration::from_secs(50), "{:?}", started.elapsed());

@@ -77,7 +77,8 @@ fn set_operations() {
         ),
     ];
     for (left, right, union, intersection, difference, outside, inside) in cases {
-        let (left, right) = (set(left), set(right));
+        let left = set(left);
+        let right = set(right);
         assert_eq!(left.union(&right), set(union));
         assert_eq!(left.intersection(&right), set(intersection));
         assert_eq!(left.difference(&right), set(difference));

@@ -331,7 +331,8 @@ fn kubectl_takes_over_what_it_applied_client_side() {
     );
     let new = deployment("kubectl").at(2).applies(live, config.clone());
     assert_eq!(new["spec"], json!({"replicas": 2, "paused": true}));
-    let (kubectl, rest) = (&owned(&new)[0], &owned(&new)[1]);
+    let kubectl = &owned(&new)[0];
+    let rest = &owned(&new)[1];
     assert_eq!(
         *kubectl,
         ("kubectl/Apply".to_owned(), json!({"f:spec": {"f:paused": {}, "f:replicas": {}}}).to_string())

@@ -111,7 +111,8 @@ proptest! {
     #[test]
     fn nothing_panics(live in any_json(), applied in any_json(), force in any::<bool>()) {
         let by = deployment("m");
-        let (live, applied) = (by.complete(&live), by.complete(&applied));
+        let live = by.complete(&live);
+        let applied = by.complete(&applied);
         let _ = apply(Some(&live), &applied, &by.write(), force);
         let mut new = applied;
         track_update(Some(&live), &mut new, &by.write());

@@ -11,7 +11,8 @@ fn at_path(api_version: &str, kind: &str, path: &str) -> ApplySchemaType<'static
 }
 
 fn form(of: ApplySchemaType<'_>) -> String {
-    let (map, list) = (json!({"a": 1}), json!([]));
+    let map = json!({"a": 1});
+    let list = json!([]);
     match of.list_keys() {
         Some(keys) if keys.is_empty() => "set".to_owned(),
         Some(keys) => keys.join("+"),

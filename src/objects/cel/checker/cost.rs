@@ -41,7 +41,8 @@ pub(super) fn estimate_call(name: &str, result: &CelType, args: &[CheckedNode]) 
 
 fn own_cost_and_size(name: &str, result: &CelType, args: &[CheckedNode]) -> (u64, u64) {
     let size_of = |index: usize| args.get(index).map_or(0, |arg| arg.size);
-    let (first, second) = (size_of(0), size_of(1));
+    let first = size_of(0);
+    let second = size_of(1);
     let is_text = |ty: &CelType| matches!(ty, CelType::String | CelType::Bytes);
     let is_list = |index: usize| args.get(index).is_some_and(|arg| matches!(arg.ty, CelType::List(_)));
     let item = args.first().and_then(CheckedNode::element).filter(|item| is_text(&item.ty));

@@ -50,7 +50,9 @@ impl<'a> ExpressionChecker<'a> {
     }
 
     pub(super) fn list(&mut self, list: &'a ListExpr) -> CheckResult {
-        let (mut item_type, mut items, mut cost) = (CelType::Unresolved, Vec::new(), LIST_COST);
+        let mut item_type = CelType::Unresolved;
+        let mut items = Vec::new();
+        let mut cost = LIST_COST;
         for (index, item) in list.elements.iter().enumerate() {
             let item = self.entry(item, list.optional_indices.binary_search(&index).is_ok(), &mut item_type)?;
             cost = sum([cost, item.cost]);
@@ -60,8 +62,10 @@ impl<'a> ExpressionChecker<'a> {
     }
 
     pub(super) fn map(&mut self, entries: &'a [IdedEntryExpr]) -> CheckResult {
-        let (mut key_type, mut value_type) = (CelType::Unresolved, CelType::Unresolved);
-        let (mut args, mut cost) = (vec![text("")], MAP_COST);
+        let mut key_type = CelType::Unresolved;
+        let mut value_type = CelType::Unresolved;
+        let mut args = vec![text("")];
+        let mut cost = MAP_COST;
         for entry in entries {
             let EntryExpr::MapEntry(entry) = &entry.expr else { continue };
             let key = self.entry(&entry.key, false, &mut key_type)?;
@@ -78,13 +82,16 @@ impl<'a> ExpressionChecker<'a> {
         let ty = CelType::initializer(name).filter(|_| self.environment.has_patch_types);
         let object = ValueDeclaration::new(ty.ok_or_else(|| TypeError::undeclared(id, name))?);
         let has_any_field = matches!(&object.ty, CelType::Object(object) if object.fields.is_none());
-        let (mut args, mut cost) = (vec![text(name)], OBJECT_COST);
+        let mut args = vec![text(name)];
+        let mut cost = OBJECT_COST;
         for entry in &initializer.entries {
             let EntryExpr::StructField(field) = &entry.expr else { continue };
             let value = self.entry(&field.value, field.optional, &mut CelType::Dyn)?;
             match object.child(&field.field) {
                 Some(declared) if declared.ty.join(&value.ty).is_none() => {
-                    let (name, expected, found) = (&field.field, &declared.ty, &value.ty);
+                    let name = &field.field;
+                    let expected = &declared.ty;
+                    let found = &value.ty;
                     let message =
                         format!("expected type of field '{name}' is '{expected}' but provided type is '{found}'");
                     return Err(TypeError::new(entry.id, message));

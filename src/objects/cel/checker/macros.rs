@@ -63,7 +63,8 @@ impl<'a> ExpressionChecker<'a> {
 
     /// Checks a call if it is a macro that the parser does not know, and returns `None` otherwise.
     pub(super) fn unexpanded_macro(&mut self, id: u64, parsed: &'a CallExpr) -> Option<CheckResult> {
-        let (range, name) = (parsed.target.as_deref()?, parsed.func_name.as_str());
+        let range = parsed.target.as_deref()?;
+        let name = parsed.func_name.as_str();
         let (first, second, filter, body) = match (name, parsed.args.as_slice()) {
             ("optMap" | "optFlatMap", [variable, body]) => {
                 return Some(self.optional_macro(id, name, range, variable, body));
@@ -89,7 +90,8 @@ impl<'a> ExpressionChecker<'a> {
 
     fn iteration(&mut self, iteration: &IterationMacro<'a>) -> CheckResult {
         let range = self.check(iteration.range)?;
-        let (outer_locals, outer_ticks) = (self.locals.len(), std::mem::take(&mut self.logic_ticks));
+        let outer_locals = self.locals.len();
+        let outer_ticks = std::mem::take(&mut self.logic_ticks);
         let key_type = self.declare_iteration_variables(iteration, &range)?;
         let filter = match iteration.filter {
             Some(filter) => self.condition(filter)?,
@@ -135,7 +137,8 @@ impl<'a> ExpressionChecker<'a> {
         variable: &'a IdedExpr,
         body: &'a IdedExpr,
     ) -> CheckResult {
-        let (name, optional) = (variable_name(variable)?, self.check(optional)?);
+        let name = variable_name(variable)?;
+        let optional = self.check(optional)?;
         let any_optional = CelType::optional(CelType::Unresolved);
         let ty = match &optional.ty {
             CelType::Optional(inner) => CelType::clone(inner),
@@ -179,7 +182,8 @@ fn rewrite_iteration(
     let cost = sum([range.cost, fixed_cost, range.size.saturating_mul(sum([step_cost, filter.cost, body.cost]))]);
     let size = if matches!(ty, CelType::Bool) { 1 } else { range.size };
     let ticks = node(Expr::Literal(LiteralValue::UInt((step_ticks as u64).into())));
-    let (first, second) = (text(iteration.first), text(iteration.second));
+    let first = text(iteration.first);
+    let second = text(iteration.second);
     let args = vec![range.expression, ticks, first, second, filter.expression, body.expression];
     Ok(CheckedNode::computed(call(iteration.form, args), ty, cost, size))
 }

@@ -209,7 +209,8 @@ impl<'a> ExpressionChecker<'a> {
 
     /// Resolves a selection that is one name with dots, such as `google.protobuf.Duration`.
     fn qualified_identifier(&mut self, parsed: &IdedExpr) -> Option<Box<CheckedNode>> {
-        let (mut parts, mut current) = (Vec::new(), parsed);
+        let mut parts = Vec::new();
+        let mut current = parsed;
         while let Expr::Select(select) = &current.expr {
             parts.push(select.field.as_str());
             current = &select.operand;

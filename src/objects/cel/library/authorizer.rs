@@ -129,7 +129,9 @@ fn build(method: &str, builder: &CheckBuilder, args: &[Value]) -> ResolveResult 
     let [Value::String(text), rest @ ..] = args else { return Err(ExecutionError::NoSuchOverload) };
     let text_bytes = builder.text_bytes + text.len();
     charge(5 * UNIT + text_bytes)?;
-    let (mut check, mut type_name, text) = (builder.check.clone(), builder.type_name, text.to_string());
+    let mut check = builder.check.clone();
+    let mut type_name = builder.type_name;
+    let text = text.to_string();
     match (builder.type_name, method, rest) {
         (AUTHORIZER, "serviceAccount", [Value::String(name)]) => {
             charge(name.len())?;

@@ -16,7 +16,9 @@ pub(super) fn call(_: &str, args: &[Value]) -> ResolveResult {
     let [Value::String(template), list] = args else { return Err(ExecutionError::NoSuchOverload) };
     charge(template.len())?;
     let mut values = operand::<ListValue>(list)?.items.iter();
-    let (mut out, mut rest, mut index) = (String::new(), template.as_str(), 0);
+    let mut out = String::new();
+    let mut rest = template.as_str();
+    let mut index = 0;
     while let Some((text, after)) = rest.split_once('%') {
         out.push_str(text);
         let verb_at = after.find(|c: char| c != '.' && !c.is_ascii_digit());

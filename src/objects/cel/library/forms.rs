@@ -149,7 +149,8 @@ impl<'a> Comprehension<'a> {
     fn new(args: &'a [IdedExpr], scope: &Context<'_>) -> Result<Self, ExecutionError> {
         let [range, ticks, first, second, filter, body] = args else { return Err(ExecutionError::NoSuchOverload) };
         let Expr::Literal(LiteralValue::UInt(ticks)) = &ticks.expr else { return Err(ExecutionError::NoSuchOverload) };
-        let (first, second) = (text(first), text(second));
+        let first = text(first);
+        let second = text(second);
         let step_ticks = 3 * UNIT + *ticks.inner() as usize + (first.len() + second.len()) / 4;
         Ok(Self { range: resolve(range, scope)?, step_ticks, first, second, filter, body })
     }

@@ -93,7 +93,8 @@ static FUNCTIONS: LazyLock<BTreeMap<&'static str, FunctionDeclaration>> = LazyLo
             let result = parameters.pop().unwrap_or(CelType::Dyn);
             for name in names.split('|') {
                 let function = functions.entry(name.trim_start_matches('.')).or_default();
-                let (parameters, result) = (parameters.clone(), result.clone());
+                let parameters = parameters.clone();
+                let result = result.clone();
                 function.overloads.push(FunctionOverload { is_method: name.starts_with('.'), parameters, result });
                 function.libraries.push(library);
                 function.libraries.dedup();

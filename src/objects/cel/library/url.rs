@@ -84,7 +84,10 @@ impl UrlValue {
         if [user, host, path].into_iter().any(|part| unescape(part).is_none()) {
             return Err(UrlError("invalid URL escape"));
         }
-        let (text, host, path, query) = (text.to_owned(), host.to_owned(), path.to_owned(), query.to_owned());
+        let text = text.to_owned();
+        let host = host.to_owned();
+        let path = path.to_owned();
+        let query = query.to_owned();
         Ok(Self { text, scheme: scheme.to_ascii_lowercase(), host, path, query })
     }
 
@@ -121,7 +124,8 @@ fn split_port(host: &str) -> (&str, &str) {
 
 /// Decodes the `%xx` sequences of a text; `None` if one is malformed.
 fn unescape(text: &str) -> Option<String> {
-    let (mut bytes, mut decoded) = (text.bytes(), Vec::new());
+    let mut bytes = text.bytes();
+    let mut decoded = Vec::new();
     while let Some(byte) = bytes.next() {
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         decoded.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });

@@ -100,7 +100,8 @@ type ObjectFields = BTreeMap<String, Arc<ValueDeclaration>>;
 
 fn declare_object(schema: &Json, is_resource: bool) -> ValueDeclaration {
     let required: BTreeSet<_> = meta::list(schema, &["required"]).iter().filter_map(Json::as_str).collect();
-    let (mut fields, mut min_json_bytes) = (ObjectFields::new(), 2);
+    let mut fields = ObjectFields::new();
+    let mut min_json_bytes = 2;
     // Expressions cannot see a field that has no type.
     let has_type = |field: &Json| field["type"].is_string() || field["x-kubernetes-int-or-string"] == true;
     for (name, field) in properties(schema).filter(|(_, field)| has_type(field)) {

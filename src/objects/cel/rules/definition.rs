@@ -125,7 +125,8 @@ fn validate_expressions(position: &SchemaPosition<'_>, costs: &mut SchemaCosts<'
         if errors.is_full() {
             return;
         }
-        let (source, message) = (listed.field("rule"), listed.field("messageExpression"));
+        let source = listed.field("rule");
+        let message = listed.field("messageExpression");
         match rule.program() {
             Ok(program) => costs.add(&source, "rule", program.estimated_cost().saturating_mul(cardinality), errors),
             Err(error) => {
@@ -174,7 +175,8 @@ fn shown_rule(rule: &Value) -> Value {
 
 /// A default must satisfy the rules both as an unchanged value and as a new one.
 fn validate_default(position: &SchemaPosition<'_>, run: &mut RuleEvaluation<'_>) {
-    let (default, path) = (ObjectField::new(&position.schema["default"]), position.path.field("default"));
+    let default = ObjectField::new(&position.schema["default"]);
+    let path = position.path.field("default");
     let before = run.errors.len();
     run.visit(position.node, &path, default.clone(), Some(default.clone()), None);
     if run.errors.len() == before {

@@ -93,7 +93,8 @@ pub(super) fn describe(error: &CompileError) -> String {
 /// Converts a rule's `fieldPath`, such as `.labels['a.b']`, to the form that errors use: `labels[a.b]`. Returns `None`
 /// if it is malformed or names no field of `schema`. Upstream: `ValidFieldPath`.
 pub(super) fn resolve_field_path(json_path: &str, mut schema: &Value) -> Option<String> {
-    let (mut resolved, mut rest) = (String::new(), json_path);
+    let mut resolved = String::new();
+    let mut rest = json_path;
     while !rest.is_empty() {
         let name;
         (name, rest) = match rest.strip_prefix('.') {
@@ -116,7 +117,8 @@ pub(super) fn resolve_field_path(json_path: &str, mut schema: &Value) -> Option<
 
 /// Reads a name up to `']`, and returns it with the text that follows.
 fn read_quoted_name(text: &str) -> Option<(String, &str)> {
-    let (mut name, mut chars) = (String::new(), text.chars());
+    let mut name = String::new();
+    let mut chars = text.chars();
     loop {
         name.push(match chars.next()? {
             '\'' => return Some((name, chars.as_str().strip_prefix(']')?)),

@@ -21,7 +21,8 @@ fn definition_errors(spec: &Value, old: &[&Value]) -> Vec<String> {
 
 fn object_errors(spec: &Value, new: Value, old: Option<Value>) -> Vec<String> {
     assert_eq!(definition_errors(spec, &[]), [""; 0]);
-    let (rules, mut errors) = (SchemaRules::compile(&root(spec)).expect("rules"), FieldErrors::default());
+    let rules = SchemaRules::compile(&root(spec)).expect("rules");
+    let mut errors = FieldErrors::default();
     rules.validate(&json!({"spec": new}), old.map(|old| json!({"spec": old})).as_ref(), &mut errors);
     errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
 }

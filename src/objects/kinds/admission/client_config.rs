@@ -23,7 +23,8 @@ pub(crate) fn default_client_config(config: &mut Value) {
 
 /// Validates a `WebhookClientConfig`. Upstream: `ValidateWebhookURL` and `ValidateWebhookService`.
 pub(crate) fn validate_client_config(config: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (url, service) = (config.field("url"), config.field("service"));
+    let url = config.field("url");
+    let service = config.field("service");
     match (url.is_set(), service.is_set()) {
         (true, false) => validate_url(&url, errors),
         (false, true) => validate_service(&service, errors),

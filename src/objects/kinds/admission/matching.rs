@@ -18,7 +18,8 @@ pub(super) fn default_rule(rule: &mut Value) {
 
 /// Validates a `RuleWithOperations`. Upstream: `validateRuleWithOperations`.
 pub(super) fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (operations, versions) = (rule.field("operations"), rule.field("apiVersions"));
+    let operations = rule.field("operations");
+    let versions = rule.field("apiVersions");
     validate_wildcard_list(&operations, "operations", errors);
     for operation in operations.items().filter(|operation| !OPERATIONS.contains(&operation.text())) {
         errors.push(operation.unsupported(OPERATIONS));
@@ -46,7 +47,8 @@ fn validate_resources(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     if resources.is_empty() {
         errors.push(resources.required(""));
     }
-    let (mut with_all_subresources, mut of_all_resources) = (BTreeSet::new(), BTreeSet::new());
+    let mut with_all_subresources = BTreeSet::new();
+    let mut of_all_resources = BTreeSet::new();
     // As in Kubernetes, only the last item without a subresource counts.
     let mut has_named_resource = false;
     for item in resources.items() {
@@ -86,7 +88,8 @@ pub(super) fn validate_match_conditions(
     list.max_items(MAX_MATCH_CONDITIONS, errors);
     let mut seen = BTreeSet::new();
     for condition in list.items().take(MAX_MATCH_CONDITIONS) {
-        let (name, expression) = (condition.field("name"), condition.field("expression"));
+        let name = condition.field("name");
+        let expression = condition.field("expression");
         if expression.text().trim().is_empty() {
             errors.push(expression.required(""));
         } else {

@@ -115,7 +115,8 @@ fn validate_validating_policy(
     let Some(spec) = changed_spec(new, old) else { return };
     validate_parameters_and_constraints(&spec, errors);
     let environment = validate_conditions_and_variables(&spec, errors);
-    let (validations, annotations) = (spec.field("validations"), spec.field("auditAnnotations"));
+    let validations = spec.field("validations");
+    let annotations = spec.field("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         for list in [&validations, &annotations] {
             errors.push(list.required("validations or auditAnnotations must contain at least one item"));
@@ -154,7 +155,8 @@ fn validate_parameters_and_constraints(spec: &JsonFieldPathAndValue<'_>, errors:
     if !matches!(failure_policy.text(), "Fail" | "Ignore") {
         errors.push(failure_policy.unsupported(&["Fail", "Ignore"]));
     }
-    let (param_kind, constraints) = (spec.field("paramKind"), spec.field("matchConstraints"));
+    let param_kind = spec.field("paramKind");
+    let constraints = spec.field("matchConstraints");
     if param_kind.is_set() {
         validate_param_api_version(&param_kind.field("apiVersion"), errors);
         let kind = param_kind.field("kind");
@@ -206,7 +208,8 @@ fn validate_conditions_and_variables(spec: &JsonFieldPathAndValue<'_>, errors: &
     let variables = spec.field("variables");
     variables.max_items(MAX_EXPRESSIONS, errors);
     for variable in variables.items().take(MAX_EXPRESSIONS) {
-        let (name, expression) = (variable.field("name"), variable.field("expression"));
+        let name = variable.field("name");
+        let expression = variable.field("expression");
         if is_blank(&name) {
             errors.push(name.required("name is not specified"));
         } else if !cel::is_identifier(name.text()) {
@@ -278,7 +281,8 @@ fn validate_audit_annotations(
     }
     let mut keys = BTreeSet::new();
     for annotation in list.items() {
-        let (key, expression) = (annotation.field("key"), annotation.field("valueExpression"));
+        let key = annotation.field("key");
+        let expression = annotation.field("valueExpression");
         let qualified = format!("{policy}/{}", key.text());
         let reasons = names::qualified_name(&qualified);
         errors.extend(reasons.into_iter().map(|reason| key.invalid_value(qualified.as_str(), reason)));
@@ -302,7 +306,8 @@ fn validate_mutation(mutation: &JsonFieldPathAndValue<'_>, environment: &Environ
         "JSONPatch" => ("jsonPatch", "applyConfiguration", ResultType::JsonPatch),
         _ => return patch_type.one_of(&["ApplyConfiguration", "JSONPatch"], true, errors),
     };
-    let (patch, other) = (mutation.field(used), mutation.field(unused));
+    let patch = mutation.field(used);
+    let other = mutation.field(unused);
     let expression = patch.field("expression");
     if !patch.is_set() {
         errors.push(patch.required(format!("must be specified when patchType is {}", patch_type.text())));

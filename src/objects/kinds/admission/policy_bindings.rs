@@ -78,7 +78,8 @@ fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 fn validate_param_ref(param_ref: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (name, labels) = (param_ref.field("name"), param_ref.field("selector"));
+    let name = param_ref.field("name");
+    let labels = param_ref.field("selector");
     errors.extend(names::path_segment(name.text()).into_iter().map(|reason| name.invalid(reason)));
     match (name.is_empty(), labels.is_set()) {
         (true, false) => errors.push(param_ref.required("one of name or selector must be specified")),

@@ -128,7 +128,8 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 
 /// Validates a DaemonSet's rolling update: exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
 fn validate_rolling_update(rolling: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (unavailable, surge) = (rolling.field("maxUnavailable"), rolling.field("maxSurge"));
+    let unavailable = rolling.field("maxUnavailable");
+    let surge = rolling.field("maxSurge");
     for at in [&unavailable, &surge] {
         amount::validate_int_or_percent(at, errors);
         amount::validate_at_most_100_percent(at, errors);

@@ -91,7 +91,8 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     spec.field("revisionHistoryLimit").non_negative(errors);
     let deadline = spec.field("progressDeadlineSeconds");
     deadline.non_negative(errors);
-    let (seconds, ready) = (deadline.int(), spec.field("minReadySeconds").int().unwrap_or(0));
+    let seconds = deadline.int();
+    let ready = spec.field("minReadySeconds").int().unwrap_or(0);
     if seconds.is_some_and(|seconds| seconds <= ready) {
         errors.push(deadline.invalid("must be greater than minReadySeconds"));
     }
@@ -105,7 +106,8 @@ fn validate_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
         }
         "Recreate" => {}
         "RollingUpdate" => {
-            let (surge, unavailable) = (rolling.field("maxSurge"), rolling.field("maxUnavailable"));
+            let surge = rolling.field("maxSurge");
+            let unavailable = rolling.field("maxUnavailable");
             amount::validate_int_or_percent(&unavailable, errors);
             amount::validate_int_or_percent(&surge, errors);
             if amount::is_zero(&unavailable) && amount::is_zero(&surge) {

@@ -97,8 +97,10 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (spec, name) = (new.field("spec"), new.fields(&["metadata", "name"]));
-    let (group, version) = (spec.field("group"), spec.field("version"));
+    let spec = new.field("spec");
+    let name = new.fields(&["metadata", "name"]);
+    let group = spec.field("group");
+    let version = spec.field("version");
     let required_name = format!("{}.{}", version.text(), group.text());
     if !name.is_empty() && name.text() != required_name {
         errors.push(name.invalid(format!("must be `spec.version+\".\"+spec.group`: {required_name:?}")));

@@ -171,7 +171,8 @@ fn validate_update(
 fn validate_conditions(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for condition in request.fields(&["status", "conditions"]).items() {
-        let (kind, status) = (condition.field("type"), condition.field("status"));
+        let kind = condition.field("type");
+        let status = condition.field("status");
         if kind.is_empty() {
             errors.push(kind.required(""));
         }

@@ -72,7 +72,8 @@ pub(crate) const PRIORITY_LEVEL: BuiltinKind = BuiltinKind {
 };
 
 fn validate_flow_schema(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (name, spec) = (meta::name(new.value), new.field("spec"));
+    let name = meta::name(new.value);
+    let spec = new.field("spec");
     let precedence = spec.field("matchingPrecedence");
     errors.extend(match precedence.int().unwrap_or(0) {
         ..=0 => Some(precedence.invalid("must be a positive value")),
@@ -82,7 +83,8 @@ fn validate_flow_schema(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
         1..=MAX_MATCHING_PRECEDENCE => None,
         _ => Some(precedence.invalid(format!("must not be greater than {MAX_MATCHING_PRECEDENCE}"))),
     });
-    let (method, methods) = (spec.fields(&["distinguisherMethod", "type"]), ["ByNamespace", "ByUser"]);
+    let method = spec.fields(&["distinguisherMethod", "type"]);
+    let methods = ["ByNamespace", "ByUser"];
     if spec.field("distinguisherMethod").is_set() && !methods.contains(&method.text()) {
         errors.push(method.unsupported(&methods).with_value(json!({"Type": method.text()})));
     }
@@ -221,7 +223,8 @@ fn default_priority_level(object: &mut Value) {
 }
 
 fn validate_priority_level(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (name, spec) = (meta::name(new.value), new.field("spec"));
+    let name = meta::name(new.value);
+    let spec = new.field("spec");
     let [mode, exempt, limited] = ["type", "exempt", "limited"].map(|field| spec.field(field));
     if (name == "exempt") != (mode.text() == "Exempt") {
         errors.push(mode.invalid_value(mode.text(), "must be 'Exempt' if and only if `name` is 'exempt'"));
@@ -261,7 +264,8 @@ fn validate_shares(level: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 }
 
 fn validate_limit_response(response: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (mode, queuing) = (response.field("type"), response.field("queuing"));
+    let mode = response.field("type");
+    let queuing = response.field("queuing");
     match (mode.text(), queuing.is_set()) {
         ("Queue", true) => {}
         ("Queue", false) => {
@@ -275,7 +279,8 @@ fn validate_limit_response(response: &JsonFieldPathAndValue<'_>, errors: &mut Fi
     let fields = ["queueLengthLimit", "queues", "handSize"].map(|field| queuing.field(field));
     errors.extend(fields.iter().filter(|at| at.int() <= Some(0)).map(|at| at.invalid("must be positive")));
     let [_, queues, hand] = &fields;
-    let (count, size) = (queues.int().unwrap_or(0), hand.int().unwrap_or(0));
+    let count = queues.int().unwrap_or(0);
+    let size = hand.int().unwrap_or(0);
     if count > MAX_QUEUES {
         errors.push(queues.invalid(format!("must not be greater than {MAX_QUEUES}")));
     }

@@ -67,7 +67,9 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (name, value, policy) = (new.fields(&["metadata", "name"]), new.field("value"), new.field("preemptionPolicy"));
+    let name = new.fields(&["metadata", "name"]);
+    let value = new.field("value");
+    let policy = new.field("preemptionPolicy");
     if let Some(old) = old {
         if value.int().unwrap_or(0) != old.field("value").int().unwrap_or(0) {
             errors.push(value.forbidden("may not be changed in an update."));

@@ -44,7 +44,8 @@ fn drop_empty_binary_data(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (data, binary) = (new.field("data"), new.field("binaryData"));
+    let data = new.field("data");
+    let binary = new.field("binaryData");
     let mut bytes = 0;
     for (key, value) in data.entries() {
         errors.extend(names::config_key(key).into_iter().map(|message| value.invalid_value(key, message)));
@@ -89,7 +90,8 @@ pub(crate) fn validate_immutable_data(
         errors.push(immutable.error(FieldErrorType::Forbidden, "field is immutable when `immutable` is set"));
     }
     for field in data {
-        let (new, old) = (new.field(field), old.field(field));
+        let new = new.field(field);
+        let old = old.field(field);
         if new.value != old.value && !(new.is_empty() && old.is_empty()) {
             errors.push(new.forbidden("field is immutable when `immutable` is set"));
         }

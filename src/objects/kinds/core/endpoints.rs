@@ -59,7 +59,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 
 fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     address::validate_endpoint_ip(&at.field("ip"), errors);
-    let (hostname, node) = (at.field("hostname"), at.field("nodeName"));
+    let hostname = at.field("hostname");
+    let node = at.field("nodeName");
     if !hostname.is_empty() {
         hostname.check(names::label, errors);
     }
@@ -69,7 +70,8 @@ fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 fn validate_port(port: &JsonFieldPathAndValue<'_>, must_be_named: bool, errors: &mut FieldErrors) {
-    let (name, application) = (port.field("name"), port.field("appProtocol"));
+    let name = port.field("name");
+    let application = port.field("appProtocol");
     if !name.is_empty() {
         name.check(names::label, errors);
     } else if must_be_named {

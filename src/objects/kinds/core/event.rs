@@ -113,7 +113,8 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
 
 /// Validates the rules of both API groups. Upstream: `legacyValidateEvent`.
 fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (involved, namespace) = (event.fields(&["involvedObject", "namespace"]), meta::namespace(event.value));
+    let involved = event.fields(&["involvedObject", "namespace"]);
+    let namespace = meta::namespace(event.value);
     let has_event_time = !event.field("eventTime").is_empty();
     // An Event about a cluster-scoped object belongs in the `default` namespace.
     let is_in_namespace = match involved.text() {
@@ -132,7 +133,8 @@ fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
     controller.check(names::qualified_name, errors);
     for name in ["reportingInstance", "action", "reason", "message"] {
-        let (at, max) = (event.field(name), if name == "message" { MAX_MESSAGE_BYTES } else { MAX_WORD_BYTES });
+        let at = event.field(name);
+        let max = if name == "message" { MAX_MESSAGE_BYTES } else { MAX_WORD_BYTES };
         if at.is_empty() && name != "message" {
             errors.push(at.required(""));
         } else if at.text().len() > max {
@@ -144,7 +146,8 @@ fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 /// Adds the stricter rules of `events.k8s.io/v1` to the errors of an Event in its stored form. Upstream:
 /// `ValidateEventCreate` and `ValidateEventUpdate`.
 pub(crate) fn validate_strictly(new: &Value, old: Option<&Value>, found: &mut Vec<FieldError>) {
-    let (new, old) = (JsonFieldPathAndValue::root(new), old.map(JsonFieldPathAndValue::root));
+    let new = JsonFieldPathAndValue::root(new);
+    let old = old.map(JsonFieldPathAndValue::root);
     let mut errors = FieldErrors::default();
     errors.extend(found.drain(..));
     status::ratchet(&new, old.as_ref(), &mut errors, |event, errors| {
@@ -165,7 +168,8 @@ pub(crate) fn validate_strictly(new: &Value, old: Option<&Value>, found: &mut Ve
         None => validate_strict_create(&new, &mut errors),
         Some(old) => {
             for field in IMMUTABLE_FIELDS {
-                let (now, before) = (new.field(field), old.field(field));
+                let now = new.field(field);
+                let before = old.field(field);
                 if !meta::semantic_eq(now.value, before.value)
                     || (*field == "related" && now.is_set() != before.is_set())
                 {

@@ -114,7 +114,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
             }
         }
     });
-    let (spec, before) = (new.field("spec"), old.field("spec"));
+    let spec = new.field("spec");
+    let before = old.field("spec");
     let cidrs = pod_cidrs(old.value);
     if !cidrs.is_empty() && cidrs != pod_cidrs(new.value) {
         errors.push(spec.field("podCIDRs").forbidden("node updates may not change podCIDR except from \"\" to valid"));
@@ -158,7 +159,8 @@ fn validate_node(node: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 fn validate_taints(taints: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
-        let (key, effect) = (taint.field("key"), taint.field("effect"));
+        let key = taint.field("key");
+        let effect = taint.field("effect");
         key.check(names::qualified_name, errors);
         taint.field("value").check(names::label_value, errors);
         effect.one_of(&["NoSchedule", "PreferNoSchedule", "NoExecute"], true, errors);

@@ -72,7 +72,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);
-    let (at, template) = (spec.field("selector"), spec.field("template"));
+    let at = spec.field("selector");
+    let template = spec.field("template");
     let selector = meta::strings(at.value, &[]);
     errors.extend(selector.is_empty().then(|| at.required("")));
     if !template.is_set() {

@@ -150,7 +150,8 @@ fn validate_scope_requirement(at: &JsonFieldPathAndValue<'_>, errors: &mut Field
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {
     let used = meta::strings(object, &["status", "used"]);
-    let (mut requests, mut limits) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut limits = Vec::new();
     for (resource, hard) in meta::strings(object, &["status", "hard"]) {
         let used = used.get(&resource).map_or("0".to_owned(), |used| quantity::canonical(used));
         let cell = format!("{resource}: {used}/{}", quantity::canonical(&hard));

@@ -66,7 +66,8 @@ impl ApiObjectTypeChecker {
         message: &ProtobufMessageDescriptor,
         members: &mut Map<String, Value>,
     ) -> Result<(), FieldError> {
-        let (length, mut result) = (self.path.len(), Ok(()));
+        let length = self.path.len();
+        let mut result = Ok(());
         members.retain(|name, value| {
             if result.is_err() {
                 return true;

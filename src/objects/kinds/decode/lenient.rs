@@ -140,7 +140,8 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
                 visitor.visit_seq(LenientJsonSeqAccess { items: list.iter().enumerate(), error_path })
             }
             Value::Object(map) => {
-                let (entries, current) = (map.iter(), ("", self.value));
+                let entries = map.iter();
+                let current = ("", self.value);
                 visitor.visit_map(LenientJsonMapAccess { entries, last: None, current, error_path })
             }
             // Delegating to `Value::deserialize_any` would compile the visitor's code for lists and maps a second time.
@@ -192,7 +193,8 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
         match self.value {
             Value::Object(map) if name == "Condition" && map.get(TRANSITION_TIME).is_none_or(Value::is_null) => {
                 let (key, value) = &*ZERO_TRANSITION_TIME;
-                let (entries, last) = (map.iter(), Some((key, value)));
+                let entries = map.iter();
+                let last = Some((key, value));
                 visitor.visit_map(LenientJsonMapAccess {
                     entries,
                     last,

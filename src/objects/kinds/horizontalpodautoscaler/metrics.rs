@@ -43,7 +43,8 @@ fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut 
         "Resource" | "ContainerResource" => {
             require_name(&source.field("name"), "must specify a resource name", errors);
             if kind == "ContainerResource" {
-                let (name, container) = (source.field("name"), source.field("container"));
+                let name = source.field("name");
+                let container = source.field("container");
                 if !name.is_empty() {
                     validate_container_resource_name(&name, name.text(), errors);
                 }

@@ -98,7 +98,8 @@ fn default(object: &mut Value) {
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
-    let (min, max) = (spec.field("minReplicas"), spec.field("maxReplicas"));
+    let min = spec.field("minReplicas");
+    let max = spec.field("maxReplicas");
     let without_pods =
         spec.field("metrics").items().any(|metric| matches!(metric.field("type").text(), "Object" | "External"));
     if min.int().is_some_and(|n| n < i64::from(!without_pods)) {

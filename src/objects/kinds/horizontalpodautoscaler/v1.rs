@@ -35,7 +35,8 @@ impl MetricList {
         let amount = |suffix: &str, name| (format!("{prefix}{suffix}"), vec![prefix, name]);
         let selector = |name: &str| (name.to_owned(), vec!["metric", "selector"]);
         let name = ("metricName".to_owned(), vec!["metric", "name"]);
-        let (value, average) = (amount("Value", "value"), amount("AverageValue", "averageValue"));
+        let value = amount("Value", "value");
+        let average = amount("AverageValue", "averageValue");
         match source {
             "object" => {
                 let described = ("target".to_owned(), vec!["describedObject"]);
@@ -116,7 +117,8 @@ pub(crate) fn from_storage(object: &mut Value) {
         Some(Value::Array(list)) => list,
         _ => Vec::new(),
     };
-    let (mut metrics, current) = (take(&["spec", "metrics"]), take(&["status", "currentMetrics"]));
+    let mut metrics = take(&["spec", "metrics"]);
+    let current = take(&["status", "currentMetrics"]);
     let conditions = take(&["status", "conditions"]);
     let cpu = metrics.iter().enumerate().find_map(|(i, one)| Some((i, MetricList::Target.cpu_utilization(one)?)));
     if let Some((index, percent)) = cpu {
@@ -155,7 +157,8 @@ pub(crate) fn to_storage(object: &mut Value) {
     let convert = |list: MetricList, metrics: Option<Value>| -> Vec<Value> {
         metrics.iter().flat_map(|metrics| meta::list(metrics, &[])).map(|metric| list.to_v2(metric)).collect()
     };
-    let (mut metrics, mut current) = (convert(MetricList::Target, metrics), convert(MetricList::Current, current));
+    let mut metrics = convert(MetricList::Target, metrics);
+    let mut current = convert(MetricList::Current, current);
     metrics.extend(meta::remove(object, TARGET).map(|percent| MetricList::Target.cpu_metric(percent)));
     // The annotation, if there is one, has the current CPU utilization too.
     let percent = meta::remove(object, CURRENT).filter(|_| current.is_empty());

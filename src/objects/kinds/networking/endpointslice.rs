@@ -79,7 +79,8 @@ fn drop_topology(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (kind, endpoints) = (new.field("addressType"), new.field("endpoints"));
+    let kind = new.field("addressType");
+    let endpoints = new.field("endpoints");
     kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
     status::ratchet(new, old, errors, |slice, errors| validate_ports(&slice.field("ports"), errors));
     if old.is_none_or(|old| old.field("endpoints").value != endpoints.value) {
@@ -98,7 +99,8 @@ fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     ports.max_items(MAX_PORTS, errors);
     let mut seen = BTreeSet::new();
     for port in ports.items().filter(|_| ports.len() <= MAX_PORTS) {
-        let (name, application) = (port.field("name"), port.field("appProtocol"));
+        let name = port.field("name");
+        let application = port.field("appProtocol");
         if !name.is_empty() {
             name.check(names::label, errors);
         }

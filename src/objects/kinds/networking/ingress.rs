@@ -59,7 +59,9 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
-    let (rules, backend, class) = (spec.field("rules"), spec.field("defaultBackend"), spec.field("ingressClassName"));
+    let rules = spec.field("rules");
+    let backend = spec.field("defaultBackend");
+    let class = spec.field("ingressClassName");
     if rules.is_empty() && !backend.is_set() {
         errors.push(spec.invalid("either `defaultBackend` or `rules` must be specified"));
     }
@@ -120,7 +122,8 @@ fn validate_host(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (kind, path) = (at.field("pathType"), at.field("path"));
+    let kind = at.field("pathType");
+    let path = at.field("path");
     let text = path.text();
     match kind.text() {
         "ImplementationSpecific" => {
@@ -145,7 +148,8 @@ fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 
 /// Validates an Ingress backend, which is either a Service port or a reference to another resource.
 fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (service, resource) = (backend.field("service"), backend.field("resource"));
+    let service = backend.field("service");
+    let resource = backend.field("resource");
     match (service.is_set(), resource.is_set()) {
         (true, true) => errors.push(backend.invalid_value("", "cannot set both resource and service backends")),
         (false, false) => errors.push(backend.invalid_value("", "resource or service backend is required")),
@@ -181,7 +185,8 @@ fn validate_backend_port(
     port: &JsonFieldPathAndValue<'_>,
     errors: &mut FieldErrors,
 ) {
-    let (name, number) = (port.field("name"), port.field("number"));
+    let name = port.field("name");
+    let number = port.field("number");
     match (name.is_empty(), number.is_empty()) {
         (false, false) => errors.push(backend.invalid_value("", "cannot set both port name & port number")),
         (true, true) => errors.push(backend.required("port name or number is required")),

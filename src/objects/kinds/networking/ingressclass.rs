@@ -59,7 +59,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 
 fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     super::ingress::validate_typed_reference(parameters, errors);
-    let (scope, namespace) = (parameters.field("scope"), parameters.field("namespace"));
+    let scope = parameters.field("scope");
+    let namespace = parameters.field("namespace");
     scope.supported(&["Cluster", "Namespace"], errors);
     match scope.text() {
         "Namespace" if !namespace.is_set() => {

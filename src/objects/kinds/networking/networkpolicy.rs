@@ -88,7 +88,8 @@ fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.field("protocol").is_set() {
         at.field("protocol").supported(&["TCP", "UDP", "SCTP"], errors);
     }
-    let (port, end) = (at.field("port"), at.field("endPort"));
+    let port = at.field("port");
+    let end = at.field("endPort");
     let number = |at: &JsonFieldPathAndValue<'_>| at.int().unwrap_or(0);
     match port.value {
         Value::Null if end.is_set() => errors.push(end.invalid("may not be specified when `port` is not specified")),

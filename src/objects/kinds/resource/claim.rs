@@ -112,7 +112,8 @@ fn validate_devices(devices: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     let mut selectors = 0;
     for request in set(&devices.field("requests"), MAX_ITEMS, "name", errors) {
         request.field("name").check(names::label, errors);
-        let (exactly, alternatives) = (request.field("exactly"), request.field("firstAvailable"));
+        let exactly = request.field("exactly");
+        let alternatives = request.field("firstAvailable");
         let message = "exactly one of `exactly` or `firstAvailable` is required";
         match (exactly.is_set(), !alternatives.is_empty()) {
             (false, false) => errors.push(request.required(message)),
@@ -211,7 +212,8 @@ fn allocated_devices(claim: &Value) -> BTreeSet<[&str; 4]> {
 
 /// Lets a scheduler clear an allocation without knowing the status that drivers have added.
 fn drop_status_of_deallocated_devices(new: &mut Value, old: &Value, _target: UpdateTargetSubresource) {
-    let (before, after) = (allocated_devices(old), allocated_devices(new));
+    let before = allocated_devices(old);
+    let after = allocated_devices(new);
     let is_kept = |device: &&Value| !before.contains(&device_id(device)) || after.contains(&device_id(device));
     let devices = meta::list(new, &["status", "devices"]);
     let kept = Vec::from_iter(devices.iter().filter(is_kept).cloned());
@@ -235,7 +237,8 @@ fn validate_status(
     for field in consumers.iter().flat_map(|consumer| ["resource", "name", "uid"].map(|name| consumer.field(name))) {
         errors.extend(field.is_empty().then(|| field.required("")));
     }
-    let (allocated, mut seen) = (allocated_devices(new.value), BTreeSet::new());
+    let allocated = allocated_devices(new.value);
+    let mut seen = BTreeSet::new();
     for device in devices.items() {
         let id = device_id(device.value);
         validate_device_id(&device, errors);
@@ -312,7 +315,8 @@ fn validate_device_status(device: &JsonFieldPathAndValue<'_>, errors: &mut Field
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {
-    let (is_deleted, is_allocated) = (meta::is_deleting(object), meta::at(object, &["status", "allocation"]).is_some());
+    let is_deleted = meta::is_deleting(object);
+    let is_allocated = meta::at(object, &["status", "allocation"]).is_some();
     let states = [
         (is_deleted, "deleted"),
         (!is_deleted && !is_allocated, "pending"),

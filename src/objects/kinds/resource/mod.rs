@@ -75,7 +75,8 @@ fn set<'a>(
     key: &str,
     errors: &mut FieldErrors,
 ) -> Vec<JsonFieldPathAndValue<'a>> {
-    let (items, mut seen) = (list(at, max, errors), BTreeSet::new());
+    let items = list(at, max, errors);
+    let mut seen = BTreeSet::new();
     for item in &items {
         let key = if key.is_empty() { item.clone() } else { item.field(key) };
         errors.extend((!seen.insert(key.text())).then(|| item.duplicate(key.text())));

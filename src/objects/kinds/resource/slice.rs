@@ -88,7 +88,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     if spec.field("nodeSelector").is_set() && terms.len() != 1 {
         errors.push(terms.invalid("must have exactly one node selector term"));
     }
-    let (devices, counter_sets) = (spec.field("devices"), spec.field("sharedCounters"));
+    let devices = spec.field("devices");
+    let counter_sets = spec.field("sharedCounters");
     if !devices.is_empty() && !counter_sets.is_empty() {
         errors.push(spec.invalid_value("", "only one of `sharedCounters` or `devices` is allowed"));
     }
@@ -103,7 +104,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 /// Validates that a slice or a device selects its nodes in exactly one way. The messages are those for no way, for
 /// several, and for an empty node name.
 fn validate_node_selection(at: &JsonFieldPathAndValue<'_>, messages: [&str; 3], errors: &mut FieldErrors) {
-    let ([missing, conflict, empty_name], mut chosen) = (messages, Vec::new());
+    let [missing, conflict, empty_name] = messages;
+    let mut chosen = Vec::new();
     for name in ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"] {
         let field = at.field(name);
         match field.value {
@@ -129,7 +131,8 @@ fn validate_node_selection(at: &JsonFieldPathAndValue<'_>, messages: [&str; 3], 
 
 fn validate_device(device: &JsonFieldPathAndValue<'_>, selects_nodes: bool, errors: &mut FieldErrors) {
     device.field("name").check(names::label, errors);
-    let (attributes, capacities) = (device.field("attributes"), device.field("capacity"));
+    let attributes = device.field("attributes");
+    let capacities = device.field("capacity");
     let total = attributes.len() + capacities.len();
     if total > MAX_ITEMS {
         let message = format!("the total number of attributes and capacities must not exceed {MAX_ITEMS}");
@@ -141,7 +144,8 @@ fn validate_device(device: &JsonFieldPathAndValue<'_>, selects_nodes: bool, erro
     }
     for (name, capacity) in capacities.entries() {
         validate_attribute_name(&capacity, name, errors);
-        let (size, policy) = (quantity(&capacity.field("value"), errors), capacity.field("requestPolicy"));
+        let size = quantity(&capacity.field("value"), errors);
+        let policy = capacity.field("requestPolicy");
         if policy.is_set() && !device.field("allowMultipleAllocations").bool() {
             errors.push(policy.forbidden("allowMultipleAllocations must be true"));
         } else if let Some(size) = size {

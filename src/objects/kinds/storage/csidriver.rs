@@ -61,9 +61,11 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     if period.int().is_some_and(|seconds| seconds < 10) {
         errors.push(period.invalid("must be greater than or equal to 10 seconds"));
     }
-    let (requests, mut audiences) = (spec.field("tokenRequests"), BTreeSet::new());
+    let requests = spec.field("tokenRequests");
+    let mut audiences = BTreeSet::new();
     for request in requests.items() {
-        let (audience, lifetime) = (request.field("audience"), request.field("expirationSeconds"));
+        let audience = request.field("audience");
+        let lifetime = request.field("expirationSeconds");
         match lifetime.int() {
             _ if !audiences.insert(audience.text()) => errors.push(audience.duplicate(audience.text())),
             Some(..600) => errors.push(lifetime.invalid("may not specify a duration less than 10 minutes")),

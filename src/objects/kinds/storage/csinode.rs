@@ -38,11 +38,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (drivers, mut seen) = (new.fields(DRIVERS), BTreeSet::new());
+    let drivers = new.fields(DRIVERS);
+    let mut seen = BTreeSet::new();
     let stored = old.map_or(&[][..], |old| meta::list(old.value, DRIVERS));
     let stored = BTreeMap::from_iter(stored.iter().map(|driver| (meta::text(driver, &["name"]), driver)));
     for driver in drivers.items() {
-        let (name, id) = (driver.field("name"), driver.field("nodeID"));
+        let name = driver.field("name");
+        let id = driver.field("nodeID");
         validate_csi_driver_name(&name, errors);
         if id.is_empty() {
             errors.push(id.required(""));

@@ -38,7 +38,8 @@ fn default(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (topology, class) = (new.field("nodeTopology"), new.field("storageClassName"));
+    let topology = new.field("nodeTopology");
+    let class = new.field("storageClassName");
     selector::validate(&topology, errors);
     class.check(names::subdomain, errors);
     for size in SIZES.map(|field| new.field(field)).iter().filter(|size| size.is_set()) {

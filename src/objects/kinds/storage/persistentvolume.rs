@@ -104,7 +104,8 @@ fn create(object: &mut Value) {
 /// Validates a volume. Parts that an update cannot change are not validated again, because an earlier version may have
 /// stored what is invalid now.
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (spec, before) = (new.field("spec"), old.map(|old| old.field("spec")));
+    let spec = new.field("spec");
+    let before = old.map(|old| old.field("spec"));
     volume::validate_access_modes(&spec, "", errors);
     validate_capacity(&spec.field("capacity"), errors);
     let policy = spec.field("persistentVolumeReclaimPolicy");
@@ -155,7 +156,8 @@ pub(super) fn validate_inline_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mu
         errors.push(spec.field("csi").required(format!("has to be specified {CONTEXT}")));
     }
     volume::validate_access_modes(spec, "", errors);
-    let (policy, mode) = (spec.field("persistentVolumeReclaimPolicy"), spec.field("volumeMode"));
+    let policy = spec.field("persistentVolumeReclaimPolicy");
+    let mode = spec.field("volumeMode");
     if !matches!(policy.text(), "" | "Retain") {
         errors.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
     }
@@ -179,7 +181,8 @@ fn validate_capacity(capacity: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
 }
 
 fn validate_attributes_class(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (class, csi) = (spec.field("volumeAttributesClassName"), spec.field("csi"));
+    let class = spec.field("volumeAttributesClassName");
+    let csi = spec.field("csi");
     if !class.is_set() {
         return;
     }
@@ -204,7 +207,8 @@ fn is_root(path: &str) -> bool {
 }
 
 fn is_same_affinity(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>) -> bool {
-    let (new, old) = (new.field("nodeAffinity"), old.field("nodeAffinity"));
+    let new = new.field("nodeAffinity");
+    let old = old.field("nodeAffinity");
     new.is_set() == old.is_set() && meta::semantic_eq(new.value, old.value)
 }
 
@@ -236,8 +240,8 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let (spec, mut found) =
-        (JsonFieldPathAndValue::root(new).field("spec"), Vec::from_iter(volume::class_warning(new)));
+    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let mut found = Vec::from_iter(volume::class_warning(new));
     if meta::at(new, &["metadata", "annotations", MOUNT_OPTIONS]).is_some() {
         found.push(format!(
             "metadata.annotations[{MOUNT_OPTIONS}]: deprecated since v1.31; use \"mountOptions\" attribute instead"

@@ -165,7 +165,8 @@ pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut Field
 
 /// Validates `dataSource` and `dataSourceRef`, which name the source of the volume's initial content.
 fn validate_data_sources(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (source, reference) = (spec.field("dataSource"), spec.field("dataSourceRef"));
+    let source = spec.field("dataSource");
+    let reference = spec.field("dataSourceRef");
     for at in [&source, &reference].into_iter().filter(|at| at.is_set()) {
         let [name, kind, group] = ["name", "kind", "apiGroup"].map(|field| at.field(field));
         errors.extend([&name, &kind].into_iter().filter(|at| at.is_empty()).map(|at| at.required("")));
@@ -211,7 +212,8 @@ fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
 
 /// Validates a claim update: `volumeName` and the class can be set once, and a bound claim may be resized and modified.
 fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (spec, before) = (new.field("spec"), old.field("spec"));
+    let spec = new.field("spec");
+    let before = old.field("spec");
     let size = ["resources", "requests", "storage"];
     let mut same = spec.value.clone();
     if before.field("volumeName").is_empty() {
@@ -244,7 +246,8 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
         errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
     }
     let amount = |at: &JsonFieldPathAndValue<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
-    let (wanted, capacity) = (spec.fields(&size), old.fields(&["status", "capacity", "storage"]));
+    let wanted = spec.fields(&size);
+    let capacity = old.fields(&["status", "capacity", "storage"]);
     // A failed expansion may be reduced again, but the request must stay above the current capacity.
     if amount(&wanted) < amount(&before.fields(&size)) && amount(&wanted) <= amount(&capacity) {
         errors.push(wanted.forbidden("field can not be less than status.capacity"));
@@ -265,7 +268,8 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
 /// Validates a claim's status. Upstream: `ValidatePersistentVolumeClaimStatusUpdate`.
 fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     status.field("capacity").entries().for_each(|(_, size)| volume::validate_size(&size, errors));
-    let (statuses, allocated) = (status.field("allocatedResourceStatuses"), status.field("allocatedResources"));
+    let statuses = status.field("allocatedResourceStatuses");
+    let allocated = status.field("allocatedResources");
     for (name, value) in statuses.entries() {
         validate_resource_name(&statuses, name, errors);
         if !RESIZE_STATUSES.contains(&value.text()) {

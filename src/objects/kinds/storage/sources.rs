@@ -299,7 +299,8 @@ fn validate_iscsi(source: &JsonFieldPathAndValue<'_>, volume: &str, errors: &mut
 
 fn validate_quobyte(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     const MESSAGE: &str = "must be a host:port pair or multiple pairs separated by commas";
-    let (registry, tenant) = (source.field("registry"), source.field("tenant"));
+    let registry = source.field("registry");
+    let tenant = source.field("tenant");
     if registry.is_empty() {
         errors.push(registry.required(MESSAGE));
     } else if tenant.text().len() > 64 {

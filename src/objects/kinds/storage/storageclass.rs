@@ -64,7 +64,8 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     validate_provisioner(&new.field("provisioner"), errors);
     validate_parameters(&new.field("parameters"), errors);
     new.field("reclaimPolicy").one_of(&["Delete", "Retain"], false, errors);
-    let (binding, topologies) = (new.field("volumeBindingMode"), new.field("allowedTopologies"));
+    let binding = new.field("volumeBindingMode");
+    let topologies = new.field("allowedTopologies");
     binding.supported(&["Immediate", "WaitForFirstConsumer"], errors);
     // Earlier versions stored any topologies.
     if old.is_none_or(|old| !meta::semantic_eq(topologies.value, &old.value["allowedTopologies"])) {
@@ -84,7 +85,8 @@ pub(super) fn forbid_updates(
     errors: &mut FieldErrors,
 ) {
     for field in fields {
-        let (new, old) = (new.field(field), old.field(field));
+        let new = new.field(field);
+        let old = old.field(field);
         if new.value != old.value && !(new.is_empty() && old.is_empty()) {
             errors.push(new.forbidden(format!("updates to {field} are forbidden.")));
         }
@@ -103,9 +105,12 @@ pub(super) fn validate_provisioner(at: &JsonFieldPathAndValue<'_>, errors: &mut 
 fn validate_topologies(topologies: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut terms = BTreeSet::new();
     for term in topologies.items() {
-        let (expressions, mut requirements) = (term.field("matchLabelExpressions"), BTreeMap::new());
+        let expressions = term.field("matchLabelExpressions");
+        let mut requirements = BTreeMap::new();
         for expression in expressions.items() {
-            let (key, values, mut seen) = (expression.field("key"), expression.field("values"), BTreeSet::new());
+            let key = expression.field("key");
+            let values = expression.field("values");
+            let mut seen = BTreeSet::new();
             errors.extend(values.is_empty().then(|| values.required("")));
             errors.extend(values.items().filter(|one| !seen.insert(one.text())).map(|one| one.duplicate(one.text())));
             key.check(names::qualified_name, errors);

@@ -46,7 +46,8 @@ pub(super) fn validate_access_modes(spec: &JsonFieldPathAndValue<'_>, none: &str
 
 /// Validates a spec's `storageClassName` and `volumeMode`.
 pub(super) fn validate_class_and_mode(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (class, mode) = (spec.field("storageClassName"), spec.field("volumeMode"));
+    let class = spec.field("storageClassName");
+    let mode = spec.field("volumeMode");
     if !class.is_empty() {
         class.check(names::subdomain, errors);
     }

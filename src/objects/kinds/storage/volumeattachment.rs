@@ -81,8 +81,10 @@ fn update(new: &mut Value, old: &Value, target: UpdateTargetSubresource) {
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     let spec = new.field("spec");
-    let (attacher, source) = (spec.field("attacher"), spec.field("source"));
-    let (volume, inline) = (new.fields(VOLUME_NAME), source.field("inlineVolumeSpec"));
+    let attacher = spec.field("attacher");
+    let source = spec.field("source");
+    let volume = new.fields(VOLUME_NAME);
+    let inline = source.field("inlineVolumeSpec");
     errors.extend(attacher.is_empty().then(|| attacher.required("")));
     match (volume.is_set(), inline.is_set()) {
         (false, false) => errors.push(source.required(ONE_SOURCE)),
@@ -112,7 +114,8 @@ fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
         errors.push(metadata.too_long(MAX_METADATA_BYTES));
     }
     for error in ["attachError", "detachError"].map(|field| status.field(field)) {
-        let (message, code) = (error.field("message"), error.field("errorCode"));
+        let message = error.field("message");
+        let code = error.field("errorCode");
         if message.text().len() > MAX_ERROR_BYTES {
             // Kubernetes names the limit of the metadata here.
             errors.push(message.too_long(MAX_METADATA_BYTES));

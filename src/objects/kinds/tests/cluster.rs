@@ -147,7 +147,8 @@ fn the_events_group_has_stricter_rules() {
         (true, series, &[]),
         (true, json!({"message": "other", "reportingComponent": "c"}), &["message", "reportingController"]),
     ] {
-        let (mut new, mut errors) = (old.clone(), Vec::new());
+        let mut new = old.clone();
+        let mut errors = Vec::new();
         merge(&mut new, change);
         validate_strictly(&new, is_update.then_some(&old), &mut errors);
         assert_eq!(errors.iter().map(|error| error.field.as_str()).collect::<Vec<_>>(), expected);

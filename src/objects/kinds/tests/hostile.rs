@@ -191,7 +191,8 @@ fn labels_are_limited_unless_the_stored_object_has_as_many() {
         let labels = serde_json::Map::from_iter((0..count).map(|number| (format!("l{number}"), Value::from(""))));
         object("configmaps", json!({"metadata": {"labels": labels}}))
     };
-    let ((kind, most), (_, more)) = (labelled(1000), labelled(1001));
+    let (kind, most) = labelled(1000);
+    let (_, more) = labelled(1001);
     assert_eq!(kind.validate(&most, None), []);
     assert!(aggregate(&kind.validate(&more, Some(&most))).contains("must have at most 1000 items"));
     assert_eq!(kind.validate(&more, Some(&more)), []);

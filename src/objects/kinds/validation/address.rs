@@ -67,7 +67,8 @@ pub(crate) fn validate_endpoint_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut 
 
 /// Returns the warning for an IP address that is not in its standard form. Upstream: `GetWarningsForIP`.
 pub(crate) fn ip_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
-    let (path, text) = (&at.path, at.text());
+    let path = &at.path;
+    let text = at.text();
     let standard = parse_ip(text)?.to_canonical().to_string();
     if ip_problem(text).is_some() {
         let future = "will be considered invalid in a future Kubernetes release";
@@ -79,7 +80,8 @@ pub(crate) fn ip_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
 
 /// Returns the warning for a CIDR that is not in its standard form. Upstream: `GetWarningsForCIDR`.
 pub(crate) fn cidr_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
-    let (path, text) = (&at.path, at.text());
+    let path = &at.path;
+    let text = at.text();
     let network = parse_cidr(text)?;
     let standard = network.trunc().to_string();
     if network.addr() != network.network() {

@@ -43,7 +43,8 @@ pub(crate) fn validate(
 
 /// Validates the `metadata` of a resource that is embedded in a custom object. It needs no name.
 pub(crate) fn validate_embedded(metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (name, namespace) = (metadata.field("name"), metadata.field("namespace"));
+    let name = metadata.field("name");
+    let namespace = metadata.field("namespace");
     errors.extend(names::path_segment(name.text()).into_iter().map(|message| name.invalid(message)));
     if !namespace.is_empty() {
         errors.extend(names::label(namespace.text()).into_iter().map(|message| namespace.invalid(message)));

@@ -79,7 +79,8 @@ pub(crate) fn check_certificates(encoded: &str) -> Result<(), PemError> {
 /// Checks that a certificate and a private key belong together, by looking for the public key in the private one. Keys
 /// that do not contain their public key pass. Upstream: `tls.X509KeyPair`.
 pub(crate) fn check_key_pair(certificate: &str, key: &str) -> Result<(), PemError> {
-    let (certificates, keys) = (blocks(certificate), blocks(key));
+    let certificates = blocks(certificate);
+    let keys = blocks(key);
     let missing = |blocks: &[Pem], input, other| if blocks.is_empty() { PemError::NoData(input) } else { other };
     let leaf = certificates.iter().find(|block| block.label == "CERTIFICATE");
     let leaf = leaf.ok_or_else(|| missing(&certificates, "certificate", PemError::NoCertificateInPair))?;

@@ -38,7 +38,8 @@ pub(crate) fn ratchet(
 
 /// Validates the address of one entry of `status.loadBalancer.ingress` of a Service or an Ingress.
 pub(crate) fn validate_load_balancer_address(ingress: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (ip, hostname) = (ingress.field("ip"), ingress.field("hostname"));
+    let ip = ingress.field("ip");
+    let hostname = ingress.field("hostname");
     if !ip.is_empty() {
         address::validate_ip(&ip, errors);
     }

@@ -39,7 +39,8 @@ enum FakeNameServerMode {
 /// The first label decides: `host` and `my_host` have an address, `big` has 200, and `alias` leads to `host`.
 fn respond(mode: FakeNameServerMode, bytes: &[u8]) -> Message {
     let mut response = Message::from_vec(bytes).expect("a query").into_response();
-    let (name, is_a) = (response.queries[0].name().clone(), response.queries[0].query_type() == RecordType::A);
+    let name = response.queries[0].name().clone();
+    let is_a = response.queries[0].query_type() == RecordType::A;
     let record = |name: &Name, address: [u8; 4]| Record::from_rdata(name.clone(), 60, IpAddr::from(address).into());
     let label = name.iter().next().filter(|_| name.num_labels() == 3).map(String::from_utf8_lossy).unwrap_or_default();
     response.metadata.recursion_available = mode != FakeNameServerMode::Lame;
@@ -69,7 +70,9 @@ async fn start_server(address: std::net::SocketAddr, mode: FakeNameServerMode) -
     if mode == FakeNameServerMode::Closed {
         return Ok(count);
     }
-    let (udp, tcp, received) = (UdpSocket::bind(address).await?, TcpListener::bind(address).await?, count.clone());
+    let udp = UdpSocket::bind(address).await?;
+    let tcp = TcpListener::bind(address).await?;
+    let received = count.clone();
     tokio::spawn(async move {
         let mut bytes = [0; 512];
         while let Ok((length, client)) = udp.recv_from(&mut bytes).await {
@@ -140,7 +143,8 @@ fn the_response_of_the_first_working_server_is_used() {
             (&[], None),
         ];
         let checks = (1..).zip(cases).map(async |(case, (modes, expected)): (u8, _)| {
-            let (mut addresses, mut counts) = (Vec::new(), Vec::new());
+            let mut addresses = Vec::new();
+            let mut counts = Vec::new();
             for (last, mode) in (1_u8..).zip(modes) {
                 let address = std::net::SocketAddr::from(([127, 0, case, last], 53));
                 addresses.push(address);

@@ -100,7 +100,8 @@ fn a_query_larger_than_a_datagram_is_not_parsed() {
 
 #[test]
 fn corrupt_queries_get_a_valid_response_or_none() {
-    let (view, mut random) = (view(Vec::new()), rand::rngs::StdRng::seed_from_u64(1));
+    let view = view(Vec::new());
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
     assert_eq!(
         summarize_response(
             &PendingDnsResponse::for_query(&view, &encode_query("web~", RecordType::A)[..20])

@@ -66,8 +66,8 @@ fn ports_times_endpoints_stay_within_the_budget_of_the_service() {
 
 #[test]
 fn the_large_changes_of_a_namespace_are_spread_over_transactions() {
-    let (mut inputs, mut rules) =
-        (NftablesRuleInputs::default(), NftablesRuleSet::new(test_network_config(), DataplanePorts::default()));
+    let mut inputs = NftablesRuleInputs::default();
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
     rules.update(&inputs);
     rules.transaction();
     let large = pb::Service { ports: ports(1250), affinity_s: 1, ..service("10.96.0.5") };
@@ -85,7 +85,8 @@ fn the_large_changes_of_a_namespace_are_spread_over_transactions() {
 #[test]
 fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inject_rules() {
     let ran = isolated(async || {
-        let (mut inputs, hostile) = (NftablesRuleInputs::default(), "x\"; flush ruleset; #");
+        let mut inputs = NftablesRuleInputs::default();
+        let hostile = "x\"; flush ruleset; #";
         let ranges = ["0.0.0.0/1", "0.0.0.0/32", "255.255.255.255/32", "10.0.0.7/8", "10.0.0.0/8", "::/0", hostile];
         let ranges = Vec::from(ranges.map(String::from));
         let odd = ["0.0.0.0", "255.255.255.255", "224.0.0.1", "224.0.0.1", "::1", hostile].map(String::from);

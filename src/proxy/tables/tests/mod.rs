@@ -28,7 +28,8 @@ fn backends_are_chosen_as_kube_proxy_does() {
         (|service| service.distribution = "PreferSameNode".into(), "--r", "2", "2"),
     ];
     for (change, states, inside, outside) in cases {
-        let (mut inputs, mut web) = (NftablesRuleInputs::default(), service("10.96.0.5"));
+        let mut inputs = NftablesRuleInputs::default();
+        let mut web = service("10.96.0.5");
         web.ports[0].node_port = 30000;
         change(&mut web);
         let mut slice = slice((0..3).map(|last| format!("10.244.1.{last}")));
@@ -55,7 +56,8 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
     let [name, few, more] = [(); 3].map(|()| random.random_range(1..4_u32));
     let mut maybe = |text: String| Vec::from_iter(random.random_bool(0.5).then_some(text));
     let range = |bits: u32| format!("{begin}0/{}", if begin.contains(':') { 128 } else { 32 } - bits);
-    let (outer, ranges) = (maybe(format!("{begin}9")), [maybe(range(2)), maybe(range(3))].concat());
+    let outer = maybe(format!("{begin}9"));
+    let ranges = [maybe(range(2)), maybe(range(3))].concat();
     let ports = vec![pb::Port { protocol: name as i32 - 1, port: 80, node_port: 30000 + name, ..Default::default() }];
     let (key, item) = match random.random_range(0..5) {
         0 => {
@@ -98,8 +100,8 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
             (format!("pod/a/{name}"), Item::Pod(pb::PolicyPeer { addresses: vec![format!("{begin}{few}")], groups }))
         }
         _ => {
-            let (labels, address) =
-                ([("app".into(), few.to_string())].into(), format!("{begin}{name}").parse().expect("an address"));
+            let labels = [("app".into(), few.to_string())].into();
+            let address = format!("{begin}{name}").parse().expect("an address");
             let port = rpc::link::HostPortMapping {
                 protocol: "tcp".into(),
                 address: random.random::<bool>().then_some(address),
@@ -138,8 +140,9 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
         ),
     ] {
         let ran = isolated(async move || {
-            let (mut inputs, mut random, nft) =
-                (NftablesRuleInputs::default(), StdRng::seed_from_u64(7), nft::NftRunner::default());
+            let mut inputs = NftablesRuleInputs::default();
+            let mut random = StdRng::seed_from_u64(7);
+            let nft = nft::NftRunner::default();
             let mut rules = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
             for step in 1..=120 {
                 change(&mut inputs, &mut random, begin);
@@ -149,8 +152,8 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
                 rules.update(&inputs);
                 assert_eq!(rules.transaction(), "");
                 if step % 20 == 0 {
-                    let (stepwise, mut anew) =
-                        (listed().await, NftablesRuleSet::new(network.clone(), DataplanePorts::default()));
+                    let stepwise = listed().await;
+                    let mut anew = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
                     anew.count_bytes(true);
                     anew.update(&inputs);
                     nft.run(&anew.transaction()).await?;
@@ -179,8 +182,9 @@ fn established_connections_visit_the_counters_only_while_bytes_are_counted() {
 #[test]
 fn replacing_the_table_keeps_session_affinity() {
     let ran = isolated(async || {
-        let (mut inputs, nft, table) =
-            (NftablesRuleInputs::default(), nft::NftRunner::default(), table_name(&test_network_config().bridge));
+        let mut inputs = NftablesRuleInputs::default();
+        let nft = nft::NftRunner::default();
+        let table = table_name(&test_network_config().bridge);
         inputs.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
         inputs.view.set("slice/a/web/1", Some(Item::Slice(slice(["10.244.1.2".to_owned()].into_iter()))));
         let restart = async || {
@@ -209,9 +213,11 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
             let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.1/32 dev lo
                          ip route add 10.96.0.0/12 dev lo src 10.244.0.1";
             assert!(std::process::Command::new("sh").args(["-ec", setup]).status()?.success());
-            let (mut inputs, nft) = (NftablesRuleInputs::default(), nft::NftRunner::default());
+            let mut inputs = NftablesRuleInputs::default();
+            let nft = nft::NftRunner::default();
             for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0/24"), ("a", machine, "10.244.1.0/24")] {
-                let (address, subnet) = (address.into(), subnet.into());
+                let address = address.into();
+                let subnet = subnet.into();
                 let node = pb::NodeNetwork { address, subnet, ready: true, ..Default::default() };
                 inputs.view.set(&format!("node/{name}"), Some(Item::Node(node)));
             }
@@ -242,7 +248,8 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
 
             // Use one source port for all attempts, as musl does.
             let client = UdpSocket::bind("0.0.0.0:0")?;
-            let (local, remote) = (UdpSocket::bind("10.244.0.1:5301")?, UdpSocket::bind(server)?);
+            let local = UdpSocket::bind("10.244.0.1:5301")?;
+            let remote = UdpSocket::bind(server)?;
             let arrives = |server: &UdpSocket| -> std::io::Result<bool> {
                 server.set_read_timeout(Some(std::time::Duration::from_secs(1)))?;
                 client.send_to(b"query", "10.96.0.10:53")?;

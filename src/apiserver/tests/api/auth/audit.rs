@@ -76,7 +76,8 @@ async fn resource_requests_are_audited() {
             (&line["user"]["username"], &line["responseStatus"]["code"], decision)
         })
         .collect();
-    let (eve, nobody) = (json!("eve"), json!(""));
+    let eve = json!("eve");
+    let nobody = json!("");
     assert_eq!(brief, [(&eve, &json!(403), &json!("forbid")), (&nobody, &json!(401), &Value::Null)]);
     assert!(!lines[1].to_string().contains("forged"), "{}", lines[1]);
 }

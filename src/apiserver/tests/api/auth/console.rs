@@ -117,7 +117,8 @@ async fn the_files_are_served_to_anyone() {
     assert_eq!(page.headers["content-type"], "text/html; charset=utf-8");
     let compressed = api.raw("GET", "/ui/", &[("accept-encoding", "gzip, br")], Vec::new()).await;
     assert_eq!(compressed.headers()["content-encoding"], "gzip");
-    let (bytes, mut text) = (compressed.into_body().collect().await.expect("a body").to_bytes(), String::new());
+    let bytes = compressed.into_body().collect().await.expect("a body").to_bytes();
+    let mut text = String::new();
     flate2::read::GzDecoder::new(&bytes[..]).read_to_string(&mut text).expect("gzip");
     assert_eq!(text, page.text);
     let etag = page.headers["etag"].to_str().expect("text");
@@ -207,7 +208,8 @@ async fn cookies_hold_the_longest_token_and_do_not_pile_up() {
 async fn single_sign_on_finishes_only_in_the_page_that_started_it() {
     const FINISH: &str = "/ui/auth/oidc/finish";
     let api = TestApiServer::new().await;
-    let (mut browser, mut attacker) = (TestBrowser::new(KEY), TestBrowser::new(OTHER_KEY));
+    let mut browser = TestBrowser::new(KEY);
+    let mut attacker = TestBrowser::new(OTHER_KEY);
     let (earlier_code, earlier_state) = browser.start_oidc(&api).await;
     let (code, state) = browser.start_oidc(&api).await;
     let (foreign_code, foreign_state) = attacker.start_oidc(&api).await;
@@ -241,7 +243,8 @@ async fn sessions_and_sign_in_attempts_are_limited() {
         browser.send(&api, "GET", &format!("{PODS}/p/log?follow=true"), Vec::new()).await;
         assert_eq!(start.elapsed().as_secs(), stream_seconds);
     }
-    let (mut browser, mut codes) = (TestBrowser::new(KEY), Vec::new());
+    let mut browser = TestBrowser::new(KEY);
+    let mut codes = Vec::new();
     for _ in 0..70 {
         codes.push(browser.post(&api, "/ui/auth/refresh", json!({})).await.status.as_u16());
     }
@@ -297,7 +300,8 @@ async fn a_session_never_reaches_pods_nodes_or_aggregated_servers() {
 #[tokio::test]
 async fn other_origins_and_proxied_pages_cannot_use_a_browsers_client_certificate() {
     let api = TestApiServer::with_scheduled_pod("p").await;
-    let (chromium, forwarded) = (("user-agent", "Mozilla/5.0"), ("x-forwarded-for", "127.0.0.1"));
+    let chromium = ("user-agent", "Mozilla/5.0");
+    let forwarded = ("x-forwarded-for", "127.0.0.1");
     for (mut headers, code, is_sandboxed) in [
         (vec![("sec-fetch-site", "none")], 203, true),
         (vec![chromium], 203, true),

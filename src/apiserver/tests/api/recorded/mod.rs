@@ -164,7 +164,8 @@ fn abridge(message: &str) -> String {
 /// Returns the lines that stand for a response in a case file.
 fn describe(response: &TestApiResponse, pointers: &[&str]) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (code, body) = (response.status.as_u16(), &response.body);
+    let code = response.status.as_u16();
+    let body = &response.body;
     let mut lines = Vec::new();
     if response.status.is_success() {
         lines.push(code.to_string());
@@ -201,7 +202,8 @@ async fn send(api: &TestApiServer, resources: &Value, request: &str) -> Vec<Stri
     }
     let mut body: Value = if rest.is_empty() { Value::Null } else { serde_yaml::from_str(rest).expect("a YAML body") };
     if matches!(verb, "POST" | "PUT" | "APPLY") && !body.is_string() {
-        let (mut object, mut changes) = (resource["object"].clone(), members(&body));
+        let mut object = resource["object"].clone();
+        let mut changes = members(&body);
         for (part, pointer) in members(&resource["parts"]) {
             if let Some(change) = changes.remove(&part) {
                 merge(

@@ -145,7 +145,8 @@ impl TestApiServer {
 
     fn connection_with(&self, connection: ClientConnectionHandle) -> DuplexStream {
         let (near, far) = tokio::io::duplex(1 << 20);
-        let (router, user) = (self.router.clone(), self.user.clone());
+        let router = self.router.clone();
+        let user = self.user.clone();
         let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(connection.clone());
@@ -510,7 +511,9 @@ fn forwarded() -> Vec<u8> {
 
 /// Returns the data that the server sent on one SPDY stream, and whether it closed the stream.
 fn stream_data(response: &[u8], stream: u8) -> (String, bool) {
-    let (mut rest, mut text, mut ended) = (response, String::new(), false);
+    let mut rest = response;
+    let mut text = String::new();
+    let mut ended = false;
     while let Some((head, after)) = rest.split_first_chunk::<8>() {
         let length = u32::from_be_bytes([0, head[5], head[6], head[7]]) as usize;
         let Some((payload, after)) = after.split_at_checked(length) else { break };

@@ -92,8 +92,8 @@ impl CompiledPolicy {
                 Some((name.to_owned(), environment.compile_variable(name, meta::text(variable, &["expression"])).ok()?))
             })
             .collect();
-        let (for_messages, for_patches) =
-            (environment.clone().without_authorizer(), environment.clone().with_patch_types());
+        let for_messages = environment.clone().without_authorizer();
+        let for_patches = environment.clone().with_patch_types();
         CompiledPolicyExpressions {
             match_conditions,
             variables,

@@ -87,7 +87,8 @@ impl PolicyEvaluator {
         request: &DynamicAdmissionRequest<'_>,
     ) -> Result<bool, PolicyExpressionError> {
         let activation = condition_activation(invocation, attributes, request);
-        let (mut budget, mut first_error) = (CostBudget::for_match_conditions(), None);
+        let mut budget = CostBudget::for_match_conditions();
+        let mut first_error = None;
         for condition in &invocation.policy.expressions().match_conditions {
             match self.evaluate(condition, &activation, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),

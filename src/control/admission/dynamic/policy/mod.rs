@@ -133,7 +133,8 @@ impl PolicyInvocation {
 
 impl CompiledPolicyCache {
     fn new(policy_resource: &'static str, binding_resource: &'static str) -> Self {
-        let (policies, bindings) = (CompiledObjectCache::default(), CompiledObjectCache::default());
+        let policies = CompiledObjectCache::default();
+        let bindings = CompiledObjectCache::default();
         Self { policy_resource, binding_resource, policies, bindings }
     }
 
@@ -163,7 +164,8 @@ impl CompiledPolicyCache {
         &self,
         request: &DynamicAdmissionRequest<'_>,
     ) -> Result<Vec<Result<PolicyInvocation, PolicyDenial>>, DecodeError> {
-        let (mut found, mut loader) = (Vec::new(), PolicyParameterLoader::default());
+        let mut found = Vec::new();
+        let mut loader = PolicyParameterLoader::default();
         let mut parsed_namespace = None;
         for (policy, bindings) in self.candidates(&request.target, request.state)? {
             let denial = |binding: Option<&CompiledPolicyBinding>, error: &dyn std::fmt::Display| {

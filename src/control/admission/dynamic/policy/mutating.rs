@@ -44,7 +44,8 @@ pub(super) async fn dispatch(
     invocations: Vec<Result<PolicyInvocation, PolicyDenial>>,
     request: &mut DynamicAdmissionRequest<'_>,
 ) -> Result<(), AdmissionError> {
-    let (mut evaluator, mut denials) = (PolicyEvaluator::default(), Vec::new());
+    let mut evaluator = PolicyEvaluator::default();
+    let mut denials = Vec::new();
     for invocation in invocations {
         match invocation {
             Ok(invocation) => {
@@ -124,7 +125,8 @@ fn mutate(
     let activation = invocation.activation(attributes, request);
     let patch = evaluator.evaluate(expression, &activation, &mut CostBudget::per_request())?;
     let patch = patch.to_json().map_err(PolicyMutationError::TypeMismatch)?;
-    let (object, schema) = (&attributes.object, MutatedObjectSchema::of(invocation, request));
+    let object = &attributes.object;
+    let schema = MutatedObjectSchema::of(invocation, request);
     // Copying, decoding and defaulting take time in proportion to the object's size.
     evaluator.charge(json_bytes(object) + json_bytes(&patch));
     let mutated = match mutation {

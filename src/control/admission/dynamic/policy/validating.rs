@@ -25,7 +25,8 @@ pub(super) async fn dispatch(
     invocations: Vec<Result<PolicyInvocation, PolicyDenial>>,
     request: &mut DynamicAdmissionRequest<'_>,
 ) -> Result<(), AdmissionError> {
-    let (mut evaluator, mut report) = (PolicyEvaluator::default(), PolicyValidationReport::default());
+    let mut evaluator = PolicyEvaluator::default();
+    let mut report = PolicyValidationReport::default();
     for invocation in invocations {
         let invocation = match invocation {
             Ok(invocation) => invocation,
@@ -62,7 +63,8 @@ fn evaluate(
         Ok(false) => return,
         Err(error) => return report.add_error(invocation, 0, &error),
     }
-    let (expressions, activation) = (invocation.policy.expressions(), invocation.activation(attributes, request));
+    let expressions = invocation.policy.expressions();
+    let activation = invocation.activation(attributes, request);
     let mut budget = CostBudget::per_request();
     for (index, validation) in expressions.validations.iter().enumerate() {
         match evaluator.evaluate(&validation.expression, &activation, &mut budget) {
@@ -129,8 +131,9 @@ impl PolicyValidationReport {
 
     /// Carries out the binding's `validationActions` for the failed validation at `index`.
     fn add_failure(&mut self, invocation: &PolicyInvocation, index: usize, message: &str, reason: Option<&str>) {
-        let (policy, binding, actions) =
-            (&invocation.policy.name, &invocation.binding.name, &invocation.binding.actions);
+        let policy = &invocation.policy.name;
+        let binding = &invocation.binding.name;
+        let actions = &invocation.binding.actions;
         for action in actions {
             match action.as_str() {
                 "Deny" if self.first_denial.is_none() => {

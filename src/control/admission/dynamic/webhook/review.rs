@@ -157,7 +157,8 @@ fn verify_v1(
     if actual != uid {
         return Err(AdmissionResponseError::WrongUid { expected: uid.to_owned(), actual: actual.to_owned() });
     }
-    let (api_version, kind) = (review.api_version.as_deref().unwrap_or("/"), review.kind.as_deref().unwrap_or(""));
+    let api_version = review.api_version.as_deref().unwrap_or("/");
+    let kind = review.kind.as_deref().unwrap_or("");
     if (api_version, kind) != (AdmissionReviewVersion::V1.api_version(), KIND) {
         return Err(AdmissionResponseError::WrongKind(format!("{api_version}, Kind={kind}")));
     }
@@ -196,7 +197,8 @@ fn decode_patch(encoded: &str, patch_type: Option<&str>) -> Result<Option<Value>
 
 /// Builds the rejection for the client from the `status` of a denial. Upstream: `ToStatusErr`.
 fn denial(name: &str, status: StatusBody) -> AdmissionStatus {
-    let (reason, message) = (status.reason.unwrap_or_default(), status.message.unwrap_or_default());
+    let reason = status.reason.unwrap_or_default();
+    let message = status.message.unwrap_or_default();
     let mut message = match [&message, &reason].into_iter().find(|text| !text.is_empty()) {
         Some(text) => format!("admission webhook {name:?} denied the request: {text}"),
         None => format!("admission webhook {name:?} denied the request without explanation"),

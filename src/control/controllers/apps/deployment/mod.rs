@@ -269,7 +269,8 @@ fn is_paused(deployment: &DeploymentSync<'_>) -> bool {
 /// Adopts matching orphans and releases the ReplicaSets that the selector no longer matches. Returns whether there are
 /// any: an orphan may have the current template, so nothing else is decided before it is adopted.
 fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, DecodeError> {
-    let (state, current) = (deployment.state, deployment.current);
+    let state = deployment.state;
+    let current = deployment.current;
     // A selector that excludes the hash label would release every ReplicaSet as soon as it is created.
     let mut selector = deployment.selector().clone();
     selector.requirements.retain(|requirement| requirement.key != template_hash::HASH_LABEL);
@@ -393,7 +394,9 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
 
         if is_scaled {
             let direction = if set.replicas > set.stored_replicas { "up" } else { "down" };
-            let (name, before, now) = (&set.key.name, set.stored_replicas, set.replicas);
+            let name = &set.key.name;
+            let before = set.stored_replicas;
+            let now = set.replicas;
             let message = format!("Scaled {direction} replica set {name} from {before} to {now}");
             intent = intent.and(deployment.event("Normal", "ScalingReplicaSet", &message));
         }

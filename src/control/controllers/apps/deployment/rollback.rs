@@ -60,7 +60,9 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
         return Ok(None);
     }
     deployment.plan.requeue_after(POLL_INTERVAL);
-    let (state, mut active, mut failing) = (deployment.state, 0, 0);
+    let state = deployment.state;
+    let mut active = 0;
+    let mut failing = 0;
     let pods = new.record.iter().flat_map(|set| query::controlled_by(state, &set.header.uid, ("", "pods")));
     for (_, pod) in pods.filter(|(_, pod)| PodHeader::new(pod).is_active()) {
         active += 1;
@@ -109,7 +111,8 @@ fn restore(
     good: &OwnedReplicaSet,
     why: &str,
 ) -> Option<PreAdmissionWriteBatch> {
-    let (from, to) = (failed.annotation(REVISION)?, good.annotation(REVISION)?);
+    let from = failed.annotation(REVISION)?;
+    let to = good.annotation(REVISION)?;
     let mut restored = deployment.object.to_json();
     let template = template_hash::without_hash_label(workload::raw_template(good.object.raw()));
     meta::set(&mut restored, &["spec", "template"], template);

@@ -41,7 +41,8 @@ fn progress_reason<'a>(deployment: &'a DeploymentSync<'_>) -> &'a str {
 /// Sets a condition and moves it to the end of the list. Does nothing if status and reason are unchanged, unless
 /// `renew` is true. Upstream: `SetDeploymentCondition`.
 fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &StatusConditionFields<'_>, renew: bool) {
-    let (now, all) = (typed::time(deployment.cx.now), &mut deployment.status.conditions);
+    let now = typed::time(deployment.cx.now);
+    let all = &mut deployment.status.conditions;
     let current = conditions::find(all, desired.kind).filter(|current| current.status == desired.status);
     if !renew && current.is_some_and(|current| current.spec().reason == desired.reason) {
         return;
@@ -112,7 +113,8 @@ pub fn report_create_error(deployment: &mut DeploymentSync<'_>, name: &str, erro
 /// Sets the Deployment's replica counts and its Available condition.
 pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets, params: &DeploymentRolloutParams) {
     let sum = |of: fn(&OwnedReplicaSet) -> i64| sets.all().map(of).sum::<i64>();
-    let (available, status) = (sum(|set| set.available), &mut deployment.status);
+    let available = sum(|set| set.available);
+    let status = &mut deployment.status;
     status.observed_generation = Some(deployment.current.header.generation);
     status.replicas = typed::nonzero(sum(|set| set.actual));
     status.updated_replicas = typed::nonzero(sets.new.as_ref().map_or(0, |new| new.actual));

@@ -278,7 +278,8 @@ proptest! {
             if i == 150 {
                 set_image(&mut world, "image:3");
             }
-            let (waiting, work) = (world.queued(), world.kubelet_work());
+            let waiting = world.queued();
+            let work = world.kubelet_work();
             match usize::from(*queued) % (waiting.len() + work.len() + 1) {
                 n if n < waiting.len() => { world.reconcile(&waiting[n]); }
                 n if n < waiting.len() + work.len() => world.run_kubelet(&work[n - waiting.len()]),

@@ -156,7 +156,8 @@ fn is_terminating(pod: &Record) -> bool {
 impl<'a> JobReconciler<'a> {
     fn read(mut workload: WorkloadReconciler<'a, Job>) -> Result<Self, DecodeError> {
         let pods = workload.claim(PODS, |_| true)?;
-        let (status, completions) = (&workload.status, typed::size(workload.spec().completions));
+        let status = &workload.status;
+        let completions = typed::size(workload.spec().completions);
         let indexes = |text: Option<&str>| CompletionIndexSet::parse(text.unwrap_or(""), completions);
         Ok(Self {
             active: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_active()).copied().collect(),
@@ -208,7 +209,8 @@ impl<'a> JobReconciler<'a> {
     /// Updates the Suspended condition and `status.startTime`, and returns whether the Job may run pods. The active
     /// deadline counts from the last start or resume.
     fn sync_start(&mut self) -> Result<bool, DecodeError> {
-        let (kind, suspended) = ("Suspended", self.workload.spec().suspend == Some(true));
+        let kind = "Suspended";
+        let suspended = self.workload.spec().suspend == Some(true);
         if suspended {
             self.set_condition(
                 &StatusConditionFields { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
@@ -340,7 +342,9 @@ impl<'a> JobReconciler<'a> {
             None => usize::MAX,
             completions => typed::size(completions).saturating_sub(self.succeeded),
         };
-        let (desired, mut busy, mut kept) = (left.min(typed::size(spec.parallelism)), BTreeSet::new(), 0);
+        let desired = left.min(typed::size(spec.parallelism));
+        let mut busy = BTreeSet::new();
+        let mut kept = 0;
         self.active.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.header.node.is_empty(), pod.created));
         for (key, pod) in self.active.clone() {
             if kept == desired

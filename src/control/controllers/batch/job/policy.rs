@@ -103,7 +103,8 @@ impl JobReconciler<'_> {
         let is_late = start_ms.zip(self.workload.spec().active_deadline_seconds).is_some_and(|(start_ms, seconds)| {
             self.workload.plan.is_due(start_ms.saturating_add(seconds.saturating_mul(1000)), self.workload.cx)
         });
-        let (spec, status) = (self.workload.spec(), &self.workload.status);
+        let spec = self.workload.spec();
+        let status = &self.workload.status;
         let decided = [false, true].into_iter().find_map(|succeeds| {
             let condition =
                 conditions::find(&status.conditions, JobTerminationDecision::conditions(succeeds)[0])?.spec();
@@ -113,7 +114,8 @@ impl JobReconciler<'_> {
         let restart_policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
         let restarted_out =
             restart_policy == Some("OnFailure") && restarts >= i64::from(spec.backoff_limit.unwrap_or(0).max(1));
-        let (lost, completions) = (self.failed_indexes.count(), typed::size(spec.completions));
+        let lost = self.failed_indexes.count();
+        let completions = typed::size(spec.completions);
         let is_done = match spec.completions {
             None => self.succeeded > 0 && self.active.is_empty(),
             Some(_) => self.succeeded >= completions,

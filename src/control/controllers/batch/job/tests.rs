@@ -111,7 +111,8 @@ proptest::proptest! {
         let limit = if per_index { "backoffLimitPerIndex" } else { "backoffLimit" };
         let spec = json!({"completionMode": "Indexed", "completions": 8, "parallelism": 3, limit: 99});
         let (mut world, job) = started(spec);
-        let (mut done, mut failed) = (BTreeSet::new(), 0);
+        let mut done = BTreeSet::new();
+        let mut failed = 0;
         for dice in steps {
             match (dice % 11, pick(world.pods(), dice / 11).filter(|(_, pod)| PodHeader::new(pod).is_ready())) {
                 (0, Some((key, pod))) => {

@@ -36,7 +36,8 @@ async fn init_containers_continue_after_a_kubelet_restart() {
     assert_eq!((&status["phase"], condition(&status, "Initialized").as_str()), (&json!("Pending"), "False"));
     let first = &status["initContainerStatuses"][0];
     assert_eq!((&first["ready"], &first["state"]["terminated"]["exitCode"]), (&json!(true), &json!(0)));
-    let (second, side) = (id(&status, "initContainerStatuses", 2), id(&status, "initContainerStatuses", 1));
+    let second = id(&status, "initContainerStatuses", 2);
+    let side = id(&status, "initContainerStatuses", 1);
 
     let checkpoint = node.stop().await;
     let (_, bridge) = hollow();
@@ -57,7 +58,8 @@ async fn init_containers_continue_after_a_kubelet_restart() {
         status["initContainerStatuses"][1]["restartCount"] == 1 && condition(status, "Ready") == "True"
     };
     let status = node.status("a", "the sidecar again", back).await;
-    let (web, side) = (id(&status, "containerStatuses", 0), id(&status, "initContainerStatuses", 1));
+    let web = id(&status, "containerStatuses", 0);
+    let side = id(&status, "initContainerStatuses", 1);
     one["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     one["metadata"]["deletionGracePeriodSeconds"] = json!(5);
     let mut events = runtime.get_container_events().await.expect("events");

@@ -220,7 +220,8 @@ async fn at_most_once_pod_runs_only_under_a_lease_even_without_the_guard() {
     node.assign(true, &[("pods", &one)]).await;
     let waits = |status: &Value| status["containerStatuses"][0]["state"]["waiting"]["reason"] == "WaitingForGrant";
     node.status("a", "a pod that waits", waits).await;
-    let (leases, granted) = (&node.shared.leases, [pb::PodGrant { uid: "a".into(), seconds: 5 }]);
+    let leases = &node.shared.leases;
+    let granted = [pb::PodGrant { uid: "a".into(), seconds: 5 }];
     let asked = leases.now();
     tokio::time::advance(Duration::from_secs(6)).await;
     leases.renew(asked, &granted, Duration::ZERO).await.expect("held");
@@ -247,7 +248,8 @@ async fn a_lease_is_extended_for_a_restart_shortened_afterwards_and_released_wit
     node.assign(true, &[("pods", &fenced)]).await;
     node.status("a", "a pod that waits for its lease", |_| true).await;
     let shared = node.shared.clone();
-    let (leases, granted) = (&shared.leases, [pb::PodGrant { uid: "a".into(), seconds: 5 }]);
+    let leases = &shared.leases;
+    let granted = [pb::PodGrant { uid: "a".into(), seconds: 5 }];
     leases.renew(leases.now(), &granted, Duration::from_secs(120)).await.expect("held");
     node.ready("a").await;
     let running = runtime.all_running();

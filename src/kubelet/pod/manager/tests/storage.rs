@@ -72,7 +72,8 @@ async fn every_file_that_a_pod_can_write_counts() {
     for (limit, empty_dir, write, expected) in cases {
         let dir = TempDataDir::new();
         let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
-        let (offender, bystander) = (limited_pod("a", limit, empty_dir.clone()), limited_pod("b", limit, empty_dir));
+        let offender = limited_pod("a", limit, empty_dir.clone());
+        let bystander = limited_pod("b", limit, empty_dir);
         node.assign(true, &[("pods", &bystander)]).await;
         node.ready("b").await;
         node.assign(false, &[("pods", &offender)]).await;

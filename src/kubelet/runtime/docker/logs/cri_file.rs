@@ -50,7 +50,10 @@ impl CriLogPaths {
         };
         let names = [label::POD_NAMESPACE, label::POD_NAME, label::POD_UID, label::CONTAINER];
         let [namespace, pod, uid, container] = names.map(|name| label(name).filter(is_name));
-        let (namespace, pod, uid, container) = (namespace?, pod?, uid?, container?);
+        let namespace = namespace?;
+        let pod = pod?;
+        let uid = uid?;
+        let container = container?;
         let attempt: u64 = label(label::ATTEMPT).map_or(Some(0), |attempt| attempt.parse().ok())?;
         // A long pod name is shortened, so that the rest of a file name keeps it unique.
         let with_pod = |before: &str, after: &str| {

@@ -34,7 +34,8 @@ pub async fn frames(
     let path = directory.clone();
     let locate = move || tail.map_or(Ok(None), |records| local_driver::before_last(&path, records));
     let position = blocking::call(locate).await.map_err(io::Error::other)??;
-    let (since, only) = (query.since.saturating_mul(1_000_000_000), query.only);
+    let since = query.since.saturating_mul(1_000_000_000);
+    let only = query.only;
     let is_selected = move |entry: &LogEntry| {
         entry.time_nano >= since && only.is_none_or(|only| entry.is_stderr() == (only == StdoutOrStderr::Stderr))
     };
@@ -56,7 +57,8 @@ impl LogFollower {
     async fn next(mut self) -> io::Result<Option<(Vec<LogEntry>, Self)>> {
         let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
-            let (directory, position) = (self.directory.clone(), self.position);
+            let directory = self.directory.clone();
+            let position = self.position;
             let read = blocking::call(move || local_driver::read(&directory, position, BATCH_BYTES));
             let batch = read.await.map_err(io::Error::other)??;
             if !batch.entries.is_empty() {

@@ -342,7 +342,9 @@ mod tests {
 
     #[test]
     fn the_records_of_a_terminal_are_separated() {
-        let (full, one, two) = ("x".repeat(RECORD_BYTES), stamp(1), stamp(2));
+        let full = "x".repeat(RECORD_BYTES);
+        let one = stamp(1);
+        let two = stamp(2);
         let terminal = |text: String| vec![LogOutput::Console { message: text.into() }];
         let text = assemble(LogLineAssembler::default(), terminal(format!("{one}{full}{one}quoted {two}\r\n")));
         assert!(text == format!("{full}quoted {two}\r\n"));

@@ -103,7 +103,8 @@ pub fn read(directory: &Path, from: Option<LogPosition>, max_bytes: u64) -> io::
     let (first, mut start) = found.unwrap_or_default();
     for mut file in files.into_iter().skip(first) {
         file.seek(start)?;
-        let (mut entries, mut offset) = (Vec::new(), start);
+        let mut entries = Vec::new();
+        let mut offset = start;
         while offset - start < max_bytes
             && let Some(entry) = file.next_entry()?
         {
@@ -197,7 +198,8 @@ impl OpenLogFile {
     /// Reads the next message. Returns false at the end of the file, and at an incomplete or damaged message.
     fn next_message(&mut self) -> io::Result<bool> {
         let mut read = || -> io::Result<bool> {
-            let (mut before, mut after) = ([0; 4], [0; 4]);
+            let mut before = [0; 4];
+            let mut after = [0; 4];
             self.reader.read_exact(&mut before)?;
             let length = u32::from_be_bytes(before);
             if !(1..=MAX_MESSAGE_BYTES).contains(&length) {

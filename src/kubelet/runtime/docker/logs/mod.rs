@@ -71,7 +71,8 @@ impl DockerRuntime {
 
     /// Exports the logs of all containers, and never returns.
     pub(super) async fn export_logs(&self, directories: &PodLogDirectories) {
-        let (mut next_reconcile, mut last_error) = (Instant::now(), None);
+        let mut next_reconcile = Instant::now();
+        let mut last_error = None;
         loop {
             if Instant::now() >= next_reconcile {
                 let error = self.reconcile_logs(directories).await.err();

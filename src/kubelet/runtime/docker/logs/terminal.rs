@@ -42,7 +42,8 @@ pub fn read(
         base::task::spawn("docker-connection", async move { drop(connection.await) });
         let request = hyper::Request::get(uri).header("Host", "docker").body(Empty::<Bytes>::new());
         let response = sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         if !status.is_success() {
             let text = Limited::new(body, MAX_ERROR_BYTES).collect().await.map_err(io::Error::other)?.to_bytes();
             let message = String::from_utf8_lossy(&text).into_owned();
@@ -85,7 +86,8 @@ mod tests {
     #[test]
     fn an_endless_line_is_passed_on_in_whole_records() {
         let record = format!("2026-01-01T00:00:00.000000000Z {}", "x".repeat(16 << 10));
-        let (mut decoder, mut buffer) = (TtyContainerLogDecoder { repair: false }, BytesMut::new());
+        let mut decoder = TtyContainerLogDecoder { repair: false };
+        let mut buffer = BytesMut::new();
         for _ in 0..20 {
             buffer.extend_from_slice(record.as_bytes());
             while let Some(frame) = decoder.decode(&mut buffer).expect("a frame") {

@@ -134,7 +134,8 @@ fn a_copy_that_is_interrupted_at_any_byte_loses_and_repeats_nothing() {
     let mut log = TestLog::new();
     log.write(&["one"]);
     assert_eq!(log.copied(), ["one"]);
-    let (checkpoint, before) = (fs::read(log.checkpoint()).expect("read"), fs::read(log.paths().file).expect("read"));
+    let checkpoint = fs::read(log.checkpoint()).expect("read");
+    let before = fs::read(log.paths().file).expect("read");
     log.write(&["two", "three"]);
     log.copy_at(0);
     let after = fs::read(log.paths().file).expect("read");
@@ -151,7 +152,8 @@ fn a_copy_that_is_interrupted_at_any_byte_loses_and_repeats_nothing() {
 fn a_copy_waits_for_an_incomplete_record_and_continues_after_damage_and_gaps() {
     let mut log = TestLog::new();
     log.write(&["one"]);
-    let (record, current) = (framed(&log.entry("two")), log.source().join(CURRENT_FILE));
+    let record = framed(&log.entry("two"));
+    let current = log.source().join(CURRENT_FILE);
     append(&current, &record[..10]);
     assert_eq!(log.copied(), ["one"]);
     append(&current, &[&record[10..], &[0; 64][..]].concat());
@@ -200,7 +202,9 @@ fn a_full_file_is_rotated_and_one_rotated_file_is_kept() {
 fn files_outlive_their_container_for_a_while_and_those_of_other_nodes_stay() {
     let mut log = TestLog::new();
     let start = || CriLogExporter::new(log.directories(), log.root.path().to_owned()).expect("an exporter");
-    let (first, restarted, labels) = (start(), start(), labels("web", "app"));
+    let first = start();
+    let restarted = start();
+    let labels = labels("web", "app");
     first.add(ID, |name| labels.get(name));
     log.write(&["one"]);
     assert!(first.copy_all() && !first.copy_all());

@@ -60,7 +60,8 @@ fn bind(source: &Path, target: &str) {
 
 impl StrictCsiDriver {
     pub fn new(node: &str, storage: &Path, interceptor: CallInterceptor) -> Arc<Self> {
-        let (state, interceptor) = (Mutex::default(), Mutex::new(interceptor));
+        let state = Mutex::default();
+        let interceptor = Mutex::new(interceptor);
         Arc::new(Self { node: node.into(), storage: storage.into(), state, interceptor })
     }
 
@@ -70,7 +71,8 @@ impl StrictCsiDriver {
 
     /// Serves both services on a new socket in the registry of a root directory, until the handle is dropped.
     pub fn serve(self: &Arc<Self>, root_dir: &Path) -> AbortOnDropHandle<()> {
-        let (registry, name) = (root_dir.join("plugins_registry"), "reg.sock");
+        let registry = root_dir.join("plugins_registry");
+        let name = "reg.sock";
         fs::create_dir_all(&registry).expect("a directory");
         // The kubelet ignores the hidden name, so it never finds a socket that does not listen yet.
         let listener = UnixListener::bind(registry.join(".new")).expect("a socket");
@@ -104,7 +106,9 @@ impl StrictCsiDriver {
 #[tonic::async_trait]
 impl Registration for StrictCsiDriver {
     async fn get_info(&self, _: Request<InfoRequest>) -> CallResult<PluginInfo> {
-        let (r#type, name, supported_versions) = ("CSIPlugin".into(), DRIVER.into(), vec!["1.0.0".into()]);
+        let r#type = "CSIPlugin".into();
+        let name = DRIVER.into();
+        let supported_versions = vec!["1.0.0".into()];
         Ok(Response::new(PluginInfo { r#type, name, endpoint: String::new(), supported_versions }))
     }
 

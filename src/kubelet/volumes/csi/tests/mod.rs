@@ -160,13 +160,15 @@ impl CsiNodeFixture {
     }
 
     fn start_kubelet(&self, boot_id: &str) -> KubeletProcess {
-        let (data_dir, outbox) = (self.dir.path(), Arc::default());
+        let data_dir = self.dir.path();
+        let outbox = Arc::default();
         let csi = plugin(data_dir, &self.store, &outbox, boot_id);
         let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
         let plugins = plugins::all(data_dir, &services, Default::default(), csi.clone());
         let volumes =
             VolumeManager { data_dir: data_dir.into(), store: self.store.clone(), plugins, runtime: &PROFILE };
-        let (shared, directory) = (csi.clone(), private_root_dir(data_dir).join(root_dir::PLUGINS_REGISTRY));
+        let shared = csi.clone();
+        let directory = private_root_dir(data_dir).join(root_dir::PLUGINS_REGISTRY);
         let registry = tokio::spawn(async move { shared.registry.run(directory, &shared.config.outbox).await });
         KubeletProcess { volumes, csi, outbox, _registry: AbortOnDropHandle::new(registry) }
     }
@@ -177,11 +179,13 @@ impl CsiNodeFixture {
 
     /// Checks that the driver has no complaint, and that nothing of any volume is left on the node.
     fn assert_clean(&self) {
-        let (state, root) = (self.driver.state(), private_root_dir(self.dir.path()));
+        let state = self.driver.state();
+        let root = private_root_dir(self.dir.path());
         assert_eq!(state.violations, [""; 0]);
         assert!(state.staged.is_empty() && state.published.is_empty());
         let driver_dir = root.join("plugins/kubernetes.io/csi").join(DRIVER);
-        let (records, pods) = (records::directory(self.dir.path()), crate::volumes::pods_dir(self.dir.path()));
+        let records = records::directory(self.dir.path());
+        let pods = crate::volumes::pods_dir(self.dir.path());
         for directory in [root.join("pods"), driver_dir, records, pods] {
             assert_eq!(fs::read_dir(&directory).map_or(0, Iterator::count), 0, "{directory:?}");
         }
@@ -213,7 +217,8 @@ async fn a_volume_is_staged_once_for_its_pods_and_is_in_use_until_it_is_unstaged
     assert_eq!(kubelet.start_pod(&second).await.expect("mounted"), ["v"]);
     assert_eq!(node.take_calls(), "stage publish publish");
     {
-        let (state, root) = (node.driver.state(), private_root_dir(node.dir.path()).display().to_string());
+        let state = node.driver.state();
+        let root = private_root_dir(node.dir.path()).display().to_string();
         let staged = &state.staged["h"];
         let staging_path = format!("{root}/plugins/kubernetes.io/csi/{DRIVER}/{}/globalmount", sha256("h"));
         assert_eq!((&staged.staging_target_path, staged.secrets["key"].as_str()), (&staging_path, "value"));
@@ -244,7 +249,8 @@ async fn a_volume_is_staged_once_for_its_pods_and_is_in_use_until_it_is_unstaged
 
 #[tokio::test]
 async fn the_kubelet_may_die_before_and_after_the_effect_of_each_call() {
-    let (crash, mut attempts) = (Arc::new(Notify::new()), BTreeMap::<&str, u32>::new());
+    let crash = Arc::new(Notify::new());
+    let mut attempts = BTreeMap::<&str, u32>::new();
     let killer = crash.clone();
     // A call is attempted three times: the first dies before the effect, and the second after it.
     let node = CsiNodeFixture::new(Box::new(move |call, is_done| {
@@ -256,7 +262,9 @@ async fn the_kubelet_may_die_before_and_after_the_effect_of_each_call() {
         killer.notify_one();
         Err(Status::unavailable("the kubelet is dead"))
     }));
-    let (first, second, mut deaths) = (node.pod("a", claim_source()), node.pod("b", claim_source()), 0);
+    let first = node.pod("a", claim_source());
+    let second = node.pod("b", claim_source());
+    let mut deaths = 0;
     for (uid, start) in [("a", Some(&first)), ("b", Some(&second)), ("a", None), ("b", None)] {
         if start.is_none() {
             // A pod that was deleted by force takes its objects with it.
@@ -406,7 +414,8 @@ fn only_csi_plugins_with_a_valid_name_and_version_register() {
         ("CSIPlugin", LOCAL_DRIVER, "1.0.0", false),
         ("CSIPlugin", "example.com", "0.3.0", false),
     ] {
-        let (r#type, supported_versions) = (kind.into(), vec![version.into()]);
+        let r#type = kind.into();
+        let supported_versions = vec![version.into()];
         let info = PluginInfo { r#type, name: name.into(), endpoint: String::new(), supported_versions };
         assert_eq!(registry::rejection(&info).is_none(), is_accepted, "{info:?}");
     }

@@ -55,7 +55,8 @@ fn default(object: &mut Value) {
     template::default(object);
     meta::set_if_absent(object, &["spec", "revisionHistoryLimit"], json!(10));
     meta::set_if_empty(object, &["spec", "podManagementPolicy"], json!("OrderedReady"));
-    let (strategy, rolling) = (["spec", "updateStrategy", "type"], ["spec", "updateStrategy", "rollingUpdate"]);
+    let strategy = ["spec", "updateStrategy", "type"];
+    let rolling = ["spec", "updateStrategy", "rollingUpdate"];
     if meta::text(object, &strategy).is_empty() {
         meta::set(object, &strategy, json!("RollingUpdate"));
         meta::set_if_absent(object, &rolling, json!({}));

@@ -29,7 +29,8 @@ pub(super) fn validate(
     ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
     let spec = new.field("spec");
     let Some(old) = old else { return validate_service_and_claims(&spec, errors) };
-    let (mut same, before) = (spec.value.clone(), old.field("spec").value);
+    let mut same = spec.value.clone();
+    let before = old.field("spec").value;
     for field in MUTABLE_FIELDS {
         meta::copy(&mut same, before, &[field]);
     }

@@ -109,7 +109,8 @@ fn default_labels(object: &mut Value) {
 
 /// Returns the generated labels that identify the pods of a Job.
 fn generated_labels(job: &Value) -> [(&'static str, &str); 4] {
-    let (name, uid) = (meta::name(job), meta::uid(job));
+    let name = meta::name(job);
+    let uid = meta::uid(job);
     [
         (JOB_NAME, name),
         (CONTROLLER_UID, uid),

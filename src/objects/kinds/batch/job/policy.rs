@@ -51,7 +51,8 @@ fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
     if action.text() == "FailIndex" && !spec.field("backoffLimitPerIndex").is_set() {
         errors.push(action.invalid("requires the backoffLimitPerIndex to be set"));
     }
-    let (codes, conditions) = (rule.field("onExitCodes"), rule.field("onPodConditions"));
+    let codes = rule.field("onExitCodes");
+    let conditions = rule.field("onPodConditions");
     if codes.is_set() {
         validate_exit_codes(spec, &codes, errors);
     }
@@ -111,7 +112,8 @@ fn validate_pod_conditions(conditions: &JsonFieldPathAndValue<'_>, errors: &mut 
 }
 
 fn validate_success_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (indexes, count) = (rule.field("succeededIndexes"), rule.field("succeededCount"));
+    let indexes = rule.field("succeededIndexes");
+    let count = rule.field("succeededCount");
     let completions = spec.field("completions").int().unwrap_or(0);
     if !indexes.is_set() && !count.is_set() {
         errors.push(rule.required("at least one of succeededCount or succeededIndexes must be specified"));
@@ -172,7 +174,8 @@ pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i6
         Ok(index) => Ok(index),
         Err(_) => Err(JobCompletionIndexListError::NotANumber(text.to_owned())),
     };
-    let (mut intervals, mut previous) = (Vec::new(), -1);
+    let mut intervals = Vec::new();
+    let mut previous = -1;
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         if interval.matches('-').count() > 1 {
             return Err(JobCompletionIndexListError::MalformedInterval(interval.to_owned()));

@@ -45,7 +45,8 @@ fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
         errors.extend(indexed.filter(JsonFieldPathAndValue::is_set).map(|at| at.invalid(INDEXED_ONLY)));
         return;
     }
-    let (completions, parallelism) = (spec.field("completions"), spec.field("parallelism"));
+    let completions = spec.field("completions");
+    let parallelism = spec.field("parallelism");
     if !completions.is_set() {
         errors.push(completions.required("when completion mode is Indexed"));
     }

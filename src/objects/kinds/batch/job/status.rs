@@ -17,7 +17,9 @@ pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndVa
         validate_counts(&job.field("status"), errors);
         validate_conditions(&job.field("status"), errors);
     });
-    let (spec, status, before) = (new.field("spec"), new.field("status"), old.field("status"));
+    let spec = new.field("spec");
+    let status = new.field("status");
+    let before = old.field("status");
     validate_indexes(&spec, &status, &before, errors);
     for kind in ["Failed", "Complete", "FailureTarget", CRITERIA_MET] {
         if is_true(&before, kind) && !is_true(&status, kind) {
@@ -66,7 +68,8 @@ fn validate_counts(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.field(name).non_negative(errors);
     }
-    let (uncounted, mut uids) = (status.field("uncountedTerminatedPods"), BTreeSet::new());
+    let uncounted = status.field("uncountedTerminatedPods");
+    let mut uids = BTreeSet::new();
     for uid in ["succeeded", "failed"].into_iter().flat_map(|list| uncounted.field(list).items()) {
         if uid.is_empty() {
             errors.push(uid.invalid("must not be empty"));

@@ -65,7 +65,8 @@ fn validate_completions(
     before: &JsonFieldPathAndValue<'_>,
     errors: &mut FieldErrors,
 ) {
-    let (new, old) = (spec.field("completions"), before.field("completions"));
+    let new = spec.field("completions");
+    let old = before.field("completions");
     if new.value == old.value {
         return;
     }

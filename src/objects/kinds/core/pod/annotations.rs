@@ -119,7 +119,8 @@ mod tests {
     #[track_caller]
     fn check(annotations: Value, spec: Value, before: Option<Value>, expected: &str) {
         let pod = |annotations| json!({"metadata": {"annotations": annotations}, "spec": spec});
-        let (new, old) = (pod(annotations), before.map(pod));
+        let new = pod(annotations);
+        let old = before.map(pod);
         let mut errors = FieldErrors::default();
         validate(
             &JsonFieldPathAndValue::root(&new),

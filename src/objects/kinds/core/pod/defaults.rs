@@ -100,7 +100,8 @@ fn default_spec(spec: &mut Value) {
     set_if_absent(spec, "terminationGracePeriodSeconds", json!(30));
     set_if_absent(spec, "securityContext", json!({}));
     // `serviceAccount` is a deprecated alias of `serviceAccountName`.
-    let (account, alias) = (meta::text(spec, &["serviceAccountName"]), meta::text(spec, &["serviceAccount"]));
+    let account = meta::text(spec, &["serviceAccountName"]);
+    let alias = meta::text(spec, &["serviceAccount"]);
     match (account.is_empty(), alias.is_empty()) {
         (true, false) => meta::set(spec, &["serviceAccountName"], alias.to_owned().into()),
         (false, _) => meta::set(spec, &["serviceAccount"], account.to_owned().into()),

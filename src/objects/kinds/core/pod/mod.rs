@@ -154,7 +154,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (pod_spec, all) = (new.field("spec"), new.fields(&["metadata", "annotations"]));
+    let pod_spec = new.field("spec");
+    let all = new.fields(&["metadata", "annotations"]);
     match old {
         Some(old) => {
             let has_new_spec = !meta::json_eq(pod_spec.value, old.field("spec").value);
@@ -201,7 +202,8 @@ fn validate_update(
     target: UpdateTargetSubresource,
     errors: &mut FieldErrors,
 ) {
-    let (pod_spec, before) = (new.field("spec"), old.field("spec"));
+    let pod_spec = new.field("spec");
+    let before = old.field("spec");
     match target {
         UpdateTargetSubresource::Status => {
             report_new(new, old, errors, |pod, errors| pod.validate_with(errors, &status::validate));
@@ -368,7 +370,8 @@ fn qos_class(spec: &Value) -> &'static str {
             let amount = |list| {
                 Quantity::parse(meta::text(container, &["resources", list, resource])).ok().filter(|q| !q.is_zero())
             };
-            let (limit, request) = (amount("limits"), amount("requests"));
+            let limit = amount("limits");
+            let request = amount("requests");
             any |= limit.is_some() || request.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }

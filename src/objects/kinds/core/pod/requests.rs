@@ -73,7 +73,8 @@ pub(super) fn requests_with_overhead(pod: &Value) -> ResourceQuantities {
 /// Returns a pod's effective `requests` or `limits`: the larger of the sum over app containers and sidecars, and of any
 /// init container plus the sidecars started before it.
 pub fn pod_amounts(pod: &Value, list: &str) -> ResourceQuantities {
-    let (mut sidecars, mut peak) = (ResourceQuantities::new(), ResourceQuantities::new());
+    let mut sidecars = ResourceQuantities::new();
+    let mut peak = ResourceQuantities::new();
     for container in meta::list(pod, &["spec", "initContainers"]) {
         // Resources that only the sidecars name cannot peak here: they are part of the sum below.
         let mut together = amounts(container, &["resources", list]);

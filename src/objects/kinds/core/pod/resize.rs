@@ -17,7 +17,8 @@ pub(crate) fn reset_all_except_resources(new: &mut Value, old: &Value) {
     meta::copy(&mut kept, new, &["metadata", "resourceVersion"]);
     for list in LISTS {
         let path = ["spec", *list];
-        let (now, before) = (meta::list(new, &path), meta::list(old, &path));
+        let now = meta::list(new, &path);
+        let before = meta::list(old, &path);
         if !now.iter().map(name_of).eq(before.iter().map(name_of)) {
             meta::copy(&mut kept, new, &path);
             continue;
@@ -37,7 +38,8 @@ fn name_of(container: &Value) -> &str {
 
 /// Validates the resize of the pod `old` to `new`.
 pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (spec, before) = (new.field("spec"), old.field("spec"));
+    let spec = new.field("spec");
+    let before = old.field("spec");
     if qos_class(spec.value) != qos_class(before.value) {
         let class = new.fields(&["status", "qosClass"]).value.clone();
         errors.push(spec.invalid_value(class, "Pod QOS Class may not change as a result of resizing"));
@@ -86,7 +88,8 @@ fn validate_no_removed_resources(
     errors: &mut FieldErrors,
 ) {
     for (list, what) in [("requests", "resource requests"), ("limits", "resource limits")] {
-        let (now, before) = (new.fields(&["resources", list]), old.fields(&["resources", list]));
+        let now = new.fields(&["resources", list]);
+        let before = old.fields(&["resources", list]);
         if before.entries().any(|(resource, _)| now.value.get(resource).is_none()) {
             errors.push(now.forbidden(format!("{what} cannot be removed")));
         }

@@ -37,7 +37,8 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
             validate_pod_affinity_term(&preferred.field("podAffinityTerm"), errors);
         }
     }
-    let (constraints, mut seen) = (spec.field("topologySpreadConstraints"), BTreeMap::new());
+    let constraints = spec.field("topologySpreadConstraints");
+    let mut seen = BTreeMap::new();
     for constraint in limited_items(&constraints, errors) {
         validate_spread_constraint(&constraint, errors);
         let [key, when] = ["topologyKey", "whenUnsatisfiable"].map(|field| constraint.field(field).text());
@@ -201,7 +202,8 @@ pub(super) fn validate_change(
         errors.push(selector.invalid("only additions to spec.nodeSelector are allowed (no mutations or deletions)"));
     }
     meta::copy(rest, old.value, &["nodeSelector"]);
-    let (terms, before) = (new.fields(&NODE_TERMS), meta::list(old.value, &NODE_TERMS));
+    let terms = new.fields(&NODE_TERMS);
+    let before = meta::list(old.value, &NODE_TERMS);
     if !before.is_empty() && terms.len() != before.len() {
         errors.push(terms.invalid("no additions/deletions to non-empty NodeSelectorTerms list are allowed"));
     } else {

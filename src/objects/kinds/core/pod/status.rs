@@ -51,7 +51,8 @@ pub(super) fn validate(pod: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
     if !nominated.is_empty() {
         nominated.check(names::subdomain, errors);
     }
-    let (claims, mut seen) = (names_of(&pod.field("spec"), "resourceClaims"), BTreeSet::new());
+    let claims = names_of(&pod.field("spec"), "resourceClaims");
+    let mut seen = BTreeSet::new();
     for name in status.field("resourceClaimStatuses").items().map(|claim| claim.field("name")) {
         if !claims.contains(name.text()) {
             errors.push(name.invalid_value(name.text(), "must match the name of an entry in `spec.resourceClaims`"));
@@ -92,7 +93,8 @@ fn validate_addresses(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
         errors.push(first.invalid_value(first.text(), "must be equal to `hostIP`"));
     }
     for list in [pod_ips, host_ips] {
-        let (mut families, mut malformed) = (BTreeSet::new(), None);
+        let mut families = BTreeSet::new();
+        let mut malformed = None;
         for (index, item) in list.items().enumerate() {
             let ip = JsonFieldPathAndValue::new(item.path.clone(), item.field("ip").value);
             address::validate_ip(&ip, errors);
@@ -120,7 +122,9 @@ pub(super) fn validate_change(
     old: &JsonFieldPathAndValue<'_>,
     errors: &mut FieldErrors,
 ) {
-    let (status, before, spec) = (new.field("status"), old.field("status"), old.field("spec"));
+    let status = new.field("status");
+    let before = old.field("status");
+    let spec = old.field("spec");
     // A kubelet's report comes without the pod's containers. It states what has happened, so it is not judged.
     if spec.field("containers").is_empty() {
         return;
@@ -134,7 +138,8 @@ pub(super) fn validate_change(
         let live: BTreeSet<&str> = live.map(|one| meta::text(one, &["name"])).collect();
         let pod_policy = if list == "ephemeralContainers" { "Never" } else { spec.field("restartPolicy").text() };
         for earlier in before.field(statuses).items() {
-            let (name, end) = (earlier.field("name").text(), earlier.fields(&["state", "terminated"]));
+            let name = earlier.field("name").text();
+            let end = earlier.fields(&["state", "terminated"]);
             let container = containers.get(name).copied().unwrap_or(&Value::Null);
             if end.is_set()
                 && live.contains(name)

@@ -125,7 +125,8 @@ fn statuses_have_the_causes_of_kubernetes() {
     let template = json!({"spec": pod_spec(&json!({"restartPolicy": "Never"}), &json!({}))});
     let spec = json!({"template": template, "completionMode": "Indexed", "completions": 5, "backoffLimitPerIndex": 1});
     let job = created(&JOB, spec);
-    let (pods, jobs): (&Kind, &Kind) = (&POD, &JOB);
+    let pods: &Kind = &POD;
+    let jobs: &Kind = &JOB;
     for (kind, old, status, expected) in [
         (pods, &pod, json!({"podIP": "not an ip"}), &["status.podIPs[0] Invalid"][..]),
         (pods, &pod, json!({"hostIPs": [{"ip": "10.0.0.1"}]}), &["status.hostIPs[0].ip Invalid"]),

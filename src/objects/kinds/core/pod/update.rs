@@ -58,9 +58,11 @@ fn validate_tolerations(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
 }
 
 fn first_difference(new: &Value, old: &Value) -> Option<String> {
-    let (new, old) = (new.as_object()?, old.as_object()?);
+    let new = new.as_object()?;
+    let old = old.as_object()?;
     let differs = |key: &&String| {
-        let (new, old) = (new.get(*key).unwrap_or(&Value::Null), old.get(*key).unwrap_or(&Value::Null));
+        let new = new.get(*key).unwrap_or(&Value::Null);
+        let old = old.get(*key).unwrap_or(&Value::Null);
         // Unlike those of a container, the `resources` of a pod are a pointer in Go.
         !meta::field_semantic_eq(key, new, old) || (*key == "resources" && new.is_null() != old.is_null())
     };

@@ -70,7 +70,8 @@ pub(crate) fn warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
 }
 
 fn find_warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
-    let (spec, mut found) = (pod.field("spec"), PodWarnings::default());
+    let spec = pod.field("spec");
+    let mut found = PodWarnings::default();
     check_scheduling(&spec, &mut found);
     check_annotations(pod, &mut found);
     spec.field("volumes").items().for_each(|volume| check_volume(&volume, &mut found));
@@ -138,7 +139,8 @@ fn check_label_key(key: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
 }
 
 fn check_annotations(pod: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
-    let (annotations, spec) = (pod.fields(&["metadata", "annotations"]), pod.field("spec"));
+    let annotations = pod.fields(&["metadata", "annotations"]);
+    let spec = pod.field("spec");
     if annotations.is_empty() {
         return;
     }
@@ -252,7 +254,8 @@ fn check_ports(spec: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
         }
         let earlier = by_number.entry((number, protocol)).or_default();
         for other in earlier.iter().take(MAX_COMPARISONS) {
-            let (other_ip, other_host) = (meta::text(other.value, &["hostIP"]), meta::int(other.value, &["hostPort"]));
+            let other_ip = meta::text(other.value, &["hostIP"]);
+            let other_host = meta::int(other.value, &["hostPort"]);
             let relation = match other_host.unwrap_or(0) {
                 same if same == host && ip == other_ip => "duplicate",
                 other_host if host == 0 || other_host == 0 => "overlapping",

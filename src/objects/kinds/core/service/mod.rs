@@ -152,7 +152,8 @@ fn default(object: &mut Value) {
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
     let spec = JsonFieldPathAndValue::root(new).field("spec");
     let has = |field: &str| !spec.field(field).is_empty();
-    let (is_headless, is_external) = (spec.field("clusterIP").text() == "None", service_type(new) == "ExternalName");
+    let is_headless = spec.field("clusterIP").text() == "None";
+    let is_external = service_type(new) == "ExternalName";
     let mut warnings = Vec::new();
     if meta::at(new, &["metadata", "annotations", TOPOLOGY_HINTS_ANNOTATION]).is_some() {
         warnings.push(format!(

@@ -21,8 +21,11 @@ pub(super) fn validate(
 ) {
     status::ratchet(new, old, errors, validate_topology_annotations);
     let spec = new.field("spec");
-    let (kind, ports, ips) = (spec.field("type"), spec.field("ports"), cluster_ips(new.value));
-    let (is_external, is_headless) = (kind.text() == "ExternalName", ips == ["None"]);
+    let kind = spec.field("type");
+    let ports = spec.field("ports");
+    let ips = cluster_ips(new.value);
+    let is_external = kind.text() == "ExternalName";
+    let is_headless = ips == ["None"];
     let first_ip = JsonFieldPathAndValue::new("spec.clusterIPs[0]", spec.field("clusterIPs").value);
     if let Some(old) = old.filter(|old| !is_external && old.fields(&["spec", "type"]).text() != "ExternalName") {
         let before = cluster_ips(old.value);
@@ -68,7 +71,8 @@ pub(super) fn validate_status(service: &JsonFieldPathAndValue<'_>, errors: &mut 
 
 fn validate_topology_annotations(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let annotations = service.fields(&["metadata", "annotations"]);
-    let (mode, hints) = (annotations.key(TOPOLOGY_MODE_ANNOTATION), annotations.key(TOPOLOGY_HINTS_ANNOTATION));
+    let mode = annotations.key(TOPOLOGY_MODE_ANNOTATION);
+    let hints = annotations.key(TOPOLOGY_HINTS_ANNOTATION);
     if mode.is_set() && hints.is_set() && mode.value != hints.value {
         errors
             .push(mode.invalid(format!("must match annotations[{TOPOLOGY_HINTS_ANNOTATION}] when both are specified")));
@@ -258,7 +262,8 @@ fn validate_load_balancer(
     let spec = service.field("spec");
     let is_load_balancer =
         |service: &JsonFieldPathAndValue<'_>| service.fields(&["spec", "type"]).text() == "LoadBalancer";
-    let (class, ranges) = (spec.field("loadBalancerClass"), source_ranges(service));
+    let class = spec.field("loadBalancerClass");
+    let ranges = source_ranges(service);
     if is_load_balancer(service) {
         if class.is_set() {
             errors.extend(names::qualified_name(class.text()).into_iter().map(|message| class.invalid(message)));

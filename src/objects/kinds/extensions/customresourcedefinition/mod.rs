@@ -76,8 +76,8 @@ fn update(new: &mut Value, _old: &Value, target: UpdateTargetSubresource) {
 fn record_storage_version(object: &mut Value) {
     let versions = meta::list(object, &["spec", "versions"]);
     let Some(storage) = versions.iter().find(|version| version["storage"] == true) else { return };
-    let (name, mut stored) =
-        (Value::from(meta::text(storage, &["name"])), meta::list(object, STORED_VERSIONS).to_vec());
+    let name = Value::from(meta::text(storage, &["name"]));
+    let mut stored = meta::list(object, STORED_VERSIONS).to_vec();
     if !stored.contains(&name) {
         stored.push(name);
         meta::set(object, STORED_VERSIONS, stored.into());
@@ -85,7 +85,8 @@ fn record_storage_version(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let (name, spec) = (new.fields(&["metadata", "name"]), new.field("spec"));
+    let name = new.fields(&["metadata", "name"]);
+    let spec = new.field("spec");
     let expected = format!("{}.{}", spec.fields(&["names", "plural"]).text(), spec.field("group").text());
     if old.is_none() && !name.is_empty() && name.text() != expected {
         errors.push(name.invalid("must be spec.names.plural+\".\"+spec.group"));

@@ -146,7 +146,8 @@ impl<'a> SchemaChecker<'a> {
         old: &[&Value],
         errors: &mut FieldErrors,
     ) {
-        let (schema, path) = (root.value, FieldPath::Root(&root.path));
+        let schema = root.value;
+        let path = FieldPath::Root(&root.path);
         if !root.is_set() {
             return;
         }
@@ -154,7 +155,8 @@ impl<'a> SchemaChecker<'a> {
         if has(schema, "nullable") {
             errors.push(path.field("nullable").forbidden("nullable cannot be true at the root"));
         }
-        let (mut keyword_errors, mut found) = (FieldErrors::default(), FieldErrors::default());
+        let mut keyword_errors = FieldErrors::default();
+        let mut found = FieldErrors::default();
         self.check_keywords(schema, &path, SchemaRestrictions::default(), &mut keyword_errors);
         match self.unsupported_keyword.take() {
             Some(keyword) if keyword_errors.is_empty() => {
@@ -347,7 +349,8 @@ fn check_pruned_default(schema: &StructuralSchema, default: &Value, path: &Field
 
 /// Checks that an embedded resource is valid if it has nothing but `default` at `position`.
 fn check_metadata_default(default: &Value, position: &FieldPath<'_>, path: &FieldPath<'_>) -> Option<FieldError> {
-    let (mut resource, mut position) = (default.clone(), position);
+    let mut resource = default.clone();
+    let mut position = position;
     loop {
         (resource, position) = match *position {
             FieldPath::Field(parent, name) | FieldPath::Key(parent, name) => {
@@ -428,7 +431,8 @@ fn check_enum_keyword(schema: &Value, path: &FieldPath<'_>, keyword: &str, allow
 /// Checks `x-kubernetes-map-type`, `x-kubernetes-list-type` and `x-kubernetes-list-map-keys`.
 fn check_topology(schema: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     const IN_SET: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
-    let (items, items_path) = (&schema["items"], path.field("items"));
+    let items = &schema["items"];
+    let items_path = path.field("items");
     let list_type = meta::text(schema, &[LIST_TYPE]);
     if has(schema, MAP_TYPE) && schema["type"] != "object" {
         errors.push(wrong_keyword(schema, path, "type", "must be object if x-kubernetes-map-type is specified"));
@@ -458,7 +462,9 @@ fn check_map_list(schema: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors
     const IF_MAP: &str = "if x-kubernetes-list-type is map";
     const IF_PARENT_MAP: &str = "if parent array's x-kubernetes-list-type is map";
     const IS_KEY: &str = "this property is in x-kubernetes-list-map-keys, so it";
-    let (items, items_path, keys_path) = (&schema["items"], path.field("items"), path.field(LIST_MAP_KEYS));
+    let items = &schema["items"];
+    let items_path = path.field("items");
+    let keys_path = path.field(LIST_MAP_KEYS);
     let keys = meta::list(schema, &[LIST_MAP_KEYS]);
     if keys.is_empty() {
         errors.push(keys_path.required(format!("must not be empty {IF_MAP}")));
@@ -475,9 +481,11 @@ fn check_map_list(schema: &Value, path: &FieldPath<'_>, errors: &mut FieldErrors
         let found = Value::from(meta::text(items, &["type"]));
         return errors.push(items_path.field("type").invalid(&found, format!("must be object {IF_PARENT_MAP}")));
     }
-    let (mut seen, properties_path) = (BTreeSet::new(), items_path.field("properties"));
+    let mut seen = BTreeSet::new();
+    let properties_path = items_path.field("properties");
     for key in keys.iter().filter_map(Value::as_str) {
-        let (property, path) = (&items["properties"][key], properties_path.key(key));
+        let property = &items["properties"][key];
+        let path = properties_path.key(key);
         if property.is_null() {
             errors.push(keys_path.invalid(&schema[LIST_MAP_KEYS], "entries must all be names of item properties"));
         } else if property["type"] == "array" || property["type"] == "object" {
@@ -530,7 +538,8 @@ fn check_type(schema: &Value, level: SchemaLevel, path: &FieldPath<'_>, errors: 
 
 /// Checks the fields of the root or of an embedded resource.
 fn check_resource_fields(schema: &Value, level: SchemaLevel, path: &FieldPath<'_>, errors: &mut FieldErrors) {
-    let (entries_path, properties_path) = (path.field("additionalProperties"), path.field("properties"));
+    let entries_path = path.field("additionalProperties");
+    let properties_path = path.field("properties");
     if has(schema, "additionalProperties") && level == SchemaLevel::Root {
         errors.push(entries_path.forbidden("must not be used at the root"));
     }
@@ -585,7 +594,8 @@ fn check_declared(
     if let Some(items) = child(nested, "items") {
         check_declared(items, &declared["items"], &nested_path.field("items"), &declared_path.field("items"), errors);
     }
-    let (nested_path, declared_path) = (nested_path.field("properties"), declared_path.field("properties"));
+    let nested_path = nested_path.field("properties");
+    let declared_path = declared_path.field("properties");
     for (name, property) in properties(nested) {
         check_declared(
             property,

@@ -56,7 +56,8 @@ pub(super) fn validate(
 }
 
 fn validate_group(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (group, plural) = (spec.field("group"), spec.fields(&["names", "plural"]));
+    let group = spec.field("group");
+    let plural = spec.fields(&["names", "plural"]);
     let messages = names::subdomain(group.text());
     if group.is_empty() {
         errors.push(group.required(""));
@@ -91,7 +92,8 @@ pub(super) fn validate_names(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     for name in [at.field("plural"), at.field("singular")].iter().filter(|name| !name.is_empty()) {
         validate_label(name, errors);
     }
-    let (kind, list_kind) = (at.field("kind"), at.field("listKind"));
+    let kind = at.field("kind");
+    let list_kind = at.field("listKind");
     for name in [&kind, &list_kind].into_iter().filter(|name| !name.is_empty()) {
         errors.extend(names::kind(name.text()).map(|message| name.invalid(message)));
     }
@@ -208,7 +210,9 @@ fn validate_scale(scale: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 fn validate_column(column: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (name, cell_type, format) = (column.field("name"), column.field("type"), column.field("format"));
+    let name = column.field("name");
+    let cell_type = column.field("type");
+    let format = column.field("format");
     let one_of = |allowed: &[&str]| format!("must be one of {}", allowed.join(","));
     if name.is_empty() {
         errors.push(name.required(""));
@@ -276,7 +280,8 @@ fn validate_conversion(
 ) {
     const ONLY_FOR_WEBHOOK: &str = "should not be set when strategy is not set to Webhook";
     let conversion = spec.field("conversion");
-    let (strategy, webhook) = (conversion.field("strategy"), &conversion.value["webhook"]);
+    let strategy = conversion.field("strategy");
+    let webhook = &conversion.value["webhook"];
     let config = JsonFieldPathAndValue::new("spec.conversion.webhookClientConfig", &webhook["clientConfig"]);
     let versions =
         JsonFieldPathAndValue::new("spec.conversion.conversionReviewVersions", &webhook["conversionReviewVersions"]);

@@ -40,7 +40,8 @@ fn validate_hostname_override(spec: &JsonFieldPathAndValue<'_>, errors: &mut Fie
 
 fn validate_dns_config(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let config = spec.field("dnsConfig");
-    let (servers, searches) = (config.field("nameservers"), config.field("searches"));
+    let servers = config.field("nameservers");
+    let searches = config.field("searches");
     if spec.field("dnsPolicy").text() == "None" && servers.is_empty() {
         errors.push(if config.is_set() {
             servers.required("must provide at least one DNS nameserver when `dnsPolicy` is None")

@@ -106,7 +106,8 @@ pub(super) fn validate_field_ref(reference: &JsonFieldPathAndValue<'_>, known: &
     if !reference.is_set() {
         return;
     }
-    let (path, version) = (reference.field("fieldPath"), reference.field("apiVersion").text());
+    let path = reference.field("fieldPath");
+    let version = reference.field("apiVersion").text();
     // `spec.host` is an old name of `spec.nodeName`.
     let text = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
     let subscripted = text.strip_suffix("']").and_then(|rest| rest.split_once("['")).filter(|(map, _)| !map.is_empty());
@@ -137,7 +138,8 @@ pub(super) fn validate_resource_field_ref(
     if !reference.is_set() {
         return;
     }
-    let (container, resource) = (reference.field("containerName"), reference.field("resource"));
+    let container = reference.field("containerName");
+    let resource = reference.field("resource");
     let huge = ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.text().starts_with(prefix));
     if in_volume && container.is_empty() {
         errors.push(container.required(""));

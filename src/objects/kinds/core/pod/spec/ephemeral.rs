@@ -119,8 +119,10 @@ mod tests {
             let containers = names.iter().map(|(name, image)| json!({"name": name, "image": image}));
             json!({"ephemeralContainers": containers.collect::<Vec<_>>()})
         };
-        let (one, two) = (spec(&[("a", "i")]), spec(&[("b", "i"), ("a", "i")]));
-        let (none, other) = (json!({}), spec(&[("a", "j")]));
+        let one = spec(&[("a", "i")]);
+        let two = spec(&[("b", "i"), ("a", "i")]);
+        let none = json!({});
+        let other = spec(&[("a", "j")]);
         let list = "ephemeralContainers Forbidden";
         for (old, new, want) in
             [(&none, &one, None), (&one, &two, None), (&two, &one, Some(list)), (&one, &other, Some(list))]

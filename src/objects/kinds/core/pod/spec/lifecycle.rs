@@ -181,7 +181,8 @@ fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 
 /// Validates a container's `restartPolicy` and `restartPolicyRules`.
 fn validate_restart_policy(container: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (policy, rules) = (container.field("restartPolicy"), container.field("restartPolicyRules"));
+    let policy = container.field("restartPolicy");
+    let rules = container.field("restartPolicyRules");
     validate_optional_enum(&policy, &["Always", "Never", "OnFailure"], errors);
     if !rules.is_empty() && !policy.is_set() {
         errors.push(policy.required("must specify restartPolicy when restart rules are used"));

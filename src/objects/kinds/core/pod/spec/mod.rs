@@ -67,7 +67,8 @@ fn validate_fields(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, err
     }
     validate_optional(&spec.field("hostname"), names::label, errors);
     validate_tolerations(&spec.field("tolerations"), errors);
-    let (class, preemption) = (spec.field("runtimeClassName"), spec.field("preemptionPolicy"));
+    let class = spec.field("runtimeClassName");
+    let preemption = spec.field("preemptionPolicy");
     if class.is_set() {
         class.check(names::subdomain, errors);
     }

@@ -17,7 +17,8 @@ pub(super) fn validate(
     volumes: &BTreeMap<&str, &Value>,
     errors: &mut FieldErrors,
 ) {
-    let (mounts, devices) = (container.field("volumeMounts"), container.field("volumeDevices"));
+    let mounts = container.field("volumeMounts");
+    let devices = container.field("volumeDevices");
     let privileged = container.fields(&["securityContext", "privileged"]).bool();
     validate_targets(&mounts, "mountPath", volumes, errors);
     for mount in mounts.items() {
@@ -48,7 +49,8 @@ pub(super) fn validate(
     validate_disjoint((&devices, "devicePath"), (&mounts, "mountPath"), "volumeMounts", errors);
     let mut seen = BTreeSet::new();
     for device in devices.items() {
-        let (name, path) = (device.field("name"), device.field("devicePath"));
+        let name = device.field("name");
+        let path = device.field("devicePath");
         errors.extend((!name.is_empty() && !seen.insert(name.text())).then(|| name.invalid("must be unique")));
         let is_claim = |volume: &Value| volume.get("persistentVolumeClaim").or(volume.get("ephemeral")).is_some();
         if volumes.get(name.text()).is_some_and(|volume| !is_claim(volume)) {
@@ -70,7 +72,8 @@ fn validate_targets(
 ) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
-        let (name, path) = (item.field("name"), item.field(path_field));
+        let name = item.field("name");
+        let path = item.field(path_field);
         require(&name, errors);
         errors.extend((!volumes.contains_key(name.text())).then(|| not_found(&name)));
         require(&path, errors);

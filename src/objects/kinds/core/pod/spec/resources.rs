@@ -23,7 +23,8 @@ pub(super) fn validate_container(
     let requirements = container.field("resources");
     validate_amounts(&requirements, validate_container_resource_name, errors);
     validate_claim_names(&requirements.field("claims"), &scope.claims, errors);
-    let (policies, mut seen) = (container.field("resizePolicy"), BTreeSet::new());
+    let policies = container.field("resizePolicy");
+    let mut seen = BTreeSet::new();
     for policy in policies.items() {
         // Kubernetes reports these errors without the list index.
         let [resource, restart] = ["resourceName", "restartPolicy"]
@@ -65,8 +66,10 @@ fn validate_amounts(
     validate_name: ResourceNameRule,
     errors: &mut FieldErrors,
 ) {
-    let (limits, requests) = (requirements.field("limits"), requirements.field("requests"));
-    let (mut has_huge_pages, mut has_cpu_or_memory) = (false, false);
+    let limits = requirements.field("limits");
+    let requests = requirements.field("requests");
+    let mut has_huge_pages = false;
+    let mut has_cpu_or_memory = false;
     for (name, at) in limits.entries().chain(requests.entries()) {
         validate_name(&at, name, errors);
         resources::validate_amount(name, &at, errors);
@@ -151,7 +154,8 @@ pub(super) fn validate_pod_claims<'a>(
 fn validate_claim_names(claims: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for claim in claims.items() {
-        let (name, request) = (claim.field("name").text(), claim.field("request"));
+        let name = claim.field("name").text();
+        let request = claim.field("request");
         if name.is_empty() {
             errors.push(claim.required(""));
             continue;

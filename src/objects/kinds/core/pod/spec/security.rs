@@ -72,7 +72,8 @@ fn validate_profiles(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
         if !profile.is_set() {
             continue;
         }
-        let (which, local) = (profile.field("type"), profile.field("localhostProfile"));
+        let which = profile.field("type");
+        let local = profile.field("localhostProfile");
         match which.text() {
             "" => errors.push(which.required(format!("type is required when {field} is set"))),
             _ => which.supported(PROFILES, errors),

@@ -66,7 +66,8 @@ pub(super) fn validate<'a>(
     let ephemeral: BTreeSet<&str> = ephemeral.map(|volume| meta::text(volume, &["name"])).collect();
     let mut valid = BTreeMap::new();
     for volume in volumes.items() {
-        let (name, known_errors) = (volume.field("name"), errors.len());
+        let name = volume.field("name");
+        let known_errors = errors.len();
         let mut given = SOURCES.iter().filter(|(kind, _)| meta::at(volume.value, &[*kind]).is_some());
         if let Some((kind, required)) = given.next() {
             validate_source(&volume, kind, required, pod_name, errors);
@@ -258,7 +259,8 @@ fn validate_key_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
 fn validate_downward_api_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for item in source.field("items").items().map(|item| JsonFieldPathAndValue::new(source.path.clone(), item.value)) {
         validate_file_path(&item.field("path"), errors);
-        let (field, resource) = (item.field("fieldRef"), item.field("resourceFieldRef"));
+        let field = item.field("fieldRef");
+        let resource = item.field("resourceFieldRef");
         validate_field_ref(&field, FILE_FIELDS, errors);
         match (field.is_set(), resource.is_set()) {
             (true, true) => {
