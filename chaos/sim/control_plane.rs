@@ -9,8 +9,8 @@ use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use ::control::object::encryption::{EncryptionError, SecretEncryptor};
 use ::control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
 use apiserver::{
-    ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener, MasterHealthCheckProvider,
-    PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
+    HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest, StreamError,
+    StreamOpener,
 };
 use axum::body::Body;
 use base::health::Registry;
@@ -64,7 +64,7 @@ impl SecretEncryptor for SimPlaintextEncryption {
 
 struct SimApiServerDependencyStub;
 
-impl MasterHealthCheckProvider for SimApiServerDependencyStub {
+impl HealthChecker for SimApiServerDependencyStub {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -75,23 +75,13 @@ impl MasterHealthCheckProvider for SimApiServerDependencyStub {
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for SimApiServerDependencyStub {
-    async fn logs(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        _: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
+impl StreamOpener for SimApiServerDependencyStub {
+    async fn logs(&self, _: &UserIdentity, pod: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
+        Err(StreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
     }
 
-    async fn open(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        _: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
+    async fn open(&self, _: &UserIdentity, pod: PodRef, _: PodStreamRequest) -> Result<PodStream, StreamError> {
+        Err(StreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
     }
 }
 

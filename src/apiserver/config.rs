@@ -17,7 +17,7 @@ use crate::aggregation::transport::AggregatedApiTransport;
 use crate::cluster_api::backend::ClusterApiBackend;
 use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::ResourceUsageSource;
-use crate::streams::pod_stream::{KubeletStreamError, PodStream, PodStreamRequest};
+use crate::streams::pod_stream::{PodStream, PodStreamRequest, StreamError};
 
 /// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
 pub const KUBERNETES_MAJOR: &str = "1";
@@ -32,7 +32,7 @@ pub struct Config {
     /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
     pub settings: Arc<control::ControllerAndAdmissionConfig>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
-    pub streams: Arc<dyn KubeletStreamOpener>,
+    pub streams: Arc<dyn StreamOpener>,
     /// Sends requests to aggregated API servers.
     pub aggregation: Arc<dyn AggregatedApiTransport>,
     /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
@@ -40,13 +40,13 @@ pub struct Config {
     /// Makes the documents below `/hactl/v1/`. With `None`, those paths do not exist.
     pub cluster_api: Option<Arc<dyn ClusterApiBackend>>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
-    pub tokens: Option<Arc<dyn ServiceAccountJwtSignerVerifier>>,
+    pub tokens: Option<Arc<dyn TokenSigner>>,
     /// Authenticates the tokens of OpenID Connect providers. `None` if the master has no authentication configuration.
     pub oidc: Option<Arc<dyn OidcAuthenticator>>,
     /// Receives audit events. `None` disables audit logging.
     pub audit: Option<Arc<dyn AuditBackend>>,
     /// Provides the checks behind `/livez`, `/healthz` and `/readyz`.
-    pub health: Arc<dyn MasterHealthCheckProvider>,
+    pub health: Arc<dyn HealthChecker>,
     /// Renders `/metrics`; absent in tests.
     pub metrics: Option<metrics_exporter_prometheus::PrometheusHandle>,
     /// Limits on the size of a request and on concurrent requests, per user and in total.
@@ -73,7 +73,7 @@ pub struct HealthCheckResult {
 }
 
 /// Provides the liveness and readiness checks of a master.
-pub trait MasterHealthCheckProvider: Send + Sync + 'static {
+pub trait HealthChecker: Send + Sync + 'static {
     /// Runs the liveness checks behind `/livez` and `/healthz`.
     fn liveness(&self) -> Vec<HealthCheckResult>;
     /// Runs the readiness checks behind `/readyz`, which pass if the master can serve requests now.
@@ -87,7 +87,7 @@ pub trait MasterHealthCheckProvider: Send + Sync + 'static {
 
 /// Signs and verifies ServiceAccount tokens with the keys in the cluster state. It does not interpret the claims.
 #[async_trait::async_trait]
-pub trait ServiceAccountJwtSignerVerifier: Send + Sync + 'static {
+pub trait TokenSigner: Send + Sync + 'static {
     /// Signs `claims` and returns the token. `until` is the token's expiry, in seconds since the Unix epoch.
     ///
     /// # Errors
@@ -180,7 +180,7 @@ pub trait AuditBackend: Send + Sync + 'static {
 /// Identifies the pod that a stream is opened to. The UID lets the kubelet detect a pod that was replaced. An empty
 /// name means the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExecOrLogsTargetPodRef {
+pub struct PodRef {
     /// The namespace of the pod.
     pub namespace: String,
     /// The name of the pod, or empty if the stream goes to the node itself.
@@ -214,33 +214,25 @@ pub struct PodLogOptions {
 
 /// The raw bytes of a container log. An error aborts the response, so that the client can tell that the log is
 /// incomplete.
-pub type PodLogStream = BoxStream<'static, Result<Bytes, KubeletStreamError>>;
+pub type PodLogStream = BoxStream<'static, Result<Bytes, StreamError>>;
 
 /// Opens streams to the containers of a node, through whichever master holds the node's session.
 #[async_trait::async_trait]
-pub trait KubeletStreamOpener: Send + Sync + 'static {
+pub trait StreamOpener: Send + Sync + 'static {
     /// Opens the log of a container. `user` is already authorized, and is authorized again by any master that the
     /// request is relayed to.
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    async fn logs(
-        &self,
-        user: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        options: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError>;
+    async fn logs(&self, user: &UserIdentity, pod: PodRef, options: PodLogOptions)
+    -> Result<PodLogStream, StreamError>;
 
     /// Opens an exec, attach or port stream. Returns once the node has started the command or connected to the port.
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    async fn open(
-        &self,
-        user: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        session: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError>;
+    async fn open(&self, user: &UserIdentity, pod: PodRef, session: PodStreamRequest)
+    -> Result<PodStream, StreamError>;
 }
 
 /// Returns the CPU architecture under its Go name (`GOARCH`), such as `amd64`.

@@ -23,7 +23,7 @@ use crate::aggregation::limiter::RequestLimiter;
 use crate::config::Config;
 use crate::connection::ClientConnectionHandle;
 use crate::console::limiter::SignInLimiter;
-use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiDiscoveryCatalogCache};
+use crate::discovery::catalog::{Catalog, CatalogCache};
 use crate::discovery::groups::remote_version_cache;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::filters::access::{Access, Freshness};
@@ -37,14 +37,14 @@ use crate::request::route::ResourceRequestInfo;
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
-use crate::response::watch_cache::EncodedWatchEventCache;
-use crate::workers::{LargeRequestWorkerHandle, LargeRequestWorkerPool};
+use crate::response::watch_cache::EventCache;
+use crate::workers::{WorkerHandle, WorkerPool};
 
 /// The state that all requests to one API server share.
 pub struct ApiServer {
     /// The dependencies and settings that the API server was started with.
     pub config: Config,
-    catalogs: ApiDiscoveryCatalogCache,
+    catalogs: CatalogCache,
     /// The parts of the OpenAPI documents that have been requested.
     pub openapi: OpenApiDocuments,
     /// The resources of each aggregated API server, serialized for aggregated discovery.
@@ -52,7 +52,7 @@ pub struct ApiServer {
     /// Limits the requests of each user to each aggregated API server.
     pub proxied_requests: RequestLimiter,
     /// Recently encoded watch events of large objects, shared by all watches.
-    pub watch_event_cache: EncodedWatchEventCache,
+    pub watch_event_cache: EventCache,
     /// Enforces the limits on concurrent requests.
     pub limiter: InflightLimiter,
     /// Limits the console's sign-in requests, which are anonymous.
@@ -62,7 +62,7 @@ pub struct ApiServer {
     /// Limits the rate of each node's Event writes, keyed by node name.
     pub node_events: KeyedRateLimiter<String>,
     /// The threads that process large requests.
-    pub workers: Arc<LargeRequestWorkerPool>,
+    pub workers: Arc<WorkerPool>,
     /// The counters and latency histograms of completed requests.
     pub request_metrics: RequestMetrics,
     seeds: ReconcileRandomSeedGenerator,
@@ -97,7 +97,7 @@ pub struct RequestContext {
     /// The warnings that are sent in the `Warning` headers of the response.
     pub warnings: ApiWarningRecorder,
     /// The request's handle on the worker pool for large requests.
-    pub work: LargeRequestWorkerHandle,
+    pub work: WorkerHandle,
     /// The client connection on which the request arrived.
     pub connection: ClientConnectionHandle,
     /// Whether a write has made a proposal or a linearizable read, so that its result cannot be stale.
@@ -108,11 +108,11 @@ impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
         Self {
-            catalogs: ApiDiscoveryCatalogCache::default(),
+            catalogs: CatalogCache::default(),
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
             proxied_requests: RequestLimiter::default(),
-            watch_event_cache: EncodedWatchEventCache::default(),
+            watch_event_cache: EventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             sign_in_limiter: SignInLimiter::default(),
             workers: Arc::default(),
@@ -133,7 +133,7 @@ impl ApiServer {
     }
 
     /// Returns the kinds, routes and discovery documents that are served in the current local state.
-    pub fn catalog(&self) -> Arc<ApiDiscoveryCatalog> {
+    pub fn catalog(&self) -> Arc<Catalog> {
         self.catalogs.get(self.config.settings.kind_registry.kinds(&self.config.replica.local_state()))
     }
 
@@ -142,7 +142,7 @@ impl ApiServer {
     ///
     /// # Errors
     /// 503 if this master has no leader, or the error of the linearizable read.
-    pub async fn caught_up_catalog(&self) -> Result<Arc<ApiDiscoveryCatalog>> {
+    pub async fn caught_up_catalog(&self) -> Result<Arc<Catalog>> {
         self.check_serving()?;
         self.config.replica.read().await?;
         Ok(self.catalog())

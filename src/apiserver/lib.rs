@@ -5,7 +5,7 @@
 //! Without that extension, the request is authenticated by its bearer token. The web console is in [`console`].
 //!
 //! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::ReplicatedStoreHandle`],
-//! streams to nodes go through [`KubeletStreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
+//! streams to nodes go through [`StreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI, the cluster API
@@ -46,23 +46,22 @@ use std::sync::Arc;
 pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
 pub use cluster_api::backend::{ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 pub use config::{
-    AuditBackend, Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamOpener, MasterHealthCheckProvider,
-    OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens, PodLogOptions, PodLogStream,
-    ServiceAccountJwtSignerVerifier,
+    AuditBackend, Config, HealthCheckResult, HealthChecker, OidcAuthenticator, OidcLoginError, OidcLoginRequest,
+    OidcTokens, PodLogOptions, PodLogStream, PodRef, StreamOpener, TokenSigner,
 };
 pub use connection::{ClientConnectionHandle, FiniteResponse};
 pub use discovery::master_addresses::MASTERS_HEADER;
 pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{
-    ApiServerLimits, ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,
+    ApiServerLimits, ConcurrencyLimitError, InflightPermit, PermitPool, hold_until_sent, user_limit_key,
 };
 pub use health::exposition::kubelet_metrics;
 pub use metrics_api::usage::{
     CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,
 };
 pub use streams::pod_stream::{
-    KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
-    ProxyRequestAttributes, RemoteCommandStdio,
+    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+    ProxyRequestAttributes, RemoteCommandStdio, StreamError,
 };
 pub use streams::pod_stream_io;
 

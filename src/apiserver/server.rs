@@ -17,20 +17,20 @@ use crate::aggregation::proxy;
 use crate::connection::ClientConnectionHandle;
 use crate::console::{self, ConsoleCredentials};
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
-use crate::discovery::catalog::ApiDiscoveryCatalog;
+use crate::discovery::catalog::Catalog;
 use crate::filters::access::{Access, Ending};
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::RequestMetricLabels;
 use crate::filters::revocation::Grant;
 use crate::filters::{audit, authn, impersonation};
-use crate::metrics_api::local_api::VirtualMetricsApiGroup;
+use crate::metrics_api::local_api::VirtualGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
 use crate::request::query::QueryParams;
 use crate::request::route::{CLUSTER_API_PREFIX, RequestInfo, ResourceRequestInfo};
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
-use crate::workers::LargeRequestWorkerHandle;
+use crate::workers::WorkerHandle;
 use crate::{cluster_api, discovery, health, reviews, verbs};
 
 /// An authorized request for a resource, before its API group and version are resolved.
@@ -41,7 +41,7 @@ struct AuthorizedRequest<'a> {
     access: Access,
     audit_annotations: AuditAnnotations,
     warnings: ApiWarningRecorder,
-    work: LargeRequestWorkerHandle,
+    work: WorkerHandle,
 }
 
 impl ApiServer {
@@ -110,7 +110,7 @@ impl ApiServer {
 
     async fn authenticate_and_dispatch(
         self: &Arc<Self>,
-        catalog: &ApiDiscoveryCatalog,
+        catalog: &Catalog,
         route: &RequestInfo,
         query: &QueryParams,
         audit_context: &mut AuditContext,
@@ -168,7 +168,7 @@ impl ApiServer {
         // A proxied upload can outlast its response.
         let request = request.map(|body| access.guard(body, Ending::Abort));
 
-        let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
+        let work = WorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
             RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
                 let method = request.method().clone();
@@ -283,7 +283,7 @@ impl ApiServer {
 
     async fn handle_resource(
         self: &Arc<Self>,
-        catalog: &ApiDiscoveryCatalog,
+        catalog: &Catalog,
         remote_api: Option<RemoteApiService>,
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
@@ -299,13 +299,13 @@ impl ApiServer {
             return Err(StatusError::no_such_path());
         }
         let is_replaced = || RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group).is_some();
-        match VirtualMetricsApiGroup::find(group, version) {
+        match VirtualGroup::find(group, version) {
             None => self.handle_stored(&catalog.kinds, authorized, request).await,
             Some(_) if is_replaced() => Err(StatusError::no_such_path()),
-            Some(VirtualMetricsApiGroup::ResourceMetrics) => {
+            Some(VirtualGroup::ResourceMetrics) => {
                 Box::pin(resource_metrics::serve(self, resource, query, request.headers())).await
             }
-            Some(VirtualMetricsApiGroup::Traffic(group)) => {
+            Some(VirtualGroup::Traffic(group)) => {
                 Box::pin(traffic_metrics::serve(self, group, resource, query, request.headers())).await
             }
         }
@@ -378,7 +378,7 @@ fn stream_ending(route: &RequestInfo, query: &QueryParams, is_aggregated: bool) 
 /// Returns whether another master may have just acknowledged a definition or an APIService that changes the route.
 fn needs_catch_up(kinds: &ServedKindSet, route: &RequestInfo, query: &QueryParams) -> bool {
     let RequestInfo::Resource(resource) = route else { return false };
-    VirtualMetricsApiGroup::find(&resource.group, &resource.version).is_none()
+    VirtualGroup::find(&resource.group, &resource.version).is_none()
         && verbs::custom_resources::needs_catch_up(kinds, resource, query)
 }
 

@@ -49,19 +49,19 @@ pub fn record_bytes(record: &Record) -> usize {
 }
 
 /// Limits the threads and input bytes that large API requests use, per user and in total.
-pub struct LargeRequestWorkerPool {
-    total: LargeRequestWorkerCapacity,
+pub struct WorkerPool {
+    total: Capacity,
     workers_per_user: usize,
-    users: Mutex<HashMap<String, Weak<LargeRequestWorkerCapacity>>>,
+    users: Mutex<HashMap<String, Weak<Capacity>>>,
 }
 
-struct LargeRequestWorkerCapacity {
+struct Capacity {
     workers: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     conversion_bytes: Arc<Semaphore>,
 }
 
-impl LargeRequestWorkerCapacity {
+impl Capacity {
     fn new(workers: usize, bytes: usize) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Self { workers: semaphore(workers), bytes: semaphore(bytes), conversion_bytes: semaphore(bytes) }
@@ -69,73 +69,64 @@ impl LargeRequestWorkerCapacity {
 }
 
 /// A permit for part of one user's worker capacity and of the total capacity, released on drop.
-pub struct LargeRequestWorkerPermit {
+pub struct WorkerPermit {
     _permits: [Option<OwnedSemaphorePermit>; 2],
-    _user: Arc<LargeRequestWorkerCapacity>,
+    _user: Arc<Capacity>,
 }
 
-impl Default for LargeRequestWorkerPool {
+impl Default for WorkerPool {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(MIN_WORKERS, usize::from);
         Self::new(cores.clamp(MIN_WORKERS, MAX_WORKERS))
     }
 }
 
-impl LargeRequestWorkerPool {
+impl WorkerPool {
     fn new(workers: usize) -> Self {
-        Self {
-            total: LargeRequestWorkerCapacity::new(workers, MAX_TOTAL_BYTES),
-            workers_per_user: workers / 2,
-            users: Mutex::default(),
-        }
+        Self { total: Capacity::new(workers, MAX_TOTAL_BYTES), workers_per_user: workers / 2, users: Mutex::default() }
     }
 
-    fn capacity_of(&self, user: &str) -> Arc<LargeRequestWorkerCapacity> {
+    fn capacity_of(&self, user: &str) -> Arc<Capacity> {
         let mut users = self.users.lock();
         if let Some(capacity) = users.get(user).and_then(Weak::upgrade) {
             return capacity;
         }
         users.retain(|_, capacity| capacity.strong_count() > 0);
-        let capacity = Arc::new(LargeRequestWorkerCapacity::new(self.workers_per_user, MAX_USER_BYTES));
+        let capacity = Arc::new(Capacity::new(self.workers_per_user, MAX_USER_BYTES));
         users.insert(user.to_owned(), Arc::downgrade(&capacity));
         capacity
     }
 
-    async fn acquire(
-        &self,
-        user: &str,
-        resource: fn(&LargeRequestWorkerCapacity) -> &Arc<Semaphore>,
-        amount: u32,
-    ) -> LargeRequestWorkerPermit {
+    async fn acquire(&self, user: &str, resource: fn(&Capacity) -> &Arc<Semaphore>, amount: u32) -> WorkerPermit {
         let user = self.capacity_of(user);
         // Acquiring fails only on a closed semaphore, and these are never closed.
         let own = resource(&user).clone().acquire_many_owned(amount).await.ok();
         let shared = resource(&self.total).clone().acquire_many_owned(amount).await.ok();
-        LargeRequestWorkerPermit { _permits: [own, shared], _user: user }
+        WorkerPermit { _permits: [own, shared], _user: user }
     }
 }
 
 /// One request's handle on the worker pool for large requests. Clones share their state.
 #[derive(Clone)]
-pub struct LargeRequestWorkerHandle(Arc<WorkerHandleState>);
+pub struct WorkerHandle(Arc<WorkerHandleState>);
 
 struct WorkerHandleState {
-    pool: Arc<LargeRequestWorkerPool>,
+    pool: Arc<WorkerPool>,
     user: String,
-    /// Whether [`LargeRequestWorkerHandle::drive`] polls the request on the pool.
+    /// Whether [`WorkerHandle::drive`] polls the request on the pool.
     is_large: AtomicBool,
-    bytes: Mutex<Option<LargeRequestWorkerPermit>>,
+    bytes: Mutex<Option<WorkerPermit>>,
 }
 
-impl LargeRequestWorkerHandle {
+impl WorkerHandle {
     /// Creates the handle for one request. `user` is the key by which the pool is shared fairly.
-    pub fn new(pool: Arc<LargeRequestWorkerPool>, user: &str) -> Self {
+    pub fn new(pool: Arc<WorkerPool>, user: &str) -> Self {
         let is_large = AtomicBool::new(false);
         let bytes = Mutex::default();
         Self(Arc::new(WorkerHandleState { pool, user: user.to_owned(), is_large, bytes }))
     }
 
-    /// Runs a request: in place at first, and on the pool once it has called [`LargeRequestWorkerHandle::reserve`] with
+    /// Runs a request: in place at first, and on the pool once it has called [`WorkerHandle::reserve`] with
     /// a large size.
     pub async fn drive<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
@@ -196,7 +187,7 @@ impl LargeRequestWorkerHandle {
     ///
     /// # Errors
     /// 429 when earlier conversions do not free enough capacity within [`QUEUE_TIMEOUT`].
-    pub async fn reserve_conversion(&self, resource: &str, bytes: usize) -> Result<LargeRequestWorkerPermit> {
+    pub async fn reserve_conversion(&self, resource: &str, bytes: usize) -> Result<WorkerPermit> {
         let share = format!("{resource} {}", self.0.user);
         let bytes = bytes.clamp(MIN_CONVERSION_BYTES, MAX_USER_BYTES);
         let permit = self.0.pool.acquire(&share, |capacity| &capacity.conversion_bytes, bytes as u32);
@@ -229,11 +220,11 @@ impl LargeRequestWorkerHandle {
         self.0.is_large.load(Ordering::Relaxed)
     }
 
-    fn set_bytes(&self, permit: Option<LargeRequestWorkerPermit>) {
+    fn set_bytes(&self, permit: Option<WorkerPermit>) {
         *self.0.bytes.lock() = permit;
     }
 
-    async fn worker(&self) -> LargeRequestWorkerPermit {
+    async fn worker(&self) -> WorkerPermit {
         self.0.pool.acquire(&self.0.user, |capacity| &capacity.workers, 1).await
     }
 }
@@ -271,10 +262,10 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_user_blocks_neither_the_runtime_nor_other_users() {
-        let pool = Arc::new(LargeRequestWorkerPool::new(2));
+        let pool = Arc::new(WorkerPool::new(2));
         let (started, has_started) = oneshot::channel();
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let work = LargeRequestWorkerHandle::new(pool.clone(), "busy");
+        let work = WorkerHandle::new(pool.clone(), "busy");
         let busy = tokio::spawn(async move {
             let inner = work.clone();
             let request = async move {
@@ -287,10 +278,10 @@ mod tests {
         });
         has_started.await.expect("started");
 
-        let other = LargeRequestWorkerHandle::new(pool.clone(), "other");
+        let other = WorkerHandle::new(pool.clone(), "other");
         let other = tokio::spawn(async move { other.run(LARGE, || 1).await });
         assert_eq!(tokio::time::timeout(QUEUE_TIMEOUT, other).await.expect("in time").expect("no panic"), 1);
-        let again = LargeRequestWorkerHandle::new(pool, "busy");
+        let again = WorkerHandle::new(pool, "busy");
         assert!(again.run(LARGE, || ()).now_or_never().is_none(), "the user's half is taken");
         assert!(again.run(MAX_INLINE_BYTES, || ()).now_or_never().is_some(), "small work never waits");
         release.send(()).expect("the request waits");
@@ -299,8 +290,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_in_progress_are_limited_per_user() {
-        let pool = Arc::new(LargeRequestWorkerPool::new(2));
-        let [first, second, other] = ["a", "a", "b"].map(|user| LargeRequestWorkerHandle::new(pool.clone(), user));
+        let pool = Arc::new(WorkerPool::new(2));
+        let [first, second, other] = ["a", "a", "b"].map(|user| WorkerHandle::new(pool.clone(), user));
         assert!(first.reserve(usize::MAX).await.is_ok());
         assert_eq!(second.reserve(LARGE).await.err().map(|failure| failure.code), Some(429));
         assert!(other.reserve(LARGE).await.is_ok());
@@ -310,7 +301,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_panic_returns_its_worker() {
-        let work = LargeRequestWorkerHandle::new(Arc::new(LargeRequestWorkerPool::new(2)), "a");
+        let work = WorkerHandle::new(Arc::new(WorkerPool::new(2)), "a");
         let failing = work.clone();
         assert!(tokio::spawn(async move { failing.run::<()>(LARGE, || panic!("on purpose")).await }).await.is_err());
         assert_eq!(work.0.pool.total.workers.available_permits(), 2);

@@ -1,7 +1,7 @@
 //! The limit on each user's concurrent requests to an aggregated API server.
 
 use super::transport::ProxiedClientRequest;
-use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
+use crate::filters::limits::{InflightPermit, PermitPool};
 
 /// Maximum number of requests and watches of one user to one Service. Each takes one of a node's limited streams.
 const MAX_REQUESTS_PER_USER: usize = 40;
@@ -10,13 +10,13 @@ const RESERVED_REQUESTS_PER_USER: usize = 4;
 
 /// Limits the proxied requests of each user. Their total is limited like that of all requests.
 pub struct RequestLimiter {
-    reserved: ConcurrencyPermitPool,
-    shared: ConcurrencyPermitPool,
+    reserved: PermitPool,
+    shared: PermitPool,
 }
 
 impl Default for RequestLimiter {
     fn default() -> Self {
-        let pool = |per_user| ConcurrencyPermitPool::new(("", usize::MAX), ("", per_user));
+        let pool = |per_user| PermitPool::new(("", usize::MAX), ("", per_user));
         Self {
             reserved: pool(RESERVED_REQUESTS_PER_USER),
             shared: pool(MAX_REQUESTS_PER_USER - RESERVED_REQUESTS_PER_USER),

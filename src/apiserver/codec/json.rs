@@ -129,13 +129,8 @@ fn deserialize_with_budget<'de, D: Deserializer<'de>>(
     let seen = RefCell::new(ParsedRequestBody::default());
     let remaining =
         Cell::new(text.bytes.len().saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
-    let seed = SizeLimitedJsonDeserializeSeed {
-        text,
-        path: None,
-        duplicates: &seen,
-        remaining_size: &remaining,
-        remaining_values: values,
-    };
+    let seed =
+        LimitedSeed { text, path: None, duplicates: &seen, remaining_size: &remaining, remaining_values: values };
     let value = seed.deserialize(deserializer)?;
     Ok(ParsedRequestBody { value, ..seen.into_inner() })
 }
@@ -168,7 +163,7 @@ impl fmt::Display for JsonDecodePath<'_> {
 }
 
 #[derive(Clone, Copy)]
-struct SizeLimitedJsonDeserializeSeed<'a> {
+struct LimitedSeed<'a> {
     text: RequestBodyText<'a>,
     path: Option<&'a JsonDecodePath<'a>>,
     /// The duplicate fields found so far.
@@ -179,14 +174,14 @@ struct SizeLimitedJsonDeserializeSeed<'a> {
     remaining_values: &'a Cell<usize>,
 }
 
-impl SizeLimitedJsonDeserializeSeed<'_> {
+impl LimitedSeed<'_> {
     fn spend<E: serde::de::Error>(&self, amount: usize) -> Result<(), E> {
         consume_budget(self.remaining_size, amount)
             .ok_or_else(|| E::custom("it is too large when its aliases are expanded"))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for SizeLimitedJsonDeserializeSeed<'_> {
+impl<'de> DeserializeSeed<'de> for LimitedSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -196,7 +191,7 @@ impl<'de> DeserializeSeed<'de> for SizeLimitedJsonDeserializeSeed<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
+impl<'de> Visitor<'de> for LimitedSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -251,7 +246,7 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
         let mut list = Vec::new();
         loop {
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Index(list.len()) };
-            match access.next_element_seed(SizeLimitedJsonDeserializeSeed { path: Some(&path), ..self })? {
+            match access.next_element_seed(LimitedSeed { path: Some(&path), ..self })? {
                 Some(value) => list.push(value),
                 None => return Ok(Value::Array(list)),
             }
@@ -264,7 +259,7 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
         while let Some(YamlMappingKey(key)) = access.next_key()? {
             self.spend(key.len())?;
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Key(&key) };
-            let value = access.next_value_seed(SizeLimitedJsonDeserializeSeed { path: Some(&path), ..self })?;
+            let value = access.next_value_seed(LimitedSeed { path: Some(&path), ..self })?;
             if key == "<<" && self.text.is_plain_scalar(&key) {
                 merged.extend(if let Value::Array(maps) = value { maps } else { vec![value] });
                 continue;
@@ -297,8 +292,8 @@ struct YamlMappingKey<'de>(Cow<'de, str>);
 
 impl<'de> serde::Deserialize<'de> for YamlMappingKey<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct YamlMappingKeyVisitor;
-        impl<'de> Visitor<'de> for YamlMappingKeyVisitor {
+        struct YamlKeyVisitor;
+        impl<'de> Visitor<'de> for YamlKeyVisitor {
             type Value = Cow<'de, str>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -329,7 +324,7 @@ impl<'de> serde::Deserialize<'de> for YamlMappingKey<'de> {
                 Ok(value.to_string().into())
             }
         }
-        deserializer.deserialize_any(YamlMappingKeyVisitor).map(YamlMappingKey).map_err(D::Error::custom)
+        deserializer.deserialize_any(YamlKeyVisitor).map(YamlMappingKey).map_err(D::Error::custom)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
+use crate::filters::limits::{InflightPermit, PermitPool};
 use crate::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use crate::response::status::{Result, StatusError};
 
@@ -15,7 +15,7 @@ const PROVIDER_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 50, b
 
 /// Limits the rate and the concurrency of sign-in requests.
 pub struct SignInLimiter {
-    inflight: ConcurrencyPermitPool,
+    inflight: PermitPool,
     addresses: KeyedRateLimiter<String>,
     provider: KeyedRateLimiter<String>,
 }
@@ -23,7 +23,7 @@ pub struct SignInLimiter {
 impl Default for SignInLimiter {
     fn default() -> Self {
         Self {
-            inflight: ConcurrencyPermitPool::new(("", MAX_INFLIGHT_REQUESTS), ("", MAX_INFLIGHT_REQUESTS_PER_ADDRESS)),
+            inflight: PermitPool::new(("", MAX_INFLIGHT_REQUESTS), ("", MAX_INFLIGHT_REQUESTS_PER_ADDRESS)),
             addresses: KeyedRateLimiter::new(ADDRESS_RATE),
             provider: KeyedRateLimiter::new(PROVIDER_RATE),
         }

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use crate::discovery::groups::LocalDiscovery;
 
 /// The kinds and discovery documents that are served for one kind registry.
-pub struct ApiDiscoveryCatalog {
+pub struct Catalog {
     /// The kind registry from which the catalog was derived.
     pub kinds: Arc<ServedKindSet>,
     /// The discovery documents of the kinds.
@@ -19,18 +19,18 @@ pub struct ApiDiscoveryCatalog {
 
 /// Keeps the catalog of the most recently used kind registry.
 #[derive(Default)]
-pub struct ApiDiscoveryCatalogCache {
-    latest: RwLock<Option<Arc<ApiDiscoveryCatalog>>>,
+pub struct CatalogCache {
+    latest: RwLock<Option<Arc<Catalog>>>,
 }
 
-impl ApiDiscoveryCatalogCache {
+impl CatalogCache {
     /// Returns the catalog of a kind registry. It is made only if the registry differs from that of the last call.
-    pub fn get(&self, kinds: Arc<ServedKindSet>) -> Arc<ApiDiscoveryCatalog> {
+    pub fn get(&self, kinds: Arc<ServedKindSet>) -> Arc<Catalog> {
         let latest = self.latest.read().clone();
         if let Some(catalog) = latest.filter(|catalog| Arc::ptr_eq(&catalog.kinds, &kinds)) {
             return catalog;
         }
-        let catalog = Arc::new(ApiDiscoveryCatalog { discovery: LocalDiscovery::new(kinds.clone()), kinds });
+        let catalog = Arc::new(Catalog { discovery: LocalDiscovery::new(kinds.clone()), kinds });
         *self.latest.write() = Some(catalog.clone());
         catalog
     }

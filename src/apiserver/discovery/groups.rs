@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::aggregation::documents::RemoteDocumentCache;
 use crate::discovery::served::{self, DiscoveryApiResource};
-use crate::metrics_api::local_api::VirtualMetricsApiGroup;
+use crate::metrics_api::local_api::VirtualGroup;
 use crate::response::status::{Result, StatusError};
 
 const JSON: &str = "application/json";
@@ -127,7 +127,7 @@ impl LocalDiscovery {
                 let aggregated = json!({"version": version, "resources": entries, "freshness": "Current"});
                 add((group, version), &resource_list(served, group, version), &aggregated, false);
             }
-            for api in VirtualMetricsApiGroup::ALL {
+            for api in VirtualGroup::ALL {
                 add(api.group_version(), &api.resource_list(), &api.aggregated_group()["versions"][0], true);
             }
             versions

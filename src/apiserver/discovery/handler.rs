@@ -17,7 +17,7 @@ use crate::context::ApiServer;
 use crate::filters::access::Access;
 use crate::request::query::QueryParams;
 use crate::response::status::Result;
-use crate::workers::LargeRequestWorkerHandle;
+use crate::workers::WorkerHandle;
 
 /// Maximum time to wait for this master to catch up with the leader. Afterwards it describes its local state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub async fn serve(
     server: &ApiServer,
     user: &UserIdentity,
     query: &QueryParams,
-    work: &LargeRequestWorkerHandle,
+    work: &WorkerHandle,
     request: Request<Body>,
 ) -> Result<Response> {
     let path = request.uri().path().trim_end_matches('/').to_owned();

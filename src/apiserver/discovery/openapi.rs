@@ -24,7 +24,7 @@ use crate::aggregation::transport::AggregatedApiTransport;
 use crate::request::negotiate;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
-use crate::workers::LargeRequestWorkerHandle;
+use crate::workers::WorkerHandle;
 
 const JSON: &str = "application/json";
 
@@ -33,18 +33,18 @@ pub struct OpenApiDocuments {
     /// Identifies the binary in the URLs of documents.
     build: String,
     transport: Arc<dyn AggregatedApiTransport>,
-    fragments: Mutex<BTreeMap<(OpenApiFragmentSource, OpenApiFormat), Arc<CachedOpenApiFragment>>>,
+    fragments: Mutex<BTreeMap<(FragmentSource, OpenApiFormat), Arc<CachedFragment>>>,
     /// The URL at which each aggregated API server publishes its v3 document.
     remote_v3_urls: RemoteDocumentCache<String>,
-    remote_v2: RemoteDocumentCache<RemoteOpenApiV2>,
+    remote_v2: RemoteDocumentCache<RemoteV2Fragment>,
 }
 
 /// A fragment once it has been generated. Requests that need it at the same time wait for one of them.
-type CachedOpenApiFragment = OnceLock<io::Result<OpenApiFragment>>;
+type CachedFragment = OnceLock<io::Result<OpenApiFragment>>;
 
 /// The resources that one fragment of an OpenAPI document describes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum OpenApiFragmentSource {
+enum FragmentSource {
     /// The built-in resources below a URL prefix such as `apis/apps/v1`, or all of them if it is empty.
     Builtin(String),
     /// `ObjectMeta`, for a v3 document without built-in resources.
@@ -54,7 +54,7 @@ enum OpenApiFragmentSource {
 }
 
 /// The part of an aggregated API server's v2 document that belongs to one APIService.
-struct RemoteOpenApiV2 {
+struct RemoteV2Fragment {
     /// The paths, in JSON and in protobuf.
     paths: [OpenApiFragment; 2],
     /// Each definition that is not built in, by name, in JSON and in protobuf.
@@ -72,7 +72,7 @@ pub struct OpenApiRequest<'a> {
     /// The HTTP headers of the request.
     pub headers: &'a HeaderMap,
     /// The request's handle on the worker pool, where fragments are generated.
-    pub work: &'a LargeRequestWorkerHandle,
+    pub work: &'a WorkerHandle,
 }
 
 impl OpenApiRequest<'_> {
@@ -152,15 +152,15 @@ impl OpenApiDocuments {
         let mut sources = Vec::new();
         for resource in request.kinds.custom_resources_in(group) {
             if resource.served().any(|kind| kind.version == version) {
-                sources.push(OpenApiFragmentSource::custom(resource, version));
+                sources.push(FragmentSource::custom(resource, version));
             }
         }
         if builtin_group_versions().iter().any(|builtin| *builtin == (group, version)) {
-            sources.push(OpenApiFragmentSource::Builtin(served::path_prefix(group, version)));
+            sources.push(FragmentSource::Builtin(served::path_prefix(group, version)));
         } else if sources.is_empty() {
             return Err(StatusError::no_such_path());
         } else {
-            sources.push(OpenApiFragmentSource::Metadata);
+            sources.push(FragmentSource::Metadata);
         }
         let fragments = self.local_fragments(OpenApiFormat::V3, sources, request).await?;
         let is_immutable = request.query.get("hash") == self.url_hash(request.kinds, group, version);
@@ -168,10 +168,10 @@ impl OpenApiDocuments {
     }
 
     async fn v2(&self, format: OpenApiFormat, request: &OpenApiRequest<'_>) -> Result<Response> {
-        let mut sources = vec![OpenApiFragmentSource::Builtin(String::new())];
+        let mut sources = vec![FragmentSource::Builtin(String::new())];
         for resource in request.kinds.custom_resources() {
             if !resource.served().any(|kind| request.is_remote(&kind.group, &kind.version)) {
-                sources.push(OpenApiFragmentSource::custom(resource, ""));
+                sources.push(FragmentSource::custom(resource, ""));
             }
         }
         let mut fragments = self.local_fragments(format, sources, request).await?;
@@ -191,10 +191,10 @@ impl OpenApiDocuments {
     async fn local_fragments(
         &self,
         format: OpenApiFormat,
-        sources: Vec<OpenApiFragmentSource>,
+        sources: Vec<FragmentSource>,
         request: &OpenApiRequest<'_>,
     ) -> Result<Vec<OpenApiFragment>> {
-        let slots: Vec<Arc<CachedOpenApiFragment>> = {
+        let slots: Vec<Arc<CachedFragment>> = {
             let mut cache = self.fragments.lock();
             let before = cache.len();
             let slots = sources.iter().map(|one| cache.entry((one.clone(), format)).or_default().clone()).collect();
@@ -214,7 +214,7 @@ impl OpenApiDocuments {
     }
 }
 
-impl OpenApiFragmentSource {
+impl FragmentSource {
     fn custom(resource: &CustomResource, version: &str) -> Self {
         let group = resource.storage().group.clone();
         let plural = resource.storage().plural.clone();
@@ -269,7 +269,7 @@ fn remote_v3_url(api: &RemoteApiService, index: &[u8]) -> Option<String> {
 
 /// Extracts an APIService's paths and the definitions that they need from the v2 document of its server. Returns `None`
 /// if a reference leads nowhere, because clients would then reject the whole merged document.
-fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteOpenApiV2> {
+fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteV2Fragment> {
     static BUILTIN_NAMES: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         v3::builtin_schemas(&served::builtin()).as_object().into_iter().flat_map(Map::keys).cloned().collect()
     });
@@ -294,7 +294,7 @@ fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteOpenApiV2>
             definitions.push((name.to_owned(), encode(&json!({}), &json!({name: definition}))?));
         }
     }
-    Some(RemoteOpenApiV2 { paths: encode(&paths, &json!({}))?, definitions })
+    Some(RemoteV2Fragment { paths: encode(&paths, &json!({}))?, definitions })
 }
 
 fn send(

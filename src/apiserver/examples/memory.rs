@@ -15,17 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use apiserver::{
-    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
-    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
+    Config, HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest,
+    StreamError, StreamOpener,
 };
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use http_body_util::BodyExt;
 
-struct ApiServerDependencyStub;
+struct StubDependencies;
 
-impl MasterHealthCheckProvider for ApiServerDependencyStub {
+impl HealthChecker for StubDependencies {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -36,23 +36,13 @@ impl MasterHealthCheckProvider for ApiServerDependencyStub {
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for ApiServerDependencyStub {
-    async fn logs(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        _: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+impl StreamOpener for StubDependencies {
+    async fn logs(&self, _: &UserIdentity, pod: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
+        Err(StreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 
-    async fn open(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        _: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+    async fn open(&self, _: &UserIdentity, pod: PodRef, _: PodStreamRequest) -> Result<PodStream, StreamError> {
+        Err(StreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 }
 
@@ -68,14 +58,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config {
         replica,
         settings: Arc::default(),
-        streams: Arc::new(ApiServerDependencyStub),
+        streams: Arc::new(StubDependencies),
         usages: Arc::new(()),
         aggregation: Arc::new(()),
         tokens: None,
         oidc: None,
         cluster_api: None,
         audit: None,
-        health: Arc::new(ApiServerDependencyStub),
+        health: Arc::new(StubDependencies),
         metrics: None,
         limits: apiserver::ApiServerLimits::default(),
         now: Arc::new(jiff::Timestamp::now),

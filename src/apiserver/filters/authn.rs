@@ -19,7 +19,7 @@ use serde_json::json;
 use state::State;
 use tokio::time::Instant;
 
-use crate::config::ServiceAccountJwtSignerVerifier;
+use crate::config::TokenSigner;
 use crate::context::ApiServer;
 use crate::response::status::{Result, StatusError};
 
@@ -149,7 +149,7 @@ pub async fn verify_locally(
 }
 
 fn verify_service_account_token(
-    keys: &dyn ServiceAccountJwtSignerVerifier,
+    keys: &dyn TokenSigner,
     token: &str,
     audiences: &[String],
     state: &State,

@@ -84,10 +84,10 @@ impl Default for ApiServerLimits {
 /// A non-blocking semaphore with a total limit, a limit per key (a user or an address), and permits reserved for system
 /// traffic.
 #[derive(Clone, Debug)]
-pub struct ConcurrencyPermitPool(Arc<ConcurrencyPermitPoolState>);
+pub struct PermitPool(Arc<PoolState>);
 
 #[derive(Debug)]
-struct ConcurrencyPermitPoolState {
+struct PoolState {
     total: ConcurrencyLimit,
     per_key: ConcurrencyLimit,
     system: ConcurrencyLimit,
@@ -132,26 +132,26 @@ struct ConcurrencyPermitCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConcurrencyLimitError(pub &'static str);
 
-/// A permit from a [`ConcurrencyPermitPool`], released when dropped.
+/// A permit from a [`PermitPool`], released when dropped.
 #[derive(Debug)]
 pub struct InflightPermit {
-    pool: ConcurrencyPermitPool,
+    pool: PermitPool,
     /// The key that the permit counts against, or `None` for a reserved system permit.
     key: Option<String>,
 }
 
-impl ConcurrencyPermitPool {
+impl PermitPool {
     /// Creates a pool from a total limit and a per-key limit, each with the setting name under which `/metrics` shows
     /// it. A limit with an empty name exports no metrics.
     pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
         Self::with_system(all, each, ("", 0))
     }
 
-    /// Creates a pool with additional reserved permits that only [`ConcurrencyPermitPool::try_acquire_system`] hands
+    /// Creates a pool with additional reserved permits that only [`PermitPool::try_acquire_system`] hands
     /// out.
     pub fn with_system(all: (&'static str, usize), each: (&'static str, usize), system: (&'static str, usize)) -> Self {
         let [all, each, system] = [all, each, system].map(ConcurrencyLimit::new);
-        Self(Arc::new(ConcurrencyPermitPoolState { total: all, per_key: each, system, counts: Mutex::default() }))
+        Self(Arc::new(PoolState { total: all, per_key: each, system, counts: Mutex::default() }))
     }
 
     /// Acquires a permit for `key` without waiting.
@@ -240,15 +240,15 @@ impl Drop for InflightPermit {
 
 /// Enforces the API server's concurrency limits, with one permit pool per kind of request.
 pub(crate) struct InflightLimiter {
-    requests: ConcurrencyPermitPool,
-    watches: ConcurrencyPermitPool,
-    logs: ConcurrencyPermitPool,
-    large_bodies: ConcurrencyPermitPool,
+    requests: PermitPool,
+    watches: PermitPool,
+    logs: PermitPool,
+    large_bodies: PermitPool,
     /// Permits for token rechecks. They are separate from `requests`, so that invalid tokens take no capacity from
     /// authenticated users.
-    token_rechecks: ConcurrencyPermitPool,
+    token_rechecks: PermitPool,
     /// Extra permits for administrators when another pool is exhausted, keyed by that pool's setting name.
-    administrators: ConcurrencyPermitPool,
+    administrators: PermitPool,
 }
 
 /// The concurrency permits that one request holds while it runs.
@@ -264,22 +264,22 @@ impl InflightLimiter {
     pub fn new(limits: &ApiServerLimits) -> Self {
         metrics::gauge!("hactl_bound", "setting" => "api-body").set(limits.body_bytes as f64);
         Self {
-            requests: ConcurrencyPermitPool::with_system(
+            requests: PermitPool::with_system(
                 ("api-requests", limits.requests),
                 ("api-requests-per-user", limits.requests_per_user),
                 ("api-requests-system", limits.requests_system),
             ),
-            watches: ConcurrencyPermitPool::new(
+            watches: PermitPool::new(
                 ("api-watches", limits.watches),
                 ("api-watches-per-user", limits.watches_per_user),
             ),
-            logs: ConcurrencyPermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
-            large_bodies: ConcurrencyPermitPool::new(
+            logs: PermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
+            large_bodies: PermitPool::new(
                 ("api-large-bodies", limits.large_bodies),
                 ("", limits.large_bodies.div_ceil(2)),
             ),
-            token_rechecks: ConcurrencyPermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
-            administrators: ConcurrencyPermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
+            token_rechecks: PermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
+            administrators: PermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
         }
     }
 
@@ -341,11 +341,7 @@ impl InflightLimiter {
         Ok(RequestConcurrencyPermits { request, long_running: long })
     }
 
-    fn acquire_from(
-        &self,
-        pool: &ConcurrencyPermitPool,
-        user: &UserIdentity,
-    ) -> Result<InflightPermit, ConcurrencyLimitError> {
+    fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<InflightPermit, ConcurrencyLimitError> {
         pool.try_acquire_fair(user_limit_key(user)).or_else(|full| {
             let reserved =
                 user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.0.total.setting));
@@ -404,15 +400,15 @@ fn limit_error(full: ConcurrencyLimitError) -> StatusError {
 /// Keeps a guard alive until the response body has been handed to the connection or dropped. A panic while the body is
 /// produced aborts only this response.
 pub fn hold_until_sent<T: Send + Unpin + 'static>(response: Response, guard: T) -> Response {
-    response.map(|body| Body::new(GuardHoldingResponseBody { body, _guard: guard }))
+    response.map(|body| Body::new(GuardedBody { body, _guard: guard }))
 }
 
-struct GuardHoldingResponseBody<T> {
+struct GuardedBody<T> {
     body: Body,
     _guard: T,
 }
 
-impl<T: Unpin> http_body::Body for GuardHoldingResponseBody<T> {
+impl<T: Unpin> http_body::Body for GuardedBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -439,8 +435,8 @@ mod tests {
 
     use super::*;
 
-    fn pool() -> ConcurrencyPermitPool {
-        ConcurrencyPermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
+    fn pool() -> PermitPool {
+        PermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
     }
 
     #[test]

@@ -130,9 +130,9 @@ fn subresource_label(kind: &Kind, request: &str) -> &'static str {
 }
 
 /// Counts one open watch in `apiserver_longrunning_requests` until it is dropped.
-pub struct OpenWatchMetricGuard(Gauge);
+pub struct WatchGuard(Gauge);
 
-impl OpenWatchMetricGuard {
+impl WatchGuard {
     /// Increments the gauge of open watches for the requested resource.
     pub fn new(kinds: &ServedKindSet, request: &ResourceRequestInfo) -> Self {
         let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(kinds, request) };
@@ -142,7 +142,7 @@ impl OpenWatchMetricGuard {
     }
 }
 
-impl Drop for OpenWatchMetricGuard {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -159,9 +159,9 @@ pub struct RequestMetrics {
 }
 
 /// Counts one request in `apiserver_current_inflight_requests` until it is dropped.
-pub struct InflightRequestMetricGuard<'a>(&'a Gauge);
+pub struct InflightGuard<'a>(&'a Gauge);
 
-impl Drop for InflightRequestMetricGuard<'_> {
+impl Drop for InflightGuard<'_> {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -180,12 +180,12 @@ struct RequestMetricHandles {
 impl RequestMetrics {
     /// Counts a request as in flight. The caller drops the guard with the response's headers, so open watches and
     /// streams do not count.
-    pub fn begin(&self, method: &Method) -> InflightRequestMetricGuard<'_> {
+    pub fn begin(&self, method: &Method) -> InflightGuard<'_> {
         let gauge = |kind: &'static str| metrics::gauge!("apiserver_current_inflight_requests", "request_kind" => kind);
         let [mutating, read_only] = self.inflight.get_or_init(|| ["mutating", "readOnly"].map(gauge));
         let gauge = if method.is_safe() { read_only } else { mutating };
         gauge.increment(1.0);
-        InflightRequestMetricGuard(gauge)
+        InflightGuard(gauge)
     }
 
     /// Records the status code and latency of a completed request.

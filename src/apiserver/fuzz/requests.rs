@@ -8,7 +8,7 @@ use http::{HeaderMap, Method, Uri};
 use objects::ServedKindSet;
 use objects::selector::{FieldSelector, LabelSelector};
 
-use crate::request::query::{ApiWriteQueryOptions, ContinueToken, ListOptions, QueryParams, WriteVerb};
+use crate::request::query::{ContinueToken, ListOptions, QueryParams, WriteOptions, WriteVerb};
 use crate::request::route::RequestInfo;
 use crate::streams::spdy;
 
@@ -20,7 +20,7 @@ pub fn query(bytes: &[u8]) {
     }
     let Ok(query) = QueryParams::parse(&uri) else { return };
     for verb in [WriteVerb::Create, WriteVerb::Patch, WriteVerb::Apply] {
-        if let Ok(options) = ApiWriteQueryOptions::parse(&query, &HeaderMap::new(), verb) {
+        if let Ok(options) = WriteOptions::parse(&query, &HeaderMap::new(), verb) {
             assert!(options.manager.len() <= 128, "{}", options.manager);
         }
     }

@@ -2,20 +2,20 @@
 
 use serde_json::Value;
 
-use crate::metrics_api::traffic::{self, TrafficMetricsApiGroup};
+use crate::metrics_api::traffic::{self, TrafficGroup};
 use crate::metrics_api::usage;
 
 /// An API group with one version whose objects are computed for each request. In Kubernetes, an aggregated API server
 /// such as metrics-server would serve it.
 #[derive(Clone, Copy)]
-pub enum VirtualMetricsApiGroup {
+pub enum VirtualGroup {
     /// The resource metrics API, `metrics.k8s.io`.
     ResourceMetrics,
     /// The custom metrics API or the external metrics API.
-    Traffic(TrafficMetricsApiGroup),
+    Traffic(TrafficGroup),
 }
 
-impl VirtualMetricsApiGroup {
+impl VirtualGroup {
     /// All locally served APIs, in the order of discovery.
     pub const ALL: [Self; 3] =
         [Self::ResourceMetrics, Self::Traffic(traffic::CUSTOM), Self::Traffic(traffic::EXTERNAL)];

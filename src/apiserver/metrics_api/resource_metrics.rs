@@ -108,14 +108,14 @@ impl ResourceMetricsFilter<'_> {
 }
 
 /// One `NodeMetrics` or `PodMetrics` object, with the totals that its Table row shows.
-struct NodeOrPodMetrics {
+struct MetricsItem {
     namespace_and_name: (String, String),
     object: Value,
     used: CpuMemoryUsage,
     window: Duration,
 }
 
-impl NodeOrPodMetrics {
+impl MetricsItem {
     /// Returns the metrics object with `kind` and `apiVersion`, as needed outside a list.
     fn object(&self, resource: MetricsApiResource) -> Value {
         let mut object = json!({"kind": resource.kind(), "apiVersion": format!("{GROUP}/{VERSION}")});
@@ -131,10 +131,10 @@ fn node_items(
     state: &State,
     filter: &ResourceMetricsFilter<'_>,
     now: Timestamp,
-) -> Vec<NodeOrPodMetrics> {
+) -> Vec<MetricsItem> {
     let items = nodes.iter().filter_map(|node| {
         let record = state.get(&Key::node(&node.node)).filter(|record| record.header.uid == node.uid)?;
-        filter.matches("", &node.node, record).then(|| NodeOrPodMetrics {
+        filter.matches("", &node.node, record).then(|| MetricsItem {
             namespace_and_name: (String::new(), node.node.clone()),
             object: json!({
                 "metadata": metadata("", &node.node, record, now),
@@ -154,7 +154,7 @@ fn pod_items(
     state: &State,
     filter: &ResourceMetricsFilter<'_>,
     now: Timestamp,
-) -> Vec<NodeOrPodMetrics> {
+) -> Vec<MetricsItem> {
     let all = nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (node, pod)));
     let items = all.filter_map(|(node, pod)| {
         let record = state.get(&Key::new("", "pods", &pod.namespace, &pod.name))?;
@@ -164,12 +164,12 @@ fn pod_items(
     items.collect()
 }
 
-fn pod_item(node: &NodeUsageSample, pod: &PodUsageSample, record: &Record, now: Timestamp) -> NodeOrPodMetrics {
+fn pod_item(node: &NodeUsageSample, pod: &PodUsageSample, record: &Record, now: Timestamp) -> MetricsItem {
     let sum = |field: fn(&CpuMemoryUsage) -> u64| {
         pod.containers.iter().map(|(_, used)| field(used)).fold(0, u64::saturating_add)
     };
     let container = |(name, used): &(String, CpuMemoryUsage)| json!({"name": name, "usage": resource_list(*used)});
-    NodeOrPodMetrics {
+    MetricsItem {
         namespace_and_name: (pod.namespace.clone(), pod.name.clone()),
         object: json!({
             "metadata": metadata(&pod.namespace, &pod.name, record, now),
@@ -218,7 +218,7 @@ fn format_window(window: Duration) -> String {
 }
 
 /// Builds a Table with the same columns as metrics-server.
-fn table(items: &[NodeOrPodMetrics], version: &str) -> Value {
+fn table(items: &[MetricsItem], version: &str) -> Value {
     let column = |name: &str, format: &str, description: &str| json!({"name": name, "type": "string", "format": format, "description": description, "priority": 0});
     let rows = items.iter().map(|item| {
         let cells = json!([
@@ -241,7 +241,7 @@ fn table(items: &[NodeOrPodMetrics], version: &str) -> Value {
     })
 }
 
-fn partial(item: &NodeOrPodMetrics, version: &str) -> Value {
+fn partial(item: &MetricsItem, version: &str) -> Value {
     json!({
         "kind": "PartialObjectMetadata", "apiVersion": format!("meta.k8s.io/{version}"),
         "metadata": item.object["metadata"],

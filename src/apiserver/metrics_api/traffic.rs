@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// The API group and version of the custom metrics or the external metrics API.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct TrafficMetricsApiGroup {
+pub struct TrafficGroup {
     /// The name of the API group, such as `custom.metrics.k8s.io`.
     pub name: &'static str,
     /// The only version of the group that is served.
@@ -21,15 +21,15 @@ pub struct TrafficMetricsApiGroup {
 }
 
 /// The custom metrics API, which describes pods and Services.
-pub const CUSTOM: TrafficMetricsApiGroup =
-    TrafficMetricsApiGroup { name: "custom.metrics.k8s.io", version: "v1beta2", kind: "MetricValueList" };
+pub const CUSTOM: TrafficGroup =
+    TrafficGroup { name: "custom.metrics.k8s.io", version: "v1beta2", kind: "MetricValueList" };
 /// The external metrics API, which describes Services.
-pub const EXTERNAL: TrafficMetricsApiGroup =
-    TrafficMetricsApiGroup { name: "external.metrics.k8s.io", version: "v1beta1", kind: "ExternalMetricValueList" };
+pub const EXTERNAL: TrafficGroup =
+    TrafficGroup { name: "external.metrics.k8s.io", version: "v1beta1", kind: "ExternalMetricValueList" };
 /// The resources that have custom metrics.
 pub const DESCRIBED_RESOURCES: [&str; 2] = ["pods", "services"];
 
-impl TrafficMetricsApiGroup {
+impl TrafficGroup {
     /// Returns the group's `apiVersion`, such as `custom.metrics.k8s.io/v1beta2`.
     pub fn api_version(&self) -> String {
         format!("{}/{}", self.name, self.version)

@@ -10,7 +10,7 @@ use objects::selector::LabelSelector;
 use serde_json::json;
 
 use crate::context::ApiServer;
-use crate::metrics_api::traffic::{CUSTOM, DESCRIBED_RESOURCES, TrafficMetricsApiGroup};
+use crate::metrics_api::traffic::{CUSTOM, DESCRIBED_RESOURCES, TrafficGroup};
 use crate::request::negotiate::ResponseEncoding;
 use crate::request::query::QueryParams;
 use crate::request::route::ResourceRequestInfo;
@@ -24,7 +24,7 @@ use crate::response::status::{Result, StatusError};
 /// without a leader.
 pub async fn serve(
     server: &ApiServer,
-    group: TrafficMetricsApiGroup,
+    group: TrafficGroup,
     request: &ResourceRequestInfo,
     query: &QueryParams,
     headers: &HeaderMap,

@@ -311,7 +311,7 @@ pub enum FieldValidation {
 
 /// The query parameters of a create, update or patch request.
 #[derive(Clone, Debug)]
-pub struct ApiWriteQueryOptions {
+pub struct WriteOptions {
     /// Whether the request is only checked and not persisted (`dryRun=All`).
     pub dry_run: bool,
     /// How unknown and duplicate fields are treated.
@@ -346,7 +346,7 @@ impl WriteVerb {
     }
 }
 
-impl ApiWriteQueryOptions {
+impl WriteOptions {
     /// Parses the options of a write request. The field manager defaults to the client's user agent.
     ///
     /// # Errors

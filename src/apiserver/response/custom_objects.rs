@@ -20,7 +20,7 @@ use state::{ObjectChangeEvent, Record, Revision};
 use crate::context::RequestContext;
 use crate::request::query::ListSelectors;
 use crate::response::status::{Result, StatusError};
-use crate::workers::{LargeRequestWorkerHandle, record_bytes};
+use crate::workers::{WorkerHandle, record_bytes};
 
 /// Reads the stored objects of one custom resource in one version.
 pub struct CustomObjectReader {
@@ -29,7 +29,7 @@ pub struct CustomObjectReader {
     resource: Arc<CustomResource>,
     /// The kind of the requested version.
     kind: Arc<Kind>,
-    work: LargeRequestWorkerHandle,
+    work: WorkerHandle,
     flow: Flow,
 }
 

@@ -18,11 +18,11 @@ use crate::filters::limits::hold_until_sent;
 use crate::request::negotiate::{self, ResponseEncoding};
 use crate::response::custom_objects::CustomObjectReader;
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
-use crate::response::list_cursor::{ListResponseObjectBatch, ObjectListCursor};
+use crate::response::list_cursor::{ObjectBatch, ObjectListCursor};
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::workers::LargeRequestWorkerHandle;
+use crate::workers::WorkerHandle;
 
 impl ResponseEncoder<'_> {
     /// Builds the response for a list, which is streamed unless it is small.
@@ -34,7 +34,7 @@ impl ResponseEncoder<'_> {
         call: &RequestContext,
         renderer: ObjectJsonRenderer,
         meta: &ListResponseMeta,
-        items: ListResponseItemSource,
+        items: ItemSource,
     ) -> Result<Response> {
         let media = match self.encoding {
             ResponseEncoding::Json | ResponseEncoding::PrettyJson => JSON,
@@ -70,19 +70,19 @@ impl ResponseEncoder<'_> {
 
 /// The source of the objects in a list response.
 #[derive(Clone)]
-pub enum ListResponseItemSource {
+pub enum ItemSource {
     /// The objects of one page of a paginated list.
     Page(std::vec::IntoIter<Arc<Record>>),
     /// All matching objects, read from the state in batches.
     All(ObjectListCursor),
 }
 
-impl ListResponseItemSource {
+impl ItemSource {
     /// Returns the next objects. The batch is empty only at the end.
-    pub async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
+    pub async fn next_batch(&mut self, work: &WorkerHandle) -> ObjectBatch {
         match self {
             Self::Page(records) => {
-                let mut batch = ListResponseObjectBatch::default();
+                let mut batch = ObjectBatch::default();
                 while records.next().is_some_and(|record| batch.push(record)) {}
                 batch
             }
@@ -109,14 +109,14 @@ enum ListResponseEncoding {
 
 /// Encodes a list one chunk at a time, so that a list of any length needs only one chunk of memory besides the state.
 struct ListChunkEncoder {
-    work: LargeRequestWorkerHandle,
+    work: WorkerHandle,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     renderer: ObjectJsonRenderer,
     encoding: ResponseEncoding,
     format: ListResponseEncoding,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
-    items: ListResponseItemSource,
+    items: ItemSource,
     /// For a custom resource, its reader and the selector on its selectable fields.
     custom: Option<(CustomObjectReader, FieldSelector)>,
     has_items: bool,
@@ -129,7 +129,7 @@ impl ListChunkEncoder {
         encoding: ResponseEncoding,
         renderer: ObjectJsonRenderer,
         meta: &ListResponseMeta,
-        items: ListResponseItemSource,
+        items: ItemSource,
     ) -> Result<Self> {
         let mut head = Vec::new();
         renderer.write_head(meta, &mut head);
@@ -193,7 +193,7 @@ impl ListChunkEncoder {
         work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await
     }
 
-    fn encode(&mut self, batch: &ListResponseObjectBatch) -> Result<Vec<u8>> {
+    fn encode(&mut self, batch: &ObjectBatch) -> Result<Vec<u8>> {
         let mut out = std::mem::take(&mut self.head);
         if self.renderer.is_verbatim() {
             out.reserve(batch.bytes + batch.bytes / 8);

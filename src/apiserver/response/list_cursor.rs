@@ -9,7 +9,7 @@ use objects::Kind;
 use state::{Key, Record, State};
 
 use crate::request::query::ListSelectors;
-use crate::workers::{LargeRequestWorkerHandle, record_bytes};
+use crate::workers::{WorkerHandle, record_bytes};
 
 /// A batch ends with the object that brings it to this size. A connection writes at most 64 KiB at a time, so a chunk
 /// that is slightly larger would cost a second TLS record and system call for its last bytes.
@@ -17,14 +17,14 @@ const BATCH_BYTES: usize = 56 * 1024;
 
 /// Objects that are encoded in one step.
 #[derive(Default)]
-pub struct ListResponseObjectBatch {
+pub struct ObjectBatch {
     /// The records of the batch, in key order.
     pub records: Vec<Arc<Record>>,
     /// The total stored size of the records, in bytes.
     pub bytes: usize,
 }
 
-impl ListResponseObjectBatch {
+impl ObjectBatch {
     /// Adds a record, and returns whether the batch can take another one.
     pub fn push(&mut self, record: Arc<Record>) -> bool {
         self.bytes += record_bytes(&record);
@@ -61,15 +61,15 @@ impl ObjectListCursor {
     }
 
     /// Returns the next objects that match. The batch is empty only at the end.
-    pub async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
-        let mut batch = ListResponseObjectBatch::default();
+    pub async fn next_batch(&mut self, work: &WorkerHandle) -> ObjectBatch {
+        let mut batch = ObjectBatch::default();
         if !self.is_exhausted() {
             work.run(self.selectors.cost, || self.fill(&mut batch)).await;
         }
         batch
     }
 
-    fn fill(&mut self, batch: &mut ListResponseObjectBatch) {
+    fn fill(&mut self, batch: &mut ObjectBatch) {
         let Some(state) = self.state.take() else { return };
         let namespace = Some(self.namespace.as_str()).filter(|namespace| !namespace.is_empty());
         for (key, record) in state.list_after(&self.kind.group, &self.kind.plural, namespace, self.after.as_ref()) {

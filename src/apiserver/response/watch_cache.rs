@@ -12,15 +12,15 @@ const MAX_CACHED_EVENTS: usize = 16;
 
 /// A cache of encoded watch events for large objects, so that a change is encoded only once for all watches.
 #[derive(Clone, Default)]
-pub struct EncodedWatchEventCache(Arc<Mutex<VecDeque<CachedEncodedWatchEvent>>>);
+pub struct EventCache(Arc<Mutex<VecDeque<CachedEvent>>>);
 
-struct CachedEncodedWatchEvent {
+struct CachedEvent {
     revision: Revision,
     kind: &'static str,
     bytes: Bytes,
 }
 
-impl EncodedWatchEventCache {
+impl EventCache {
     /// Returns the event of type `kind` at a revision, and encodes it with `write` unless it is cached.
     pub fn get_or_encode(&self, revision: Revision, kind: &'static str, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let mut frames = self.0.lock();
@@ -34,7 +34,7 @@ impl EncodedWatchEventCache {
         if frames.len() == MAX_CACHED_EVENTS {
             frames.pop_front();
         }
-        frames.push_back(CachedEncodedWatchEvent { revision, kind, bytes: bytes.clone() });
+        frames.push_back(CachedEvent { revision, kind, bytes: bytes.clone() });
         bytes
     }
 }

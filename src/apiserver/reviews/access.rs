@@ -6,15 +6,15 @@ use objects::selector::{FieldSelector, FieldSelectorRequirement};
 use objects::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
 use serde_json::{Value, json};
 
-use super::request::TokenOrAccessReviewRequest;
+use super::request::ReviewRequest;
 use crate::response::status::{Result, StatusError};
 
 /// Computes the status of a SubjectAccessReview, LocalSubjectAccessReview or SelfSubjectAccessReview.
 ///
 /// # Errors
 /// 422 for an invalid spec, 400 for a namespace that does not match the URL.
-pub fn subject_access_review(request: &TokenOrAccessReviewRequest<'_>) -> Result<Value> {
-    let TokenOrAccessReviewRequest { server, review, object, user, namespace } = request;
+pub fn subject_access_review(request: &ReviewRequest<'_>) -> Result<Value> {
+    let ReviewRequest { server, review, object, user, namespace } = request;
     let spec = object.get("spec").cloned().unwrap_or_default();
     let object_namespace = review.kind == "SelfSubjectAccessReview";
     let mut errors = validate_attributes(&spec);
@@ -189,8 +189,8 @@ fn parse_field_selector(selector: &Value) -> (FieldSelector, String) {
 ///
 /// # Errors
 /// 400 if the review names no namespace.
-pub fn self_subject_rules_review(request: &TokenOrAccessReviewRequest<'_>) -> Result<Value> {
-    let TokenOrAccessReviewRequest { server, object, user, .. } = request;
+pub fn self_subject_rules_review(request: &ReviewRequest<'_>) -> Result<Value> {
+    let ReviewRequest { server, object, user, .. } = request;
     let namespace = meta::text(object, &["spec", "namespace"]);
     if namespace.is_empty() {
         return Err(StatusError::bad_request("no namespace on request"));

@@ -3,13 +3,13 @@
 use objects::meta;
 use serde_json::{Value, json};
 
-use super::request::TokenOrAccessReviewRequest;
+use super::request::ReviewRequest;
 use crate::filters::audit::user_info;
 use crate::filters::authn;
 use crate::response::status::{Result, StatusError};
 
 /// Computes the status of a SelfSubjectReview, which describes the requesting user.
-pub fn self_subject_review(request: &TokenOrAccessReviewRequest<'_>) -> Value {
+pub fn self_subject_review(request: &ReviewRequest<'_>) -> Value {
     json!({"userInfo": user_info(request.user)})
 }
 
@@ -17,7 +17,7 @@ pub fn self_subject_review(request: &TokenOrAccessReviewRequest<'_>) -> Value {
 ///
 /// # Errors
 /// 400 if the token is empty. Also fails if the token cannot be checked now.
-pub async fn token_review(request: &TokenOrAccessReviewRequest<'_>) -> Result<Value> {
+pub async fn token_review(request: &ReviewRequest<'_>) -> Result<Value> {
     let spec = &request.object["spec"];
     let token = meta::text(spec, &["token"]);
     if token.is_empty() {

@@ -17,15 +17,15 @@ use objects::{NonPersistedApiKind, meta};
 use serde_json::{Value, json};
 
 use crate::context::ApiServer;
-use crate::request::query::{ApiWriteQueryOptions, QueryParams, WriteVerb};
+use crate::request::query::{QueryParams, WriteOptions, WriteVerb};
 use crate::request::route::ResourceRequestInfo;
 use crate::request::{body, negotiate};
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
 use crate::verbs::write;
-use crate::workers::LargeRequestWorkerHandle;
-use request::TokenOrAccessReviewRequest;
+use crate::workers::WorkerHandle;
+use request::ReviewRequest;
 
 /// Evaluates a review and responds with the review object and its status.
 ///
@@ -37,7 +37,7 @@ pub async fn serve(
     resource: &ResourceRequestInfo,
     query: &QueryParams,
     (user, warnings): (&UserIdentity, &ApiWarningRecorder),
-    work: &LargeRequestWorkerHandle,
+    work: &WorkerHandle,
     request: Request<Body>,
 ) -> Result<Response> {
     if review.namespaced == resource.namespace.is_empty() {
@@ -48,7 +48,7 @@ pub async fn serve(
     }
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
-    let options = ApiWriteQueryOptions::parse(query, &headers, WriteVerb::Create)?;
+    let options = WriteOptions::parse(query, &headers, WriteVerb::Create)?;
     let bytes = body::read_for_user(server, user, body).await?;
     work.reserve(body::decoding_cost(&headers, &bytes)).await?;
     let parsed = body::decode(&headers, &bytes)?;
@@ -56,7 +56,7 @@ pub async fn serve(
     let of = (review.api_version(), review.kind);
     warnings.add(body::check_field_validation(options.field_validation, (&of.0, of.1), &parsed.duplicates, &unknown)?);
     meta::remove(&mut object, &["status"]);
-    let review_request = TokenOrAccessReviewRequest { server, review, namespace: &resource.namespace, user, object };
+    let review_request = ReviewRequest { server, review, namespace: &resource.namespace, user, object };
     let status = match review.kind {
         "SelfSubjectReview" => identity::self_subject_review(&review_request),
         "TokenReview" => identity::token_review(&review_request).await?,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::context::ApiServer;
 
 /// A decoded request for a review, such as a SubjectAccessReview or a TokenReview.
-pub struct TokenOrAccessReviewRequest<'a> {
+pub struct ReviewRequest<'a> {
     /// The API server that evaluates the review.
     pub server: &'a ApiServer,
     /// The kind of the review.

@@ -14,12 +14,12 @@ use futures::stream::{FuturesUnordered, SelectAll};
 use futures::{SinkExt, StreamExt, future};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, ChannelProtocol, PONG_INTERVAL, WebSocketChannelMessage};
-use crate::config::ExecOrLogsTargetPodRef;
+use super::websocket::{self, ChannelMessage, ChannelProtocol, PONG_INTERVAL};
+use crate::config::PodRef;
 use crate::context::ApiServer;
-use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
+use crate::filters::limits::{InflightPermit, PermitPool};
 use crate::streams::pod_stream::{
-    KubeletStreamError, PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+    PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest, StreamError,
 };
 use crate::streams::spdy::{self, SpdyConnectionClosed, SpdyStreamEvent};
 
@@ -27,21 +27,21 @@ use crate::streams::spdy::{self, SpdyConnectionClosed, SpdyStreamEvent};
 pub struct PodPortDialer {
     server: Arc<ApiServer>,
     user: UserIdentity,
-    pod: ExecOrLogsTargetPodRef,
+    pod: PodRef,
     /// A single permit that lets one connection use the permit that the request itself already holds.
-    request_permit: ConcurrencyPermitPool,
+    request_permit: PermitPool,
 }
 
 impl PodPortDialer {
     /// Creates a dialer for the ports of a pod.
-    pub fn new(server: Arc<ApiServer>, user: UserIdentity, pod: ExecOrLogsTargetPodRef) -> Self {
-        Self { server, user, pod, request_permit: ConcurrencyPermitPool::new(("", 1), ("", 1)) }
+    pub fn new(server: Arc<ApiServer>, user: UserIdentity, pod: PodRef) -> Self {
+        Self { server, user, pod, request_permit: PermitPool::new(("", 1), ("", 1)) }
     }
 
     /// Connects to a port of the pod. Each connection counts against the user's limit of open streams.
-    async fn connect(&self, port: u16) -> Result<(PodStream, InflightPermit), KubeletStreamError> {
+    async fn connect(&self, port: u16) -> Result<(PodStream, InflightPermit), StreamError> {
         let permit = self.request_permit.try_acquire("").or_else(|_| self.server.limiter.acquire_stream(&self.user));
-        let permit = permit.map_err(|error| KubeletStreamError::Unavailable(error.message))?;
+        let permit = permit.map_err(|error| StreamError::Unavailable(error.message))?;
         let session = PodStreamRequest::Connect { port, tls: false, proxy_request: None };
         let pod_stream = self.server.config.streams.open(&self.user, self.pod.clone(), session).await?;
         Ok((pod_stream, permit))
@@ -97,7 +97,7 @@ async fn forward_pair(pod: &PodPortDialer, error: spdy::SpdyStream, data: spdy::
     let port = data.headers.get("port").to_owned();
     let opened = match port.parse() {
         Ok(port) => pod.connect(port).await,
-        Err(_) => Err(KubeletStreamError::BadRequest(format!("{port:?} is not a valid port"))),
+        Err(_) => Err(StreamError::BadRequest(format!("{port:?} is not a valid port"))),
     };
     let result = match opened {
         Ok((pod_stream, _seat)) => copy_data(pod_stream, data).await,
@@ -114,7 +114,7 @@ async fn forward_pair(pod: &PodPortDialer, error: spdy::SpdyStream, data: spdy::
 }
 
 /// Copies data in both directions until the pod closes the connection or the client resets the stream.
-async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), KubeletStreamError> {
+async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), StreamError> {
     let PodStream { mut input, mut output } = pod_stream;
     let spdy::SpdyStream { receiver: mut from, sender: to, .. } = data;
     let up = async {
@@ -126,7 +126,7 @@ async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), 
                     // After a half-close, the pod may keep sending for any length of time.
                     std::future::pending::<()>().await;
                 }
-                None => return Ok::<_, KubeletStreamError>(()),
+                None => return Ok::<_, StreamError>(()),
             }
         }
     };
@@ -186,8 +186,8 @@ pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDial
     let receiving = async {
         while let Some(Ok(message)) = from.next().await {
             let (channel, bytes) = match protocol.parse(message) {
-                Some(WebSocketChannelMessage::Data(channel, bytes)) => (channel, bytes),
-                Some(WebSocketChannelMessage::Malformed) => return,
+                Some(ChannelMessage::Data(channel, bytes)) => (channel, bytes),
+                Some(ChannelMessage::Malformed) => return,
                 _ => continue,
             };
             let Some(slot) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel % 2 == 0) else { continue };

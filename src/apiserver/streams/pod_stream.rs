@@ -1,6 +1,6 @@
 //! Transport-independent types for a stream to a pod: the request to the node, and the messages in each direction.
 //!
-//! Client framing is in `streams`. The implementation of [`crate::KubeletStreamOpener`] carries the stream to the node.
+//! Client framing is in `streams`. The implementation of [`crate::StreamOpener`] carries the stream to the node.
 //!
 //! **Invariant:** dropping a [`PodStream`] kills its command or closes its connection.
 
@@ -12,7 +12,7 @@ use futures::stream::BoxStream;
 
 /// The reason why a stream to a node could not be opened or ended early.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum KubeletStreamError {
+pub enum StreamError {
     /// The container does not exist, or has not started yet (400).
     #[error("{0}")]
     BadRequest(String),
@@ -127,9 +127,9 @@ pub enum PodStreamOutput {
 }
 
 /// The sending half of a stream to a pod.
-pub type PodInputSink = Pin<Box<dyn Sink<PodStreamInput, Error = KubeletStreamError> + Send>>;
+pub type PodInputSink = Pin<Box<dyn Sink<PodStreamInput, Error = StreamError> + Send>>;
 /// The receiving half of a stream to a pod.
-pub type PodOutputStream = BoxStream<'static, Result<PodStreamOutput, KubeletStreamError>>;
+pub type PodOutputStream = BoxStream<'static, Result<PodStreamOutput, StreamError>>;
 
 /// An open bidirectional stream to a pod, for exec, attach or port forwarding.
 pub struct PodStream {

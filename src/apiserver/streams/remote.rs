@@ -8,10 +8,10 @@ use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, ChannelProtocol, PONG_INTERVAL, WebSocketChannelMessage};
+use super::websocket::{self, ChannelMessage, ChannelProtocol, PONG_INTERVAL};
 use crate::response::status::StatusError;
 use crate::streams::pod_stream::{
-    KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
+    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio, StreamError,
 };
 use crate::streams::spdy::{self, SpdyStreamEvent};
 
@@ -31,7 +31,7 @@ const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the final `Status` that reports the exit code or the error to the client.
-fn exit_status(ended: Option<Result<PodStreamOutput, KubeletStreamError>>) -> Value {
+fn exit_status(ended: Option<Result<PodStreamOutput, StreamError>>) -> Value {
     let success = json!({"metadata": {}, "status": "Success"});
     match ended {
         Some(Ok(PodStreamOutput::Exit(0))) => success,
@@ -58,7 +58,7 @@ fn parse_resize(bytes: &[u8]) -> Option<PodStreamInput> {
     Some(PodStreamInput::Resize { width: side("Width")?, height: side("Height")? })
 }
 
-async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), KubeletStreamError> {
+async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), StreamError> {
     while !bytes.is_empty() {
         input.send(PodStreamInput::Data(bytes.split_to(bytes.len().min(MAX_CHUNK_BYTES)))).await?;
     }
@@ -73,10 +73,10 @@ pub async fn over_websocket(socket: WebSocket, stdio: RemoteCommandStdio, pod_st
     let receiving = async {
         while let Some(Ok(message)) = from.next().await {
             let sent = match protocol.parse(message) {
-                Some(WebSocketChannelMessage::Malformed) => return,
-                Some(WebSocketChannelMessage::Data(STDIN, bytes)) => send_stdin(&mut input, bytes).await,
-                Some(WebSocketChannelMessage::End(STDIN)) => input.send(PodStreamInput::End).await,
-                Some(WebSocketChannelMessage::Data(RESIZE, bytes)) => match parse_resize(&bytes) {
+                Some(ChannelMessage::Malformed) => return,
+                Some(ChannelMessage::Data(STDIN, bytes)) => send_stdin(&mut input, bytes).await,
+                Some(ChannelMessage::End(STDIN)) => input.send(PodStreamInput::End).await,
+                Some(ChannelMessage::Data(RESIZE, bytes)) => match parse_resize(&bytes) {
                     Some(size) => input.send(size).await,
                     None => Ok(()),
                 },
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!((&failed["status"], &failed["reason"]), (&json!("Failure"), &json!("NonZeroExitCode")));
         assert_eq!(failed["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
         assert_eq!(exit_status(None)["status"], "Failure");
-        let broken = exit_status(Some(Err(KubeletStreamError::Internal("Docker is down".into()))));
+        let broken = exit_status(Some(Err(StreamError::Internal("Docker is down".into()))));
         assert!(broken["message"].as_str().is_some_and(|text| text.contains("Docker is down")), "{broken}");
     }
 

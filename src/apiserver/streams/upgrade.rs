@@ -62,12 +62,12 @@ pub enum UpgradedConnection {
 
 /// A protocol upgrade that has been negotiated but not yet confirmed with a 101 response.
 pub struct PendingProtocolUpgrade {
-    transport: WebSocketOrRawUpgrade,
+    transport: UpgradeKind,
     connection: ClientConnectionHandle,
     cancelled: BoxFuture<'static, ()>,
 }
 
-enum WebSocketOrRawUpgrade {
+enum UpgradeKind {
     WebSocket(Box<WebSocketUpgrade>),
     Raw { on_upgrade: OnUpgrade, response: Response },
 }
@@ -95,7 +95,7 @@ impl PendingProtocolUpgrade {
         connection: ClientConnectionHandle,
         cancelled: BoxFuture<'static, ()>,
     ) -> Self {
-        Self { transport: WebSocketOrRawUpgrade::Raw { on_upgrade, response }, connection, cancelled }
+        Self { transport: UpgradeKind::Raw { on_upgrade, response }, connection, cancelled }
     }
 
     /// Negotiates a WebSocket on which only the server sends, and returns it with the selected subprotocol. Returns
@@ -121,14 +121,14 @@ impl PendingProtocolUpgrade {
         }
         let chosen = chosen.cloned();
         let upgrade = websocket_upgrade(&mut parts).await?.protocols(chosen.clone());
-        let transport = WebSocketOrRawUpgrade::WebSocket(Box::new(upgrade));
+        let transport = UpgradeKind::WebSocket(Box::new(upgrade));
         let pending = Self { transport, connection: call.connection.clone(), cancelled: call.cancelled() };
         Ok(Some((pending, chosen.unwrap_or_default())))
     }
 
     /// Returns whether the forwarded ports must be given in the query. Over SPDY, the stream headers name them instead.
     pub fn needs_ports_in_query(&self) -> bool {
-        matches!(&self.transport, WebSocketOrRawUpgrade::WebSocket(upgrade) if upgrade.selected_protocol().is_none_or(|name| name != SPDY_TUNNEL_PROTOCOL))
+        matches!(&self.transport, UpgradeKind::WebSocket(upgrade) if upgrade.selected_protocol().is_none_or(|name| name != SPDY_TUNNEL_PROTOCOL))
     }
 
     /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
@@ -151,7 +151,7 @@ impl PendingProtocolUpgrade {
             }
         };
         let mut response = match self.transport {
-            WebSocketOrRawUpgrade::WebSocket(upgrade) => {
+            UpgradeKind::WebSocket(upgrade) => {
                 let tunnel = upgrade.selected_protocol().is_some_and(|protocol| protocol == SPDY_TUNNEL_PROTOCOL);
                 (*upgrade)
                     .max_message_size(MAX_MESSAGE_BYTES)
@@ -165,7 +165,7 @@ impl PendingProtocolUpgrade {
                         })
                     })
             }
-            WebSocketOrRawUpgrade::Raw { on_upgrade, response: answer } => {
+            UpgradeKind::Raw { on_upgrade, response: answer } => {
                 task::spawn("upgraded-connection", async move {
                     match on_upgrade.await {
                         Ok(upgraded) => run(UpgradedConnection::Raw(TokioIo::new(upgraded))).await,
@@ -181,7 +181,7 @@ impl PendingProtocolUpgrade {
 }
 
 impl StreamSubprotocols {
-    async fn websocket(&self, parts: &mut Parts) -> Result<WebSocketOrRawUpgrade> {
+    async fn websocket(&self, parts: &mut Parts) -> Result<UpgradeKind> {
         // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
         let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());
         let offered = offered_protocols(&parts.headers, &header::SEC_WEBSOCKET_PROTOCOL);
@@ -190,10 +190,10 @@ impl StreamSubprotocols {
         if upgrade.selected_protocol().is_none() && offered.iter().any(is_choice) {
             return Err(unsupported_subprotocol(self.websocket));
         }
-        Ok(WebSocketOrRawUpgrade::WebSocket(Box::new(upgrade)))
+        Ok(UpgradeKind::WebSocket(Box::new(upgrade)))
     }
 
-    fn spdy(&self, parts: &mut Parts) -> Result<WebSocketOrRawUpgrade> {
+    fn spdy(&self, parts: &mut Parts) -> Result<UpgradeKind> {
         let offered = offered_protocols(&parts.headers, &SPDY_PROTOCOL);
         if !offered.iter().any(|protocol| protocol == self.spdy) {
             return Err(StatusError::bad_request(format!(
@@ -202,10 +202,7 @@ impl StreamSubprotocols {
                 self.spdy
             )));
         }
-        Ok(WebSocketOrRawUpgrade::Raw {
-            on_upgrade: take_on_upgrade(parts)?,
-            response: spdy_upgrade_response(self.spdy),
-        })
+        Ok(UpgradeKind::Raw { on_upgrade: take_on_upgrade(parts)?, response: spdy_upgrade_response(self.spdy) })
     }
 }
 

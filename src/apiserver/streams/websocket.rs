@@ -25,7 +25,7 @@ const HALF_CLOSE: u8 = 255;
 
 /// A message that a client sent on one channel of a WebSocket.
 #[derive(Debug, PartialEq, Eq)]
-pub enum WebSocketChannelMessage {
+pub enum ChannelMessage {
     /// Data on the given channel.
     Data(u8, Bytes),
     /// The client half-closed the given channel.
@@ -54,7 +54,7 @@ impl ChannelProtocol {
     }
 
     /// Parses a client's WebSocket message. Returns `None` for a control message or an empty one.
-    pub fn parse(self, message: Message) -> Option<WebSocketChannelMessage> {
+    pub fn parse(self, message: Message) -> Option<ChannelMessage> {
         // Some browser clients send text messages instead of binary ones.
         let mut bytes = match message {
             Message::Binary(bytes) => bytes,
@@ -64,13 +64,13 @@ impl ChannelProtocol {
         let channel = *bytes.first()?;
         let bytes = bytes.split_off(1);
         if self.is_base64 {
-            let data = |bytes: Vec<u8>| WebSocketChannelMessage::Data(channel.wrapping_sub(b'0'), bytes.into());
-            return Some(STANDARD.decode(bytes.trim_ascii()).map_or(WebSocketChannelMessage::Malformed, data));
+            let data = |bytes: Vec<u8>| ChannelMessage::Data(channel.wrapping_sub(b'0'), bytes.into());
+            return Some(STANDARD.decode(bytes.trim_ascii()).map_or(ChannelMessage::Malformed, data));
         }
         if channel == HALF_CLOSE {
-            return bytes.first().map(|channel| WebSocketChannelMessage::End(*channel));
+            return bytes.first().map(|channel| ChannelMessage::End(*channel));
         }
-        Some(WebSocketChannelMessage::Data(channel, bytes))
+        Some(ChannelMessage::Data(channel, bytes))
     }
 
     /// Builds a WebSocket message for a channel.
@@ -105,9 +105,9 @@ mod tests {
     fn the_first_byte_is_the_channel() {
         let v5 = ChannelProtocol::named("v5.channel.k8s.io");
         let binary = |bytes: &'static [u8]| v5.parse(Message::Binary(Bytes::from_static(bytes)));
-        assert_eq!(binary(&[0, 1, 2]), Some(WebSocketChannelMessage::Data(0, Bytes::from_static(&[1, 2]))));
-        assert_eq!(binary(&[4]), Some(WebSocketChannelMessage::Data(4, Bytes::new())));
-        assert_eq!(binary(&[255, 0]), Some(WebSocketChannelMessage::End(0)));
+        assert_eq!(binary(&[0, 1, 2]), Some(ChannelMessage::Data(0, Bytes::from_static(&[1, 2]))));
+        assert_eq!(binary(&[4]), Some(ChannelMessage::Data(4, Bytes::new())));
+        assert_eq!(binary(&[255, 0]), Some(ChannelMessage::End(0)));
         assert_eq!(binary(&[255]), None);
         assert_eq!(binary(&[]), None);
         assert_eq!(v5.parse(Message::Ping(Bytes::from_static(b"\0a"))), None);
@@ -118,7 +118,7 @@ mod tests {
     fn base64_messages_are_text() {
         let protocol = ChannelProtocol::named("base64.channel.k8s.io");
         assert_eq!(protocol.message(1, b"ab"), Message::Text("1YWI=".into()));
-        assert_eq!(protocol.parse(Message::Text("0YWI=".into())), Some(WebSocketChannelMessage::Data(0, "ab".into())));
-        assert_eq!(protocol.parse(Message::Text("0?".into())), Some(WebSocketChannelMessage::Malformed));
+        assert_eq!(protocol.parse(Message::Text("0YWI=".into())), Some(ChannelMessage::Data(0, "ab".into())));
+        assert_eq!(protocol.parse(Message::Text("0?".into())), Some(ChannelMessage::Malformed));
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use apiserver::{
-    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
-    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
+    Config, HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest,
+    StreamError, StreamOpener,
 };
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
@@ -24,9 +24,9 @@ mod counting;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-struct NodelessApiDependencyStub;
+struct StubDependencies;
 
-impl MasterHealthCheckProvider for NodelessApiDependencyStub {
+impl HealthChecker for StubDependencies {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -37,45 +37,35 @@ impl MasterHealthCheckProvider for NodelessApiDependencyStub {
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for NodelessApiDependencyStub {
-    async fn logs(
-        &self,
-        _: &UserIdentity,
-        _: ExecOrLogsTargetPodRef,
-        _: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable("no node".into()))
+impl StreamOpener for StubDependencies {
+    async fn logs(&self, _: &UserIdentity, _: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
+        Err(StreamError::Unavailable("no node".into()))
     }
 
-    async fn open(
-        &self,
-        _: &UserIdentity,
-        _: ExecOrLogsTargetPodRef,
-        _: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
-        Err(KubeletStreamError::Unavailable("no node".into()))
+    async fn open(&self, _: &UserIdentity, _: PodRef, _: PodStreamRequest) -> Result<PodStream, StreamError> {
+        Err(StreamError::Unavailable("no node".into()))
     }
 }
 
-struct MemoryUsageTestApiServer {
+struct TestServer {
     router: axum::Router,
     replica: replica::ReplicatedStoreHandle,
 }
 
-impl MemoryUsageTestApiServer {
+impl TestServer {
     fn new() -> Self {
         let replica = replica::memory::start();
         let config = Config {
             replica: replica.clone(),
             settings: Arc::default(),
-            streams: Arc::new(NodelessApiDependencyStub),
+            streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             tokens: None,
             oidc: None,
             cluster_api: None,
             audit: None,
-            health: Arc::new(NodelessApiDependencyStub),
+            health: Arc::new(StubDependencies),
             metrics: None,
             limits: apiserver::ApiServerLimits::default(),
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
@@ -117,7 +107,7 @@ async fn has_event(stream: &mut BodyDataStream) -> bool {
 
 #[tokio::test]
 async fn watchers_and_lists_stay_small() {
-    let api = MemoryUsageTestApiServer::new();
+    let api = TestServer::new();
     api.put("namespaces", &json!({"metadata": {"name": "default", "uid": "default"}})).await;
     let revision = api.replica.local_state().revision();
 

@@ -11,7 +11,7 @@ use state::Record;
 
 use crate::config::HealthCheckResult;
 use crate::context::RequestContext;
-use crate::response::list::ListResponseItemSource;
+use crate::response::list::ItemSource;
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::write;
@@ -37,9 +37,7 @@ pub async fn serve(call: &RequestContext) -> Result<Response> {
             let selectors = call.list_options(false)?.selectors;
             all.retain(|component| selectors.matches(component));
             let meta = ListResponseMeta { revision, ..ListResponseMeta::default() };
-            call.encoder(accepted.encoding)
-                .list(call, renderer, &meta, ListResponseItemSource::Page(all.into_iter()))
-                .await
+            call.encoder(accepted.encoding).list(call, renderer, &meta, ItemSource::Page(all.into_iter())).await
         }
         "get" => {
             let named = |component: &&Arc<Record>| ObjectHeader::new(component).name() == resource.name;

@@ -10,12 +10,12 @@ use state::{Precondition, PutObjectOp, State, StateMachineRejection, StoreTransa
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
+use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::consistency;
 use crate::verbs::custom_resources::{self, EncodedObject};
-use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
+use crate::verbs::write::{self, FieldOwner, MAX_ATTEMPTS};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
 const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
@@ -26,14 +26,14 @@ const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
 /// Fails if the body is invalid, admission rejects it, the name exists, or the write fails.
 pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
-    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let object = write::decode(call, parsed.value, &parsed.duplicates, &options)?;
     if !options.dry_run && meta::resource_version(&object).parse::<u64>().is_ok_and(|revision| revision != 0) {
         return Err(StatusError::bad_request("resourceVersion should not be set on objects to be created"));
     }
-    let field_manager = FieldManagerAndSubresource { manager: &options.manager, subresource: "", is_apply: false };
+    let field_manager = FieldOwner { manager: &options.manager, subresource: "", is_apply: false };
     let create = || create_object(call, &object, &field_manager, &options);
     responder.write_result(consistency::decide(call, options.dry_run, create).await?)
 }
@@ -46,8 +46,8 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
 pub async fn create_object(
     call: &RequestContext,
     decoded: &Value,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
 ) -> Result<ApiWriteResponse> {
     let base = meta::text(decoded, &["metadata", "generateName"]).to_owned();
     let generated = meta::name(decoded).is_empty() && !base.is_empty();

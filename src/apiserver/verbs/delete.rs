@@ -239,18 +239,18 @@ async fn try_delete(
     let next = plan_deletion(&call.kind, &old, options, cx.now);
     let mut preconditions = vec![Precondition::revision(key.clone(), record.revision)];
     let (op, removal) = match next {
-        RemoveOrMarkTerminating::Remove if custom_resources::has_custom_objects(key, state) => {
+        DeleteAction::Remove if custom_resources::has_custom_objects(key, state) => {
             return Ok(Some(ApiDeleteResult::Terminating { object: old }));
         }
-        RemoveOrMarkTerminating::Nothing => return Ok(Some(ApiDeleteResult::Terminating { object: old })),
-        RemoveOrMarkTerminating::Remove => {
+        DeleteAction::Nothing => return Ok(Some(ApiDeleteResult::Terminating { object: old })),
+        DeleteAction::Remove => {
             let mut object = old;
             if call.kind.graceful_deletion {
                 call.kind.mark_deleted(&mut object, cx.now, None);
             }
             (StoreTransactionOp::delete(key.clone()), ApiDeleteResult::Removed { object })
         }
-        RemoveOrMarkTerminating::MarkTerminating(mut object) => {
+        DeleteAction::MarkTerminating(mut object) => {
             if options.is_eviction {
                 eviction::set_disruption_target(&mut object, &cx);
             }
@@ -324,13 +324,13 @@ fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &Delete
 }
 
 /// The change that a delete request makes to an object.
-enum RemoveOrMarkTerminating {
+enum DeleteAction {
     Nothing,
     Remove,
     MarkTerminating(Value),
 }
 
-fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> RemoveOrMarkTerminating {
+fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> DeleteAction {
     let grace = if kind.graceful_deletion { pod_grace_period(old, options.grace_seconds) } else { 0 };
     let mut object = old.clone();
     let finalizers_changed = set_gc_finalizers(&mut object, options.policy.or_else(|| default_policy(kind, old)));
@@ -341,16 +341,12 @@ fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::T
     if !deleting || shorter {
         kind.mark_deleted(&mut object, now, Some(grace));
     } else if !finalizers_changed && !is_ready_for_removal(kind, &object) {
-        return RemoveOrMarkTerminating::Nothing;
+        return DeleteAction::Nothing;
     }
     if kind.group.is_empty() && kind.plural == "namespaces" {
         meta::set(&mut object, &["status", "phase"], "Terminating".into());
     }
-    if is_ready_for_removal(kind, &object) {
-        RemoveOrMarkTerminating::Remove
-    } else {
-        RemoveOrMarkTerminating::MarkTerminating(object)
-    }
+    if is_ready_for_removal(kind, &object) { DeleteAction::Remove } else { DeleteAction::MarkTerminating(object) }
 }
 
 /// Returns the propagation policy for a request that specifies none. An existing garbage collection finalizer takes

@@ -12,7 +12,7 @@ use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::ReadConsistency;
 use crate::response::custom_objects::CustomObjectReader;
-use crate::response::list::ListResponseItemSource;
+use crate::response::list::ItemSource;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::status::Result;
 use crate::workers::{MAX_USER_BYTES, record_bytes};
@@ -40,7 +40,7 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
     let mut page = list::read_page(&call, &list_options).await?;
     let fields = &list_options.selectors.selectable_fields;
     if let Some(reader) = CustomObjectReader::new(&call).filter(|_| !fields.is_empty()) {
-        let mut items = ListResponseItemSource::Page(std::mem::take(&mut page.records).into_iter());
+        let mut items = ItemSource::Page(std::mem::take(&mut page.records).into_iter());
         while !items.is_exhausted() {
             let batch = items.next_batch(&call.work).await;
             page.records.extend(reader.select(batch.records, fields).await?);
@@ -71,7 +71,5 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
             result => result?,
         }
     }
-    call.encoder(accepted.encoding)
-        .list(&call, renderer, &page.meta, ListResponseItemSource::Page(page.records.into_iter()))
-        .await
+    call.encoder(accepted.encoding).list(&call, renderer, &page.meta, ItemSource::Page(page.records.into_iter())).await
 }

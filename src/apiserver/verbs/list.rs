@@ -7,7 +7,7 @@ use state::{Key, Record, Revision};
 
 use crate::context::RequestContext;
 use crate::request::query::{ContinueToken, ListOptions, ReadConsistency};
-use crate::response::list::ListResponseItemSource;
+use crate::response::list::ItemSource;
 use crate::response::list_cursor::ObjectListCursor;
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
@@ -36,7 +36,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
         (
             meta,
-            ListResponseItemSource::All(ObjectListCursor::new(
+            ItemSource::All(ObjectListCursor::new(
                 state,
                 call.kind.clone(),
                 &call.resource.namespace,
@@ -45,7 +45,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
         )
     } else {
         let page = read_page(call, &options).await?;
-        (page.meta, ListResponseItemSource::Page(page.records.into_iter()))
+        (page.meta, ItemSource::Page(page.records.into_iter()))
     };
     call.encoder(accepted.encoding).list(call, renderer, &meta, items).await
 }

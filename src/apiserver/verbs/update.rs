@@ -21,12 +21,12 @@ use super::custom_resources::{self, EncodedObject};
 use super::{consistency, create};
 use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
-use crate::request::query::{ApiWriteQueryOptions, FieldValidation, WriteVerb};
+use crate::request::query::{FieldValidation, WriteOptions, WriteVerb};
 use crate::request::{body, negotiate};
 use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
-use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
+use crate::verbs::write::{self, FieldOwner, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
 /// The change that an update or patch request makes to the current object.
@@ -73,7 +73,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
         None if is_patch => WriteVerb::Apply,
         None => WriteVerb::Update,
     };
-    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, verb)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, verb)?;
     let bytes = body::read(call, body).await?;
     let change = match patch {
         Some(kind) => RequestedObjectUpdate::Patch(kind, decode_patch(&bytes)?),
@@ -85,7 +85,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
     {
         call.work.reserve(COPY_BYTES).await?;
     }
-    let field_manager = FieldManagerAndSubresource {
+    let field_manager = FieldOwner {
         manager: &options.manager,
         subresource: match call.resource.subresource.as_str() {
             "finalize" => "",
@@ -101,8 +101,8 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
 async fn update_object(
     call: &RequestContext,
     change: &RequestedObjectUpdate,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
 ) -> Result<ApiWriteResponse> {
     let key = call.key();
     let mut attempt = 0;
@@ -159,8 +159,8 @@ async fn try_update(
     state: &state::State,
     record: &Arc<Record>,
     change: &RequestedObjectUpdate,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
 ) -> Result<ApiWriteResponse, UpdateAttemptError> {
     quarantine::check(state, &call.key()).map_err(StatusError::internal)?;
     // The object may have grown since the body was read.
@@ -216,8 +216,8 @@ fn updated_object(
     call: &RequestContext,
     change: &RequestedObjectUpdate,
     old: &Value,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
     cx: &control::ReconcileContext,
 ) -> Result<Value> {
     let scale = call.resource.subresource == "scale";
@@ -273,7 +273,7 @@ fn decode_scale(
     call: &RequestContext,
     mut scale: Value,
     duplicates: &[String],
-    options: &ApiWriteQueryOptions,
+    options: &WriteOptions,
 ) -> Result<Value> {
     const SCALE: (&str, &str) = ("autoscaling/v1", "Scale");
     let kind = meta::text(&scale, &["kind"]);
@@ -338,8 +338,8 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
 async fn create_by_put(
     call: &RequestContext,
     parsed: &ParsedRequestBody,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
 ) -> Result<ApiWriteResponse> {
     call.authorize_create()?;
     let object = write::decode(call, parsed.value.clone(), &parsed.duplicates, options)?;
@@ -353,8 +353,8 @@ async fn create_by_put(
 async fn create_by_apply(
     call: &RequestContext,
     applied: &Value,
-    field_manager: &FieldManagerAndSubresource<'_>,
-    options: &ApiWriteQueryOptions,
+    field_manager: &FieldOwner<'_>,
+    options: &WriteOptions,
 ) -> Result<ApiWriteResponse> {
     call.authorize_create()?;
     let uid = meta::uid(applied);
@@ -372,7 +372,7 @@ async fn create_by_apply(
 async fn decode_apply_configuration(
     call: &RequestContext,
     bytes: &[u8],
-    options: &ApiWriteQueryOptions,
+    options: &WriteOptions,
 ) -> Result<RequestedObjectUpdate> {
     // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
     let mut parsed = crate::codec::parse_json(bytes);

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::RequestContext;
-use crate::filters::request_metrics::OpenWatchMetricGuard;
+use crate::filters::request_metrics::WatchGuard;
 use crate::request::negotiate;
 use crate::request::negotiate::ResponseEncoding;
 use crate::request::query::{ListSelectors, ReadConsistency};
@@ -42,10 +42,10 @@ use crate::response::list_cursor::ObjectListCursor;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::response::watch_cache::EncodedWatchEventCache;
+use crate::response::watch_cache::EventCache;
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 use crate::verbs::{custom_resources, read};
-use crate::workers::{LargeRequestWorkerHandle, record_bytes};
+use crate::workers::{WorkerHandle, record_bytes};
 
 /// A watch without `timeoutSeconds` ends after a random time between this and twice this, so that clients do not all
 /// reconnect at once.
@@ -124,7 +124,7 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         renderer,
         deadline: end,
         done: false,
-        _gauge: OpenWatchMetricGuard::new(&call.kinds, &call.resource),
+        _gauge: WatchGuard::new(&call.kinds, &call.resource),
     };
     let body = stream::unfold(frames, |mut frames| async {
         let chunk = frames.next().await?;
@@ -198,10 +198,10 @@ struct WatchEventStream {
     initial: ObjectListCursor,
     /// Held while `initial` keeps its state in memory.
     initial_guard: Option<DropGuard>,
-    work: LargeRequestWorkerHandle,
+    work: WorkerHandle,
     /// Encoded chunks that have not been sent yet. A large event is a chunk of its own.
     ready: VecDeque<Bytes>,
-    cache: EncodedWatchEventCache,
+    cache: EventCache,
     /// The revision of the bookmark that must follow the initial events, until it is sent.
     initial_end: Option<Revision>,
     bookmarks: bool,
@@ -210,7 +210,7 @@ struct WatchEventStream {
     needs_columns: bool,
     deadline: Instant,
     done: bool,
-    _gauge: OpenWatchMetricGuard,
+    _gauge: WatchGuard,
 }
 
 impl WatchEventStream {

@@ -22,7 +22,7 @@ use state::{
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::ApiWriteQueryOptions;
+use crate::request::query::WriteOptions;
 use crate::response::custom_objects;
 use crate::response::object::ApiWriteResponse;
 use crate::response::status::{Result, StatusError};
@@ -38,7 +38,7 @@ pub fn decode(
     call: &RequestContext,
     mut object: Value,
     duplicates: &[String],
-    options: &ApiWriteQueryOptions,
+    options: &WriteOptions,
 ) -> Result<Value> {
     let sent = (!duplicates.is_empty() && !call.kind.is_custom()).then(|| object.clone());
     let unknown = decode_fields(call, &mut object, false)?;
@@ -195,7 +195,7 @@ pub async fn admit(
     call: &RequestContext,
     operation: AdmissionOperation,
     (object, old): (&mut Value, Option<&Value>),
-    field_manager: Option<&FieldManagerAndSubresource<'_>>,
+    field_manager: Option<&FieldOwner<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
@@ -210,7 +210,7 @@ pub async fn admit_with_options(
     call: &RequestContext,
     (operation, options): (AdmissionOperation, impl FnOnce() -> AdmissionRequestOptions),
     (object, old): (&mut Value, Option<&Value>),
-    field_manager: Option<&FieldManagerAndSubresource<'_>>,
+    field_manager: Option<&FieldOwner<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
@@ -258,7 +258,7 @@ pub async fn admit_with_options(
 
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
 /// fields.
-pub struct FieldManagerAndSubresource<'a> {
+pub struct FieldOwner<'a> {
     /// The name of the field manager, such as `kubectl`.
     pub manager: &'a str,
     /// The written subresource, such as `status`, `scale` or `approval`. Empty for the main resource.
@@ -267,7 +267,7 @@ pub struct FieldManagerAndSubresource<'a> {
     pub is_apply: bool,
 }
 
-impl FieldManagerAndSubresource<'_> {
+impl FieldOwner<'_> {
     /// Merges an applied configuration into the live object (server-side apply) and returns the result.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use apiserver::{AggregatedApiTransport, KubeletStreamError, KubeletStreamOpener, ProxiedClientRequest};
+use apiserver::{AggregatedApiTransport, ProxiedClientRequest, StreamError, StreamOpener};
 use axum::body::Body;
 use base::task;
 use bytes::Bytes;
@@ -71,7 +71,7 @@ struct ConnectionPool {
 /// The connections of a master to webhooks and aggregated API servers.
 pub struct BackendHttpsClient {
     replica: ReplicatedStoreHandle,
-    streams: Arc<dyn KubeletStreamOpener>,
+    streams: Arc<dyn StreamOpener>,
     encryptor: Arc<dyn SecretEncryptor>,
     pools: Mutex<BTreeMap<ConnectionPoolKey, ConnectionPool>>,
     /// Counts the requests, so that they take turns among the endpoints of a Service.
@@ -82,7 +82,7 @@ impl BackendHttpsClient {
     /// Creates a client that reaches pods through `streams`. `encryptor` decrypts the front-proxy key.
     pub fn new(
         replica: ReplicatedStoreHandle,
-        streams: Arc<dyn KubeletStreamOpener>,
+        streams: Arc<dyn StreamOpener>,
         encryptor: Arc<dyn SecretEncryptor>,
     ) -> Self {
         Self { replica, streams, encryptor, pools: Mutex::default(), turn: AtomicUsize::new(0) }
@@ -275,7 +275,7 @@ fn failed(error: impl std::error::Error + 'static) -> BackendError {
 
     let wrapped = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
     match wrapped.and_then(|error| error.downcast_ref()) {
-        Some(KubeletStreamError::Overloaded(_)) => BackendError::Overloaded,
+        Some(StreamError::Overloaded(_)) => BackendError::Overloaded,
         _ => BackendError::Connection(cause.to_string()),
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use apiserver::{ExecOrLogsTargetPodRef, KubeletStreamOpener, PodStreamRequest, ProxiedClientRequest};
+use apiserver::{PodRef, PodStreamRequest, ProxiedClientRequest, StreamOpener};
 use control::aggregation::endpoints::BackendEndpoint;
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use futures::future::BoxFuture;
@@ -42,7 +42,7 @@ pub(super) struct BackendConnector {
     /// The class of the API clients' requests that are carried, or `None` for the master's own.
     pub(super) proxied: Option<ProxiedClientRequest>,
     pub(super) tls: TlsConnector,
-    pub(super) streams: Arc<dyn KubeletStreamOpener>,
+    pub(super) streams: Arc<dyn StreamOpener>,
 }
 
 impl BackendConnector {
@@ -64,7 +64,7 @@ impl BackendConnector {
                     Some(ProxiedClientRequest::Shared) => "system:apiserver:proxied".to_owned(),
                 };
                 let user = UserIdentity::authenticated(name, vec![MASTERS_GROUP.to_owned()]);
-                let pod = ExecOrLogsTargetPodRef { namespace: key.namespace, name: key.name, uid, node };
+                let pod = PodRef { namespace: key.namespace, name: key.name, uid, node };
                 let request = PodStreamRequest::Connect { port, tls: false, proxy_request: None };
                 let stream = self.streams.open(&user, pod, request).await.map_err(io::Error::other)?;
                 Box::new(apiserver::pod_stream_io(stream))

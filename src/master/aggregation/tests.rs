@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use apiserver::{
-    ExecOrLogsTargetPodRef, KubeletStreamError, KubeletStreamOpener, PodLogOptions, PodLogStream, PodStream,
-    PodStreamInput, PodStreamOutput, PodStreamRequest,
+    PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest, StreamError,
+    StreamOpener,
 };
 use axum::body::Body;
 use bytes::Bytes;
@@ -66,26 +66,16 @@ async fn respond(request: http::Request<hyper::body::Incoming>) -> Result<http::
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for FakeNode {
-    async fn logs(
-        &self,
-        _: &UserIdentity,
-        _: ExecOrLogsTargetPodRef,
-        _: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
-        Err(KubeletStreamError::NotFound("no logs".into()))
+impl StreamOpener for FakeNode {
+    async fn logs(&self, _: &UserIdentity, _: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
+        Err(StreamError::NotFound("no logs".into()))
     }
 
-    async fn open(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        request: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
+    async fn open(&self, _: &UserIdentity, pod: PodRef, request: PodStreamRequest) -> Result<PodStream, StreamError> {
         assert_eq!((pod.name.as_str(), pod.node.as_str()), ("ready", "n1"));
         assert_eq!(request, PodStreamRequest::Connect { port: 8443, tls: false, proxy_request: None });
         if self.connections.fetch_add(1, Ordering::Relaxed) >= MAX_CONNECTIONS {
-            return Err(KubeletStreamError::Overloaded("too many streams".into()));
+            return Err(StreamError::Overloaded("too many streams".into()));
         }
         let (near, far) = tokio::io::duplex(1 << 16);
         let accepted = self.tls.accept(far);
@@ -94,13 +84,13 @@ impl KubeletStreamOpener for FakeNode {
             let server = hyper::server::conn::http1::Builder::new();
             let _ = server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(respond)).await;
         });
-        let broken = |error: std::io::Error| KubeletStreamError::Internal(error.to_string());
+        let broken = |error: std::io::Error| StreamError::Internal(error.to_string());
         let (read, write) = tokio::io::split(near);
         let input = futures::sink::unfold(write, move |mut write, input: PodStreamInput| async move {
             if let PodStreamInput::Data(data) = input {
                 write.write_all(&data).await.map_err(broken)?;
             }
-            Ok::<_, KubeletStreamError>(write)
+            Ok::<_, StreamError>(write)
         });
         let output =
             tokio_util::io::ReaderStream::new(read).map(move |data| data.map(PodStreamOutput::Data).map_err(broken));

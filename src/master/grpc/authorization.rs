@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::ConcurrencyPermitPool;
+use apiserver::PermitPool;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
@@ -65,14 +65,14 @@ impl GrpcMethodAccessLevel {
 
 struct GrpcAuthorizationLayer {
     cluster_id: String,
-    public_calls: ConcurrencyPermitPool,
-    node_calls: ConcurrencyPermitPool,
-    node_sessions: ConcurrencyPermitPool,
+    public_calls: PermitPool,
+    node_calls: PermitPool,
+    node_sessions: PermitPool,
 }
 
 /// Wraps a router so that every gRPC call is authorized and limited before its body is read.
 pub fn with_authorization(router: axum::Router, cluster_id: String) -> axum::Router {
-    let per_caller = |max| ConcurrencyPermitPool::new(("", usize::MAX), ("", max));
+    let per_caller = |max| PermitPool::new(("", usize::MAX), ("", max));
     let layer = Arc::new(GrpcAuthorizationLayer {
         cluster_id,
         public_calls: per_caller(MAX_PUBLIC_CALLS),
@@ -116,7 +116,7 @@ impl GrpcAuthorizationLayer {
         &self,
         access: GrpcMethodAccessLevel,
         head: &tonic::Request<()>,
-    ) -> Result<Option<&ConcurrencyPermitPool>, Status> {
+    ) -> Result<Option<&PermitPool>, Status> {
         let identity = caller(head);
         match access {
             GrpcMethodAccessLevel::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),

@@ -4,7 +4,7 @@
 //! **Invariant:** no frame passes through the Raft thread on either side, because a log stream may arrive at full
 //! network speed.
 
-use apiserver::KubeletStreamError;
+use apiserver::StreamError;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use rpc::pb;
@@ -31,7 +31,7 @@ pub struct GrpcCrossMasterStreamRelay {
 
 #[async_trait::async_trait]
 impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError> {
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
         let mut attempts: FuturesUnordered<_> = others
             .map(|member| {
@@ -62,11 +62,11 @@ impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
             }
         }
         if let Some(status) = overloaded {
-            return Err(KubeletStreamError::Overloaded(status.message().to_owned()));
+            return Err(StreamError::Overloaded(status.message().to_owned()));
         }
         match (denied, timed_out) {
-            (Some(status), _) => Err(KubeletStreamError::Forbidden(status.message().to_owned())),
-            (None, Some(status)) => Err(KubeletStreamError::Unreachable(status.message().to_owned())),
+            (Some(status), _) => Err(StreamError::Forbidden(status.message().to_owned())),
+            (None, Some(status)) => Err(StreamError::Unreachable(status.message().to_owned())),
             (None, None) => Ok(None),
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::ServiceAccountJwtSignerVerifier;
+use apiserver::TokenSigner;
 use base::task;
 use control::admission::{self, WriteBatchAuthor};
 use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};

@@ -166,7 +166,7 @@ pub struct MasterServiceAccountSigner {
 }
 
 #[async_trait::async_trait]
-impl apiserver::ServiceAccountJwtSignerVerifier for MasterServiceAccountSigner {
+impl apiserver::TokenSigner for MasterServiceAccountSigner {
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {

@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use apiserver::{ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit};
+use apiserver::{ConcurrencyLimitError, InflightPermit, PermitPool};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
@@ -52,10 +52,10 @@ impl ConnectionAuthenticationStage {
 
 /// Tracks the open connections of one port and evicts connections when a limit is reached.
 pub struct ConnectionTracker {
-    seats: ConcurrencyPermitPool,
+    seats: PermitPool,
     /// Connection slots per user and IP address. The address alone is not enough, because a node's pods share it with
     /// each other and with the kubelet.
-    seats_per_user: ConcurrencyPermitPool,
+    seats_per_user: PermitPool,
     /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
     stages: Mutex<[ConnectionsInAuthenticationStage; 3]>,
 }
@@ -137,8 +137,8 @@ impl ConnectionTracker {
         // A tenth stays free for handshakes, without which no administrator could connect.
         let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, total.1 - total.1 / 10];
         Arc::new(Self {
-            seats: ConcurrencyPermitPool::new(total, per_address),
-            seats_per_user: ConcurrencyPermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
+            seats: PermitPool::new(total, per_address),
+            seats_per_user: PermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
             stages: Mutex::new(
                 limits
                     .map(|max| ConnectionsInAuthenticationStage { max, ..ConnectionsInAuthenticationStage::default() }),

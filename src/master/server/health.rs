@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apiserver::{HealthCheckResult, MasterHealthCheckProvider};
+use apiserver::{HealthCheckResult, HealthChecker};
 use consensus::RaftMemberHandle;
 use replica::ReplicatedStoreHandle;
 use rpc::peer::RaftPeerClientPool;
@@ -30,7 +30,7 @@ impl MasterLivezReadyzChecks {
     }
 }
 
-impl MasterHealthCheckProvider for MasterLivezReadyzChecks {
+impl HealthChecker for MasterLivezReadyzChecks {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }

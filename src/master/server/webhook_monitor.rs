@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{ConcurrencyPermitPool, InflightPermit};
+use apiserver::{InflightPermit, PermitPool};
 use control::admission::dynamic::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase, WebhookCallError,
     WebhookCallOutcome, WebhookCallPermit,
@@ -38,8 +38,8 @@ pub struct AdmissionWebhookTracker(Mutex<BTreeMap<AdmissionWebhookId, Arc<Tracke
 #[derive(Debug)]
 struct TrackedWebhook {
     id: AdmissionWebhookId,
-    api_requests: ConcurrencyPermitPool,
-    shared_api_requests: ConcurrencyPermitPool,
+    api_requests: PermitPool,
+    shared_api_requests: PermitPool,
     health: Mutex<WebhookHealth>,
 }
 
@@ -117,8 +117,8 @@ impl AdmissionWebhookTracker {
         webhooks.retain(|_, webhook| lock(&webhook.health).last_used.elapsed() < RETENTION);
         let webhook = Arc::new(TrackedWebhook {
             id: call.webhook.clone(),
-            api_requests: ConcurrencyPermitPool::new(("", usize::MAX), ("", REQUESTS_PER_FLOW)),
-            shared_api_requests: ConcurrencyPermitPool::new(("", MAX_SHARED_REQUESTS), ("", usize::MAX)),
+            api_requests: PermitPool::new(("", usize::MAX), ("", REQUESTS_PER_FLOW)),
+            shared_api_requests: PermitPool::new(("", MAX_SHARED_REQUESTS), ("", usize::MAX)),
             health: Mutex::new(WebhookHealth::new(call)),
         });
         webhooks.insert(call.webhook.clone(), webhook.clone());

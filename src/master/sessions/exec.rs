@@ -3,8 +3,8 @@
 //! **Invariant:** a connection is returned to the API server only after the node has confirmed that it started.
 
 use apiserver::{
-    ExecOrLogsTargetPodRef, KubeletStreamError, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
-    ProxyRequestAttributes, RemoteCommandStdio,
+    PodRef, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest, ProxyRequestAttributes, RemoteCommandStdio,
+    StreamError,
 };
 use control::auth::authorizer::UserIdentity;
 use futures::{SinkExt, StreamExt, future};
@@ -16,7 +16,7 @@ use tonic::Status;
 use super::streams::{EstablishedKubeletStream, node_error, transport_error};
 
 /// Builds the request that opens an exec, attach, port-forward or node proxy stream.
-pub fn open_request(user: &UserIdentity, pod: ExecOrLogsTargetPodRef, session: PodStreamRequest) -> pb::StreamOpen {
+pub fn open_request(user: &UserIdentity, pod: PodRef, session: PodStreamRequest) -> pb::StreamOpen {
     let mut open = pb::StreamOpen {
         node: pod.node,
         user: user.name.clone(),
@@ -53,19 +53,19 @@ fn streams(RemoteCommandStdio { stdin, stdout, stderr, tty }: RemoteCommandStdio
 }
 
 /// Waits until the node confirms that the stream has started, and wraps it for the API server.
-pub async fn connect(stream: EstablishedKubeletStream) -> Result<PodStream, KubeletStreamError> {
+pub async fn connect(stream: EstablishedKubeletStream) -> Result<PodStream, StreamError> {
     let EstablishedKubeletStream { mut up, down } = stream;
     match up.next().await.transpose().map_err(transport_error)? {
         Some(pb::StreamFrame { error: Some(error), .. }) => return Err(node_error(error)),
         Some(frame) if frame.started => {}
         Some(_) => {
-            return Err(KubeletStreamError::Internal("the node's hactl version supports only logs".into()));
+            return Err(StreamError::Internal("the node's hactl version supports only logs".into()));
         }
-        None => return Err(KubeletStreamError::Unavailable("the node's stream ended before it began".into())),
+        None => return Err(StreamError::Unavailable("the node's stream ended before it began".into())),
     }
     let input = PollSender::new(down)
-        .sink_map_err(|_| KubeletStreamError::Unavailable("the node's stream is closed".into()))
-        .with(|input| future::ready(Ok::<_, KubeletStreamError>(Ok(input_frame(input)))));
+        .sink_map_err(|_| StreamError::Unavailable("the node's stream is closed".into()))
+        .with(|input| future::ready(Ok::<_, StreamError>(Ok(input_frame(input)))));
     // The last frame ends the output, whatever happens to the connection afterwards.
     let output = futures::stream::unfold(Some(up), |up| async move {
         let mut up = up?;
@@ -101,7 +101,7 @@ enum DecodedPodStreamFrame {
     Ignored,
 }
 
-fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedPodStreamFrame, KubeletStreamError> {
+fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedPodStreamFrame, StreamError> {
     let frame = frame.map_err(transport_error)?;
     if let Some(error) = frame.error {
         return Err(node_error(error));

@@ -138,9 +138,9 @@ struct NodeSessionManagerState {
     /// A separate queue for full assignments, so that the nodes of a failed master do not delay those of this one.
     full_assignment_turns: tokio::sync::Semaphore,
     /// The writes that wait for admission webhooks, by node.
-    webhook_waits: apiserver::ConcurrencyPermitPool,
+    webhook_waits: apiserver::PermitPool,
     /// The same writes, by `<node>/<namespace>`.
-    namespace_webhook_waits: apiserver::ConcurrencyPermitPool,
+    namespace_webhook_waits: apiserver::PermitPool,
     /// The same writes, by namespace.
     total_webhook_waits: crate::fair_share::FairShare,
     rates: rate_limits::NodeWriteRateLimiters,
@@ -179,11 +179,8 @@ impl NodeSessionManager {
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
             turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
             full_assignment_turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_FULL_ASSIGNMENTS),
-            webhook_waits: apiserver::ConcurrencyPermitPool::new(
-                ("", usize::MAX),
-                ("", writes::MAX_WEBHOOK_WAITS_PER_NODE),
-            ),
-            namespace_webhook_waits: apiserver::ConcurrencyPermitPool::new(
+            webhook_waits: apiserver::PermitPool::new(("", usize::MAX), ("", writes::MAX_WEBHOOK_WAITS_PER_NODE)),
+            namespace_webhook_waits: apiserver::PermitPool::new(
                 ("", usize::MAX),
                 ("", writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
             ),

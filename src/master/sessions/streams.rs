@@ -14,10 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{
-    ExecOrLogsTargetPodRef, KubeletStreamError, KubeletStreamOpener, PodLogOptions, PodLogStream, PodStream,
-    PodStreamRequest,
-};
+use apiserver::{PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest, StreamError, StreamOpener};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use futures::stream::BoxStream;
@@ -79,7 +76,7 @@ impl Drop for PendingKubeletStreamGuard<'_> {
 #[async_trait::async_trait]
 pub trait CrossMasterStreamRelay: Send + Sync + 'static {
     /// Opens the stream through whichever other master holds the node's session. Returns `None` if no master does.
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError>;
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError>;
 }
 
 impl NodeSessionManager {
@@ -164,13 +161,13 @@ pub struct LocalOrRelayedStreamDialer {
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for LocalOrRelayedStreamDialer {
+impl StreamOpener for LocalOrRelayedStreamDialer {
     async fn logs(
         &self,
         user: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
+        pod: PodRef,
         options: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
+    ) -> Result<PodLogStream, StreamError> {
         let open = open_logs(user, pod, options);
         log_stream(self.dial(open).await?).await
     }
@@ -178,15 +175,15 @@ impl KubeletStreamOpener for LocalOrRelayedStreamDialer {
     async fn open(
         &self,
         user: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
+        pod: PodRef,
         session: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
+    ) -> Result<PodStream, StreamError> {
         exec::connect(self.dial(exec::open_request(user, pod, session)).await?).await
     }
 }
 
 impl LocalOrRelayedStreamDialer {
-    async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedKubeletStream, KubeletStreamError> {
+    async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedKubeletStream, StreamError> {
         let since = Instant::now();
         loop {
             if let Some(opened) = self.sessions.open_stream(open.clone()).await {
@@ -196,7 +193,7 @@ impl LocalOrRelayedStreamDialer {
                 return Ok(opened);
             }
             if !super::may_reconnect(&self.sessions.state(), &open.node) || since.elapsed() > RECONNECT_TIMEOUT {
-                return Err(KubeletStreamError::Unreachable(format!(
+                return Err(StreamError::Unreachable(format!(
                     "node {} cannot be reached: it is connected to no master; is its machine up, and `hactl run` running there?",
                     open.node
                 )));
@@ -207,16 +204,16 @@ impl LocalOrRelayedStreamDialer {
 }
 
 /// Converts the reason why a connected node did not open a stream into an API server error.
-fn open_error(status: Status) -> KubeletStreamError {
+fn open_error(status: Status) -> StreamError {
     let reason = status.message().to_owned();
     match status.code() {
-        tonic::Code::DeadlineExceeded => KubeletStreamError::Unreachable(reason),
-        tonic::Code::ResourceExhausted => KubeletStreamError::Overloaded(reason),
-        _ => KubeletStreamError::Unavailable(reason),
+        tonic::Code::DeadlineExceeded => StreamError::Unreachable(reason),
+        tonic::Code::ResourceExhausted => StreamError::Overloaded(reason),
+        _ => StreamError::Unavailable(reason),
     }
 }
 
-fn open_logs(user: &UserIdentity, pod: ExecOrLogsTargetPodRef, options: PodLogOptions) -> pb::StreamOpen {
+fn open_logs(user: &UserIdentity, pod: PodRef, options: PodLogOptions) -> pb::StreamOpen {
     pb::StreamOpen {
         node: pod.node,
         user: user.name.clone(),
@@ -240,7 +237,7 @@ fn open_logs(user: &UserIdentity, pod: ExecOrLogsTargetPodRef, options: PodLogOp
 }
 
 /// Waits for the first frame, so that a failure becomes a proper HTTP response, and then streams the log bytes.
-async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream, KubeletStreamError> {
+async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream, StreamError> {
     let first = match stream.up.next().await {
         None => return Ok(futures::stream::empty().boxed()),
         Some(frame) => frame_data(frame)?,
@@ -253,7 +250,7 @@ async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream
     Ok(first.chain(until_end(stream)).boxed())
 }
 
-fn until_end(stream: EstablishedKubeletStream) -> impl Stream<Item = Result<Bytes, KubeletStreamError>> + Send {
+fn until_end(stream: EstablishedKubeletStream) -> impl Stream<Item = Result<Bytes, StreamError>> + Send {
     futures::stream::unfold(Some(stream), |stream| async move {
         let mut stream = stream?;
         match stream.up.next().await.map(frame_data) {
@@ -265,7 +262,7 @@ fn until_end(stream: EstablishedKubeletStream) -> impl Stream<Item = Result<Byte
 }
 
 /// Returns the payload of a frame, or `None` at the end of the stream.
-fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, KubeletStreamError> {
+fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, StreamError> {
     let frame = frame.map_err(transport_error)?;
     match frame.error {
         Some(error) => Err(node_error(error)),
@@ -274,18 +271,18 @@ fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, K
     }
 }
 
-pub(super) fn transport_error(status: Status) -> KubeletStreamError {
-    KubeletStreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
+pub(super) fn transport_error(status: Status) -> StreamError {
+    StreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
 }
 
 /// Converts an error that a node reported on a stream into an API server error.
-pub(super) fn node_error(error: pb::StreamError) -> KubeletStreamError {
+pub(super) fn node_error(error: pb::StreamError) -> StreamError {
     match error.code {
-        400 => KubeletStreamError::BadRequest(error.message),
-        404 => KubeletStreamError::NotFound(error.message),
-        503 if error.reason == "TooManyRequests" => KubeletStreamError::Overloaded(error.message),
-        503 => KubeletStreamError::Unavailable(error.message),
-        _ => KubeletStreamError::Internal(error.message),
+        400 => StreamError::BadRequest(error.message),
+        404 => StreamError::NotFound(error.message),
+        503 if error.reason == "TooManyRequests" => StreamError::Overloaded(error.message),
+        503 => StreamError::Unavailable(error.message),
+        _ => StreamError::Internal(error.message),
     }
 }
 
@@ -340,7 +337,7 @@ mod tests {
 
     #[async_trait::async_trait]
     impl CrossMasterStreamRelay for FakeCrossMasterStreamRelay {
-        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError> {
+        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError> {
             self.0.fetch_add(1, Relaxed);
             Ok(None)
         }
@@ -366,7 +363,7 @@ mod tests {
             let relay = Arc::new(FakeCrossMasterStreamRelay::default());
             let streams = LocalOrRelayedStreamDialer { sessions: sessions(), relay: relay.clone() };
             let response = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
-            let Err(KubeletStreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
+            let Err(StreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
             assert!(
                 reason.starts_with(&format!("node {node} cannot be reached: it is connected to no master")),
                 "{reason}"
@@ -400,7 +397,7 @@ mod tests {
         let _requested = connect_node(&streams.sessions);
         let is_overloaded = async |user: &str| {
             let open = pb::StreamOpen { node: "well".into(), user: user.into(), ..Default::default() };
-            matches!(streams.dial(open).await, Err(KubeletStreamError::Overloaded(_)))
+            matches!(streams.dial(open).await, Err(StreamError::Overloaded(_)))
         };
 
         let flood = (0..MAX_PENDING_STREAMS_PER_NODE).map(|_| is_overloaded("tenant"));
@@ -417,7 +414,7 @@ mod tests {
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
         let streams = LocalOrRelayedStreamDialer { sessions, relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
         let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
-        let Err(KubeletStreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
+        let Err(StreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
         assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
         assert!(requested.try_recv().is_err());
     }

@@ -17,7 +17,7 @@ pub fn is_raw(message: &str) -> bool {
 
 /// The reason why a JSON string cannot be encoded as a protobuf message.
 #[derive(Debug, thiserror::Error)]
-pub enum ProtobufScalarEncodeError {
+pub enum ScalarError {
     /// The string is not a valid time or duration.
     #[error(transparent)]
     Malformed(#[from] jiff::Error),
@@ -33,7 +33,7 @@ pub enum ProtobufScalarEncodeError {
 ///
 /// # Errors
 /// Fails if the text cannot be parsed, or if the message is not a string in JSON.
-pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ProtobufScalarEncodeError> {
+pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarError> {
     match message {
         "meta/v1.Time" | "meta/v1.MicroTime" => {
             let time: Timestamp = text.parse()?;
@@ -42,7 +42,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), Protobu
         }
         "meta/v1.Duration" => {
             let duration: SignedDuration = text.parse()?;
-            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ProtobufScalarEncodeError::DurationTooLong)?;
+            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ScalarError::DurationTooLong)?;
             wire::write_varint(1, nanos as u64, out);
         }
         "resource.Quantity" => wire::write_bytes(1, text.as_bytes(), out),
@@ -50,7 +50,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), Protobu
             wire::write_varint(1, 1, out);
             wire::write_bytes(3, text.as_bytes(), out);
         }
-        _ => return Err(ProtobufScalarEncodeError::NotAString),
+        _ => return Err(ScalarError::NotAString),
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{MAX_CONTROL_BYTES, SpdyError};
 use super::frame::{self, FRAME_HEADER_BYTES, SpdyControlFrame, SpdyFrameHeader};
-use super::headers::{SpdyEmptyHeaderEncoder, SpdyHeaderInflater, SpdyHeaders};
+use super::headers::{HeaderEncoder, SpdyHeaderInflater, SpdyHeaders};
 
 /// Maximum number of open streams per connection. A forwarded port connection uses two.
 const MAX_STREAMS: usize = 256;
@@ -200,7 +200,7 @@ async fn dispatch_data(
 
 async fn write(writer: impl AsyncWrite + Unpin, mut queue: mpsc::Receiver<OutgoingSpdyFrame>) -> Result<(), SpdyError> {
     let mut writer = BufWriter::with_capacity(MAX_CHUNK_BYTES + FRAME_HEADER_BYTES, writer);
-    let mut replies = SpdyEmptyHeaderEncoder::default();
+    let mut replies = HeaderEncoder::default();
     let start = tokio::time::Instant::now() + PING_INTERVAL;
     let mut ping_timer = tokio::time::interval_at(start, PING_INTERVAL);
     let mut pings = (2..u32::MAX).step_by(2).cycle();
@@ -294,7 +294,7 @@ mod tests {
             assert_eq!(both.receiver.recv().await, Some(SpdyStreamEvent::Data(Bytes::from_static(b"there"))));
             assert_eq!(both.receiver.recv().await, Some(SpdyStreamEvent::End));
             assert_eq!(both.receiver.recv().await, None);
-            let mut replies = SpdyEmptyHeaderEncoder::default();
+            let mut replies = HeaderEncoder::default();
             expect(&mut client, &frame::reply(1, &replies.block())).await;
             expect(&mut client, &frame::reply(3, &replies.block())).await;
             expect(&mut client, &frame::ping(7)).await;

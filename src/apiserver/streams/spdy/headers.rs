@@ -159,11 +159,11 @@ fn stored_block(bytes: &[u8]) -> Vec<u8> {
 
 /// Encodes the empty header blocks that the server sends in SYN_REPLY frames.
 #[derive(Default)]
-pub struct SpdyEmptyHeaderEncoder {
+pub struct HeaderEncoder {
     started: bool,
 }
 
-impl SpdyEmptyHeaderEncoder {
+impl HeaderEncoder {
     /// Returns the next empty header block. The first one includes the zlib stream header.
     pub fn block(&mut self) -> Vec<u8> {
         let mut block = if std::mem::replace(&mut self.started, true) { Vec::new() } else { vec![0x78, 0x01] };
@@ -218,7 +218,7 @@ pub mod tests {
 
     #[test]
     fn empty_blocks_round_trip() {
-        let mut empty = SpdyEmptyHeaderEncoder::default();
+        let mut empty = HeaderEncoder::default();
         let mut inflater = SpdyHeaderInflater::default();
         for _ in 0..3 {
             let block = inflater.inflate(&empty.block()).expect("inflated");

@@ -25,8 +25,8 @@ mod writes;
 use std::sync::Arc;
 
 use apiserver::{
-    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
-    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
+    Config, HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest,
+    StreamError, StreamOpener,
 };
 use axum::body::Body;
 use bytes::Bytes;
@@ -37,9 +37,9 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-struct FakeApiServerDependencies;
+struct FakeDependencies;
 
-impl MasterHealthCheckProvider for FakeApiServerDependencies {
+impl HealthChecker for FakeDependencies {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -50,25 +50,15 @@ impl MasterHealthCheckProvider for FakeApiServerDependencies {
 }
 
 #[async_trait::async_trait]
-impl KubeletStreamOpener for FakeApiServerDependencies {
-    async fn logs(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        options: PodLogOptions,
-    ) -> Result<PodLogStream, KubeletStreamError> {
+impl StreamOpener for FakeDependencies {
+    async fn logs(&self, _: &UserIdentity, pod: PodRef, options: PodLogOptions) -> Result<PodLogStream, StreamError> {
         let text = format!("{} {} {} {:?}", pod.name, pod.node, options.container, options.tail_lines);
         let lines = futures::stream::iter([Ok(Bytes::from(text))]);
         // A followed log stays open without further output.
         Ok(if options.follow { lines.chain(futures::stream::pending()).boxed() } else { lines.boxed() })
     }
 
-    async fn open(
-        &self,
-        _: &UserIdentity,
-        pod: ExecOrLogsTargetPodRef,
-        session: PodStreamRequest,
-    ) -> Result<PodStream, KubeletStreamError> {
+    async fn open(&self, _: &UserIdentity, pod: PodRef, session: PodStreamRequest) -> Result<PodStream, StreamError> {
         subresources::streams::open(pod, session)
     }
 }
@@ -125,14 +115,14 @@ impl TestApiServer {
         let config = Config {
             replica: replica.clone(),
             settings,
-            streams: Arc::new(FakeApiServerDependencies),
+            streams: Arc::new(FakeDependencies),
             usages,
             aggregation: Arc::new(aggregation::FakeAggregatedServer),
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
             oidc: Some(Arc::new(auth::console::FakeOidcProvider)),
-            cluster_api: Some(Arc::new(FakeApiServerDependencies)),
+            cluster_api: Some(Arc::new(FakeDependencies)),
             audit: Some(lines.clone()),
-            health: Arc::new(FakeApiServerDependencies),
+            health: Arc::new(FakeDependencies),
             metrics: None,
             limits,
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),

@@ -13,10 +13,10 @@ const PODS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 const ALL_PODS: &str = "/apis/metrics.k8s.io/v1beta1/pods";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
-struct FakeResourceUsageSource(Vec<NodeUsageSample>);
+struct FakeUsageSource(Vec<NodeUsageSample>);
 
 #[async_trait::async_trait]
-impl ResourceUsageSource for FakeResourceUsageSource {
+impl ResourceUsageSource for FakeUsageSource {
     async fn usages(&self, _: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         self.0.clone()
     }
@@ -51,11 +51,7 @@ async fn with_samples() -> TestApiServer {
     let n =
         NodeUsageSample { node: "n".into(), uid, timestamp: taken, window, usage: used(1_500_000_000, 3 << 30), pods };
     let gone = NodeUsageSample { node: "gone".into(), uid: "u".into(), pods: Vec::new(), ..n.clone() };
-    TestApiServer::with_usage_source(
-        api.replica,
-        ApiServerLimits::default(),
-        Arc::new(FakeResourceUsageSource(vec![gone, n])),
-    )
+    TestApiServer::with_usage_source(api.replica, ApiServerLimits::default(), Arc::new(FakeUsageSource(vec![gone, n])))
 }
 
 fn pod_usage(name: &str, uid: &str, containers: Vec<(String, CpuMemoryUsage)>) -> PodUsageSample {

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use objects::{FieldError, FieldErrorType};
 
-use super::target::{ResolvedStreamTargetPod, stream_error};
+use super::target::{TargetPod, stream_error};
 use crate::config::PodLogOptions;
 use crate::context::RequestContext;
 use crate::request::query::{QueryParams, unsupported_option};
@@ -21,7 +21,7 @@ use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 pub async fn log(call: &RequestContext, parts: Parts) -> Result<Response> {
     let upgrade = PendingProtocolUpgrade::negotiate_send_only(call, parts, messages::BYTE_STREAM_PROTOCOLS).await?;
     validate_log_options(&call.query, &call.resource.name)?;
-    let target = ResolvedStreamTargetPod::from_request(call).await?;
+    let target = TargetPod::from_request(call).await?;
     let options = parse_log_options(&call.query, &target, (call.server.config.now)())?;
     if target.pod.node.is_empty() {
         // An unscheduled pod has no log yet.
@@ -72,11 +72,7 @@ fn validate_log_options(query: &QueryParams, pod: &str) -> Result<()> {
     if errors.is_empty() { Ok(()) } else { Err(StatusError::invalid_log_options(pod, &errors)) }
 }
 
-fn parse_log_options(
-    query: &QueryParams,
-    target: &ResolvedStreamTargetPod,
-    now: jiff::Timestamp,
-) -> Result<PodLogOptions> {
+fn parse_log_options(query: &QueryParams, target: &TargetPod, now: jiff::Timestamp) -> Result<PodLogOptions> {
     let since = match (query.number::<i64>("sinceSeconds")?, query.get("sinceTime")) {
         (Some(seconds), _) => now.checked_sub(jiff::SignedDuration::from_secs(seconds)).ok(),
         (None, "") => None,

@@ -13,7 +13,7 @@ use state::StateMachineRejection;
 use super::admission::admit_create;
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
+use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
@@ -28,7 +28,7 @@ use crate::workers::record_bytes;
 /// 400 for an invalid Binding, 404 for a missing pod, 409 if the pod cannot be bound.
 pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
-    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let kind = call.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
@@ -160,7 +160,7 @@ pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     let of = ("policy/v1", "Eviction");
     let unknown = objects::kinds::decode_builtin_type(&mut eviction, of.0, of.1)
         .map_err(|error| StatusError::bad_request(error.message))?;
-    let validation = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?.field_validation;
+    let validation = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?.field_validation;
     call.warnings.add(body::check_field_validation(validation, of, &parsed.duplicates, &unknown)?);
     if meta::name(&eviction) != call.resource.name {
         return Err(StatusError::bad_request("name in URL does not match name in Eviction object"));

@@ -15,13 +15,13 @@ use objects::meta;
 use serde_json::Value;
 
 use super::proxy_links::ProxyLinkRewriter;
-use super::target::ResolvedStreamTargetPod;
-use crate::config::ExecOrLogsTargetPodRef;
+use super::target::TargetPod;
+use crate::config::PodRef;
 use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::request::query;
 use crate::response::status::{Result, StatusError};
-use crate::streams::pod_stream::{KubeletStreamError, PodStreamRequest, ProxyRequestAttributes};
+use crate::streams::pod_stream::{PodStreamRequest, ProxyRequestAttributes, StreamError};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
 use crate::verbs::read;
 use crate::workers::record_bytes;
@@ -49,13 +49,13 @@ const DEFAULT_PORT: u16 = 80;
 
 /// The object name in a proxy URL, in the form `[scheme:]name[:port]`.
 #[derive(Debug, PartialEq, Eq)]
-struct ProxySubresourceTargetName<'a> {
+struct TargetName<'a> {
     scheme: &'a str,
     name: &'a str,
     port: &'a str,
 }
 
-impl<'a> ProxySubresourceTargetName<'a> {
+impl<'a> TargetName<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (scheme, name, port) = match parts.as_slice() {
@@ -80,7 +80,7 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     super::admission::admit_connect(call).await?;
     let on_upgrade = if call.headers.contains_key(header::UPGRADE) { Some(take_on_upgrade(&mut parts)?) } else { None };
     let invalid = || StatusError::bad_request(format!("invalid {} request {:?}", resource.resource, resource.name));
-    let name = ProxySubresourceTargetName::parse(&resource.name).ok_or_else(invalid)?;
+    let name = TargetName::parse(&resource.name).ok_or_else(invalid)?;
     let proxy_request = ProxyRequestAttributes {
         verb: resource.verb.to_owned(),
         resource: resource.resource.clone(),
@@ -131,9 +131,9 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     rewritten.map_err(|error| StatusError::backend_unavailable(format!("error trying to reach service: {error}")))
 }
 
-fn backend_error(error: KubeletStreamError) -> StatusError {
+fn backend_error(error: StreamError) -> StatusError {
     match error {
-        KubeletStreamError::Forbidden(reason) => StatusError::denied(reason),
+        StreamError::Forbidden(reason) => StatusError::denied(reason),
         other => StatusError::backend_unavailable(format!("error trying to reach service: {other}")),
     }
 }
@@ -200,7 +200,7 @@ pub fn strip_bearer_protocol(headers: &mut HeaderMap) {
 }
 
 /// Resolves a node proxy target. Only the kubelet's API can be reached, not other ports of the node.
-async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<ExecOrLogsTargetPodRef> {
+async fn resolve_node(call: &RequestContext, name: &TargetName<'_>) -> Result<PodRef> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let node = state
         .get(&control::object::record::key(&call.kind, "", name.name))
@@ -213,14 +213,11 @@ async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'
         let reason = format!("only the kubelet of node {} can be reached, not port {}", name.name, name.port);
         return Err(StatusError::bad_request(reason));
     }
-    Ok(ExecOrLogsTargetPodRef { node: name.name.to_owned(), ..ExecOrLogsTargetPodRef::default() })
+    Ok(PodRef { node: name.name.to_owned(), ..PodRef::default() })
 }
 
-async fn resolve_pod(
-    call: &RequestContext,
-    name: &ProxySubresourceTargetName<'_>,
-) -> Result<(ExecOrLogsTargetPodRef, u16)> {
-    let target = ResolvedStreamTargetPod::by_name(call, name.name).await?.require_scheduled()?;
+async fn resolve_pod(call: &RequestContext, name: &TargetName<'_>) -> Result<(PodRef, u16)> {
+    let target = TargetPod::by_name(call, name.name).await?.require_scheduled()?;
     let port = match name.port {
         "" => first_port(&target.object),
         text => {
@@ -241,10 +238,7 @@ fn port_number(value: &Value) -> Option<u16> {
 }
 
 /// Picks a random ready pod of a Service, and returns it with the target port.
-async fn resolve_service(
-    call: &RequestContext,
-    name: &ProxySubresourceTargetName<'_>,
-) -> Result<(ExecOrLogsTargetPodRef, u16)> {
+async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result<(PodRef, u16)> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let namespace = &call.resource.namespace;
     let key = control::object::record::key(&call.kind, namespace, name.name);
@@ -272,14 +266,7 @@ async fn resolve_service(
     }
     let chosen = (call.server.context().next_random() % ready.len() as u64) as usize;
     let (pod, port) = ready.swap_remove(chosen);
-    Ok((
-        ResolvedStreamTargetPod::by_name(call, &pod)
-            .await
-            .and_then(ResolvedStreamTargetPod::require_scheduled)
-            .map_err(|_| none())?
-            .pod,
-        port,
-    ))
+    Ok((TargetPod::by_name(call, &pod).await.and_then(TargetPod::require_scheduled).map_err(|_| none())?.pod, port))
 }
 
 /// Returns the name of the Service port that is requested by name or number, or of the only port if none is requested.
@@ -331,7 +318,7 @@ mod tests {
             (":80", None),
             ("a:b:c:d", None),
         ] {
-            let got = ProxySubresourceTargetName::parse(text).map(|name| (name.scheme, name.name, name.port));
+            let got = TargetName::parse(text).map(|name| (name.scheme, name.name, name.port));
             assert_eq!(got, want, "{text}");
         }
     }

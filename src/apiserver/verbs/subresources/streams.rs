@@ -6,7 +6,7 @@ use http::request::Parts;
 use tokio::io::split;
 
 use super::admission::admit_connect;
-use super::target::{ResolvedStreamTargetPod, stream_error};
+use super::target::{TargetPod, stream_error};
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
@@ -32,7 +32,7 @@ pub async fn remote_command(call: &RequestContext, parts: Parts) -> Result<Respo
         return Err(StatusError::bad_request("you must specify at least one command for the container"));
     }
     let pending = PendingProtocolUpgrade::negotiate(call, parts, &REMOTE_COMMAND).await?;
-    let target = ResolvedStreamTargetPod::from_request(call).await?.require_active()?;
+    let target = TargetPod::from_request(call).await?.require_active()?;
     let container = target.container(call.query.get("container"))?;
     let session = if exec {
         PodStreamRequest::Exec { container, command, stdio }
@@ -78,7 +78,7 @@ pub async fn port_forward(call: &RequestContext, parts: Parts) -> Result<Respons
     admit_connect(call).await?;
     let pending = PendingProtocolUpgrade::negotiate(call, parts, &PORT_FORWARD).await?;
     let ports = parse_ports(&call.query)?;
-    let target = ResolvedStreamTargetPod::from_request(call).await?.require_active()?;
+    let target = TargetPod::from_request(call).await?.require_active()?;
     let pod = forward::PodPortDialer::new(call.server.clone(), call.user.clone(), target.pod);
     if pending.needs_ports_in_query() && ports.is_empty() {
         return Err(StatusError::bad_request("at least one port must be named by the parameter `ports`"));

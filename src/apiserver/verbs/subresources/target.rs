@@ -4,11 +4,11 @@ use control::object::header::PodHeader;
 use objects::meta;
 use serde_json::{Value, json};
 
-use crate::config::ExecOrLogsTargetPodRef;
+use crate::config::PodRef;
 use crate::context::RequestContext;
 use crate::request::query::ReadConsistency;
 use crate::response::status::{Result, StatusError};
-use crate::streams::pod_stream::KubeletStreamError;
+use crate::streams::pod_stream::StreamError;
 use crate::verbs::read;
 use crate::workers::record_bytes;
 
@@ -16,14 +16,14 @@ use crate::workers::record_bytes;
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// The pod that a stream request refers to, with the fields needed to select a container or port.
-pub struct ResolvedStreamTargetPod {
+pub struct TargetPod {
     /// The identity and node of the pod.
-    pub pod: ExecOrLogsTargetPodRef,
+    pub pod: PodRef,
     /// A reduced copy of the pod: its name, phase, default container, and container names and ports.
     pub object: Value,
 }
 
-impl ResolvedStreamTargetPod {
+impl TargetPod {
     /// Looks up the pod that the request names. The pod may be unscheduled.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ impl ResolvedStreamTargetPod {
         let pods = &*objects::kinds::builtin::POD;
         let key = control::object::record::key(pods, &call.resource.namespace, name);
         let record = state.get(&key).ok_or_else(|| StatusError::not_found(pods, name))?;
-        let pod = ExecOrLogsTargetPodRef {
+        let pod = PodRef {
             namespace: call.resource.namespace.clone(),
             name: name.to_owned(),
             uid: PodHeader::new(record).uid_on_node().to_owned(),
@@ -85,7 +85,7 @@ impl ResolvedStreamTargetPod {
     }
 }
 
-/// Copies only the fields that a `ResolvedStreamTargetPod` needs, because a request holds them until the node responds.
+/// Copies only the fields that a `TargetPod` needs, because a request holds them until the node responds.
 fn summary(pod: &Value) -> Value {
     let mut summary = json!({});
     for path in [&["metadata", "name"][..], &["metadata", "annotations", DEFAULT_CONTAINER], &["status", "phase"]] {
@@ -136,16 +136,12 @@ fn resolve_container(requested: &str, pod: &Value) -> Result<String> {
 }
 
 /// Converts the error of a node stream to an API error.
-pub fn stream_error(call: &RequestContext, error: KubeletStreamError) -> StatusError {
+pub fn stream_error(call: &RequestContext, error: StreamError) -> StatusError {
     match error {
-        KubeletStreamError::BadRequest(reason) => StatusError::bad_request(reason),
-        KubeletStreamError::NotFound(reason) => {
-            StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason)
-        }
-        KubeletStreamError::Unavailable(reason) | KubeletStreamError::Overloaded(reason) => {
-            StatusError::unavailable(reason)
-        }
-        KubeletStreamError::Forbidden(reason) => StatusError::denied(reason),
-        KubeletStreamError::Unreachable(reason) | KubeletStreamError::Internal(reason) => StatusError::internal(reason),
+        StreamError::BadRequest(reason) => StatusError::bad_request(reason),
+        StreamError::NotFound(reason) => StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason),
+        StreamError::Unavailable(reason) | StreamError::Overloaded(reason) => StatusError::unavailable(reason),
+        StreamError::Forbidden(reason) => StatusError::denied(reason),
+        StreamError::Unreachable(reason) | StreamError::Internal(reason) => StatusError::internal(reason),
     }
 }

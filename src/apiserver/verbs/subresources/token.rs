@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
+use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
 use crate::verbs::consistency;
@@ -20,7 +20,7 @@ use crate::verbs::consistency;
 /// # Errors
 /// Fails for an invalid request, a missing or replaced bound object, or if the token cannot be signed.
 pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
-    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let (mut request, unknown) = reviews::decode(&TOKEN_REQUEST, parsed.value)?;

@@ -9,13 +9,13 @@ use http::StatusCode;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::{FakeApiServerDependencies, TestApiServer};
+use crate::{FakeDependencies, TestApiServer};
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const STREAM: &str = "/hactl/v1/status?watch=true";
 
 #[async_trait::async_trait]
-impl ClusterApiBackend for FakeApiServerDependencies {
+impl ClusterApiBackend for FakeDependencies {
     async fn status(&self) -> Bytes {
         self.history()
     }

@@ -1,6 +1,6 @@
 //! ServiceAccount tokens: issuing, authentication, TokenReview, and rejection after a bound object is deleted.
 
-use apiserver::ServiceAccountJwtSignerVerifier;
+use apiserver::TokenSigner;
 use control::auth::authorizer::UserIdentity;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ const PREFIX: &str = "signed:";
 pub struct FakeTokenSigner;
 
 #[async_trait::async_trait]
-impl ServiceAccountJwtSignerVerifier for FakeTokenSigner {
+impl TokenSigner for FakeTokenSigner {
     async fn sign(&self, claims: &[u8], _: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         Ok(format!("{PREFIX}{}", String::from_utf8_lossy(claims)))
     }

@@ -28,7 +28,7 @@ impl Drop for StreamDropRecorder {
 
 /// Opens a stream to the fake node. The command `cat` echoes, `fail` exits with 3, and `hang` never exits. Port 80
 /// echoes, or responds to proxied HTTP, as does port 443 with TLS. Port 82 upgrades to an echo protocol.
-pub fn open(pod: ExecOrLogsTargetPodRef, session: PodStreamRequest) -> Result<PodStream, KubeletStreamError> {
+pub fn open(pod: PodRef, session: PodStreamRequest) -> Result<PodStream, StreamError> {
     let (input, inputs) = mpsc::channel(4);
     let (output, outputs) = mpsc::channel(4);
     let ends = StreamDropRecorder(pod.name);
@@ -48,10 +48,10 @@ pub fn open(pod: ExecOrLogsTargetPodRef, session: PodStreamRequest) -> Result<Po
         PodStreamRequest::Connect { port: 82, .. } => drop(tokio::spawn(upgrade_and_echo(inputs, output))),
         PodStreamRequest::Node { .. } => drop(tokio::spawn(echo_http_request(inputs, output))),
         PodStreamRequest::Connect { port, .. } => {
-            return Err(KubeletStreamError::Internal(format!("port {port}: connection refused")));
+            return Err(StreamError::Internal(format!("port {port}: connection refused")));
         }
     }
-    let input = input.sink_map_err(|_| KubeletStreamError::Internal("over".into()));
+    let input = input.sink_map_err(|_| StreamError::Internal("over".into()));
     Ok(PodStream { input: Box::pin(input), output: outputs.map(Ok).boxed() })
 }
 
