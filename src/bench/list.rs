@@ -31,14 +31,14 @@ pub struct ListBenchArgs {
     access: KubeconfigFlags,
 }
 
-struct ListLoadGeneratorClient {
+struct ListClient {
     connection: ApiServerConnection,
     path: String,
     /// Minimum expected size of a list response, in bytes.
     min_bytes: u64,
 }
 
-impl LoadGeneratorClient for ListLoadGeneratorClient {
+impl LoadGeneratorClient for ListClient {
     async fn send_request(&mut self, _: u64) -> Result<u64> {
         let mut body = self.connection.request(Method::GET, &self.path, None).await?.into_body();
         let mut bytes = 0;
@@ -96,7 +96,7 @@ impl ListBenchArgs {
             for number in 0..connections {
                 open.push(masters.connect(number).await?);
             }
-            let clients = (0..self.load.clients as usize).map(|number| ListLoadGeneratorClient {
+            let clients = (0..self.load.clients as usize).map(|number| ListClient {
                 connection: open[number % open.len()].clone(),
                 path: path.clone(),
                 min_bytes: bytes_min,

@@ -37,9 +37,9 @@ enum BenchCommand {
     List(list::ListBenchArgs),
     Watch(watch::WatchBenchArgs),
     Api(api::ApiBenchArgs),
-    Nodes(nodes::HollowNodesBenchArgs),
+    Nodes(nodes::NodesBenchArgs),
     Scale(scale::ScaleBenchArgs),
-    Pods(pods::PodStartupBenchArgs),
+    Pods(pods::PodsBenchArgs),
     Proxy(proxy::ProxyBenchArgs),
     Schedule(schedule::SchedulerBenchArgs),
 }

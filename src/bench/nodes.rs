@@ -16,7 +16,7 @@ use super::fleet::{HOLLOW, HollowNodeFleet};
 #[command(after_help = "Examples:
   # Simulate 100 nodes for a minute
   hactl-bench nodes --count 100 --duration 1m")]
-pub struct HollowNodesBenchArgs {
+pub struct NodesBenchArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
@@ -27,7 +27,7 @@ pub struct HollowNodesBenchArgs {
     access: KubeconfigFlags,
 }
 
-impl HollowNodesBenchArgs {
+impl NodesBenchArgs {
     /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
         let mut fleet = HollowNodeFleet::new(&self.access, self.count).await?;

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(after_help = "Examples:
   # Measure a node that runs on this machine
   sudo hactl-bench pods node-1")]
-pub struct PodStartupBenchArgs {
+pub struct PodsBenchArgs {
     /// Name of the node; it must run on this machine
     node: String,
     /// Number of pods to start sequentially
@@ -46,7 +46,7 @@ pub struct PodStartupBenchArgs {
     access: KubeconfigFlags,
 }
 
-impl PodStartupBenchArgs {
+impl PodsBenchArgs {
     /// Runs the pod start benchmark, prints the results and deletes its pods and containers.
     pub async fn run(self) -> Result<()> {
         let client = self.access.kube_client().await?;

@@ -64,7 +64,7 @@ pub struct WatchBenchArgs {
 }
 
 /// Records when writes are acknowledged and when their watch events arrive, in microseconds since the start of the run.
-struct WatchBenchLatencyRecorder {
+struct LatencyRecorder {
     start: Instant,
     /// Time at which each write was acknowledged, or 0 if it is still in flight.
     acked: Vec<AtomicU64>,
@@ -79,7 +79,7 @@ struct WatchLatencies {
     early: Vec<(u64, u64)>,
 }
 
-impl WatchBenchLatencyRecorder {
+impl LatencyRecorder {
     fn now(&self) -> u64 {
         micros(self.start.elapsed())
     }
@@ -148,7 +148,7 @@ impl WatchBenchArgs {
         let revision = at["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
 
         let writes = u64::from(self.rate) * (self.load.duration.as_secs() + 1);
-        let recorder = Arc::new(WatchBenchLatencyRecorder {
+        let recorder = Arc::new(LatencyRecorder {
             start: Instant::now(),
             acked: (0..writes).map(|_| AtomicU64::new(0)).collect(),
             arrived: AtomicU64::new(0),
@@ -220,7 +220,7 @@ impl WatchBenchArgs {
         connection: &ApiServerConnection,
         path: &str,
         payload: &str,
-        recorder: &Arc<WatchBenchLatencyRecorder>,
+        recorder: &Arc<LatencyRecorder>,
         stop: &CancellationToken,
     ) -> (Vec<usize>, Vec<String>, Duration) {
         let started = Instant::now();
@@ -282,7 +282,7 @@ fn object(number: usize, stamp: &str, payload: &str) -> Value {
 /// Fails if the server ends the watch early or sends an ERROR event.
 async fn follow(
     mut body: hyper::body::Incoming,
-    recorder: Arc<WatchBenchLatencyRecorder>,
+    recorder: Arc<LatencyRecorder>,
     ended: CancellationToken,
     whole: bool,
 ) -> Result<()> {

@@ -12,7 +12,7 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::ApiBenchRun;
-use super::targets::{BenchRequestStats, CustomResourceBenchStats};
+use super::targets::{BenchRequestStats, CustomResourceStats};
 use crate::http::{ApiServerConnection, ApiServerEndpoints};
 use crate::memory::ResidentMemory;
 
@@ -124,13 +124,13 @@ impl BenchCustomResource {
 }
 
 /// A load-generating API client that creates objects of one custom resource.
-struct CustomObjectLoadClient {
+struct CustomObjectClient {
     connection: ApiServerConnection,
     path: String,
     object: Value,
 }
 
-impl LoadGeneratorClient for CustomObjectLoadClient {
+impl LoadGeneratorClient for CustomObjectClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         self.object["metadata"]["name"] = json!(format!("made-{number:07}"));
         self.connection.json(Method::POST, &self.path, Some(&self.object)).await?;
@@ -155,7 +155,7 @@ impl ApiBenchRun<'_> {
         let builtin =
             self.run_requests(with_token, connections, "configmaps", self.create_configmaps("beside")).await?;
         let resource = BenchCustomResource { run: self.namespace.clone(), number: 0 };
-        let client = |connection| CustomObjectLoadClient {
+        let client = |connection| CustomObjectClient {
             connection,
             path: resource.path(),
             object: resource.object("", &payload),
@@ -170,7 +170,7 @@ impl ApiBenchRun<'_> {
         self.json_results.insert("crds".into(), summary);
         self.json_results.insert("creates_with_crds".into(), summary_json(&builtin).into());
         self.json_results.insert("custom_creates".into(), summary_json(&custom).into());
-        self.results.custom_resources = Some(CustomResourceBenchStats {
+        self.results.custom_resources = Some(CustomResourceStats {
             definitions: self.options.crds,
             served_p50_ms: ms(served.value_at_quantile(0.5)),
             served_p99_ms,

@@ -25,7 +25,7 @@ const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 /// Duration of an informer's initial sync with each method, in seconds.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct InformerInitialSyncDurations {
+pub struct SyncDurations {
     pub list_s: f64,
     /// Sync time with a streaming list. `None` if the server does not support it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,7 +38,7 @@ type InformerCache<T> = HashMap<String, T>;
 ///
 /// # Errors
 /// Fails if the informer does not receive all `count` objects.
-pub async fn measure<T>(masters: &ApiServerEndpoints, path: &str, count: usize) -> Result<InformerInitialSyncDurations>
+pub async fn measure<T>(masters: &ApiServerEndpoints, path: &str, count: usize) -> Result<SyncDurations>
 where
     T: ListableResource + Metadata<Ty = ObjectMeta> + DeserializeOwned,
 {
@@ -57,10 +57,7 @@ where
         watches.push(since.elapsed().as_secs_f64());
         anyhow::ensure!(store.len() >= count, "a watch began with {} objects, expected {count}", store.len());
     }
-    Ok(InformerInitialSyncDurations {
-        list_s: median(lists).context("nothing was measured")?,
-        watch_s: median(watches),
-    })
+    Ok(SyncDurations { list_s: median(lists).context("nothing was measured")?, watch_s: median(watches) })
 }
 
 fn median(mut seconds: Vec<f64>) -> Option<f64> {

@@ -8,7 +8,7 @@ use hactl::cli::bench::report::ms;
 use hactl::cli::output::table;
 use serde::Serialize;
 
-use super::informer::InformerInitialSyncDurations;
+use super::informer::SyncDurations;
 use super::requests::READ_OBJECTS;
 use crate::memory::{ResidentMemory, mebibytes};
 
@@ -63,7 +63,7 @@ pub struct WatchBenchStats {
 
 /// The results of the measurements with CustomResourceDefinitions installed.
 #[derive(Clone, Copy, Debug)]
-pub struct CustomResourceBenchStats {
+pub struct CustomResourceStats {
     pub definitions: u32,
     /// Median time from sending a definition until every server lists its objects.
     pub served_p50_ms: f64,
@@ -89,10 +89,10 @@ pub struct ApiBenchResults {
     pub store: Option<BenchRequestStats>,
     pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
-    pub informer: Option<(InformerInitialSyncDurations, String, usize)>,
+    pub informer: Option<(SyncDurations, String, usize)>,
     /// The highest resident memory of any server, and the number of pods stored.
     pub resident: Option<(ResidentMemory, u32)>,
-    pub custom_resources: Option<CustomResourceBenchStats>,
+    pub custom_resources: Option<CustomResourceStats>,
     /// Requests per second of kube-apiserver under the same loads, by their key in the JSON results.
     pub reference_rates: BTreeMap<String, f64>,
 }
@@ -197,7 +197,7 @@ impl ApiBenchResults {
         BenchResultRow::new(name, stats.per_s, format!("{:.0}/s", stats.per_s)).note(note)
     }
 
-    fn custom_resource_rows(&self, stats: &CustomResourceBenchStats) -> [BenchResultRow; 4] {
+    fn custom_resource_rows(&self, stats: &CustomResourceStats) -> [BenchResultRow; 4] {
         let full = stats.definitions >= DEFINITIONS;
         let count = format!("with {} CRDs", stats.definitions);
         let rate = |name, key, creates: BenchRequestStats, aim: Option<f64>| {
@@ -253,8 +253,8 @@ mod tests {
         ResidentMemory { bytes, anon_bytes: None }
     }
 
-    fn installed(definitions: u32, served_ms: f64, mib: u64, per_s: f64) -> Option<CustomResourceBenchStats> {
-        Some(CustomResourceBenchStats {
+    fn installed(definitions: u32, served_ms: f64, mib: u64, per_s: f64) -> Option<CustomResourceStats> {
+        Some(CustomResourceStats {
             definitions,
             served_p50_ms: 1.0,
             served_p99_ms: served_ms,
@@ -276,7 +276,7 @@ mod tests {
             reads: rate(20_000.0, 1.0),
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 990.0, 50.0),
-            informer: Some((InformerInitialSyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
+            informer: Some((SyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
             resident: Some((resident(250 << 20), 10_000)),
             custom_resources: installed(500, 200.0, 150, 4_500.0),
             reference_rates: [("custom_creates".to_owned(), 1_500.0)].into(),
@@ -289,7 +289,7 @@ mod tests {
             reads: rate(19_999.0, 1.0),
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 900.0, 1.0),
-            informer: Some((InformerInitialSyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
+            informer: Some((SyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
             resident: Some((resident((250 << 20) + 1), 10_000)),
             custom_resources: installed(500, 200.1, 151, 4_499.0),
             reference_rates: [("custom_creates".to_owned(), 1_500.0), ("creates".to_owned(), 625.0)].into(),
@@ -302,7 +302,7 @@ mod tests {
             reads: rate(90_000.0, 1.0),
             store: None,
             watch: watched(10, 10.0, 1.0),
-            informer: Some((InformerInitialSyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
+            informer: Some((SyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
             resident: Some((resident(1), 10)),
             custom_resources: installed(3, 1.0, 1, 9_000.0),
             ..ApiBenchResults::default()
