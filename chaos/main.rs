@@ -2,7 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{ChaosRunArgs, TcpDelayRelayArgs, benchmarks, nemeses, scenarios, stability, workloads};
+use chaos::run::{RelayArgs, RunArgs, benchmarks, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -13,15 +13,15 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Debug, Parser)]
 enum ChaosCommand {
     /// Run one scenario on a real cluster and check the results
-    Run(Box<ChaosRunArgs>),
+    Run(Box<RunArgs>),
     /// Measure how long the cluster is unavailable when a part of it fails
     Figures(Box<benchmarks::AvailabilityBenchmarkArgs>),
     /// Forward TCP traffic with added latency, for the `delay` nemesis
     #[command(hide = true)]
-    Relay(TcpDelayRelayArgs),
+    Relay(RelayArgs),
     /// Run the client of the `database` workload inside a pod
     #[command(hide = true)]
-    Probe(stability::ChaosDatabaseClientArgs),
+    Probe(stability::ProbeArgs),
     /// Simulate clusters in virtual time, one per seed
     Sim(chaos::sim::command::SimulationArgs),
     /// Inject known bugs one at a time and check that the simulation finds each; an optimized build needs `--features

@@ -10,8 +10,8 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::history::{ChaosClientRequest, ChaosClientRequestOutcome, ChaosHistoryRecorder, ObservedRevision};
-use super::targets::ChaosTargetMachine;
+use super::history::{ClientRequest, ObservedRevision, Outcome, Recorder};
+use super::targets::TargetMachine;
 use crate::SeededRng;
 
 /// Timeout for a request, after which its outcome is unknown.
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A Kubernetes API client that is bound to one master.
 #[derive(Clone)]
-pub struct MasterApiClient {
+pub struct ApiClient {
     pub master: String,
     client: kube::Client,
 }
@@ -40,11 +40,11 @@ pub enum ApiRequestError {
 
 impl ApiRequestError {
     /// Converts the error into the outcome that is recorded in the history.
-    pub fn outcome(self) -> ChaosClientRequestOutcome {
+    pub fn outcome(self) -> Outcome {
         match self {
-            Self::Rejected(code, message) => ChaosClientRequestOutcome::Rejected(format!("{code} {message}")),
-            Self::Failed(message) => ChaosClientRequestOutcome::Failed(message),
-            Self::Unknown(message) => ChaosClientRequestOutcome::Unknown(message),
+            Self::Rejected(code, message) => Outcome::Rejected(format!("{code} {message}")),
+            Self::Failed(message) => Outcome::Failed(message),
+            Self::Unknown(message) => Outcome::Unknown(message),
         }
     }
 }
@@ -61,8 +61,8 @@ impl std::fmt::Display for ApiRequestError {
 
 impl std::error::Error for ApiRequestError {}
 
-impl MasterApiClient {
-    async fn open(kubeconfig: &Kubeconfig, master: &ChaosTargetMachine) -> Result<Self> {
+impl ApiClient {
+    async fn open(kubeconfig: &Kubeconfig, master: &TargetMachine) -> Result<Self> {
         let mut config =
             kube::Config::from_custom_kubeconfig(kubeconfig.clone(), &KubeConfigOptions::default()).await?;
         config.cluster_url = master.api.parse().with_context(|| format!("{} is no URL", master.api))?;
@@ -152,43 +152,43 @@ fn was_never_sent(error: &kube::Error) -> bool {
 
 /// The API clients for all masters of a cluster, in the masters' order.
 #[derive(Clone)]
-pub struct MasterApiClients(pub Arc<Vec<MasterApiClient>>);
+pub struct ApiClients(pub Arc<Vec<ApiClient>>);
 
-impl MasterApiClients {
+impl ApiClients {
     /// Creates one API client per master from a kubeconfig.
     ///
     /// # Errors
     /// Fails if the kubeconfig cannot be read or is invalid.
-    pub async fn open(kubeconfig: &std::path::Path, masters: &[ChaosTargetMachine]) -> Result<Self> {
+    pub async fn open(kubeconfig: &std::path::Path, masters: &[TargetMachine]) -> Result<Self> {
         let read = Kubeconfig::read_from(kubeconfig)
             .with_context(|| format!("cannot use the kubeconfig {}", kubeconfig.display()))?;
         let mut master_clients = Vec::new();
         for master in masters {
-            master_clients.push(MasterApiClient::open(&read, master).await?);
+            master_clients.push(ApiClient::open(&read, master).await?);
         }
         Ok(Self(Arc::new(master_clients)))
     }
 
     /// Returns the client for the named master.
-    pub fn for_master(&self, master: &str) -> Option<&MasterApiClient> {
+    pub fn for_master(&self, master: &str) -> Option<&ApiClient> {
         self.0.iter().find(|master_client| master_client.master == master)
     }
 }
 
 /// One client of a workload. It uses one master until a request fails, then moves to the next, and records every
 /// operation.
-pub struct ChaosWorkloadClient {
+pub struct WorkloadClient {
     pub name: String,
     pub workload: &'static str,
     pub namespace: String,
     pub random: SeededRng,
     /// Index of this client, unique within its workload.
     pub number: usize,
-    pub history: Arc<ChaosHistoryRecorder>,
+    pub history: Arc<Recorder>,
     pub stop: CancellationToken,
     /// Factor by which the pauses between requests are multiplied.
     pub pace: u64,
-    master_clients: MasterApiClients,
+    master_clients: ApiClients,
     master_index: usize,
     /// Whether the client stays with its master even after failures.
     pinned: bool,
@@ -200,14 +200,14 @@ pub fn revision(object: &Value) -> ObservedRevision {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-impl ChaosWorkloadClient {
+impl WorkloadClient {
     /// Creates client `number` of a workload. Clients with different numbers start on different masters.
     pub fn new(
         workload: &'static str,
         number: usize,
         namespace: String,
-        master_clients: MasterApiClients,
-        history: Arc<ChaosHistoryRecorder>,
+        master_clients: ApiClients,
+        history: Arc<Recorder>,
         random: SeededRng,
         stop: CancellationToken,
     ) -> Self {
@@ -251,7 +251,7 @@ impl ChaosWorkloadClient {
     }
 
     /// Returns the API client of the master in use.
-    pub fn master_client(&self) -> &MasterApiClient {
+    pub fn master_client(&self) -> &ApiClient {
         &self.master_clients.0[self.master_index % self.master_clients.0.len()]
     }
 
@@ -311,15 +311,15 @@ impl ChaosWorkloadClient {
     pub async fn call(
         &mut self,
         object: &str,
-        call: ChaosClientRequest,
+        call: ClientRequest,
         request: (Method, String, Option<Value>),
-        interpret: impl FnOnce(&Value) -> ChaosClientRequestOutcome,
-    ) -> (ChaosClientRequestOutcome, Value) {
-        let is_read = call == ChaosClientRequest::Read;
+        interpret: impl FnOnce(&Value) -> Outcome,
+    ) -> (Outcome, Value) {
+        let is_read = call == ClientRequest::Read;
         self.call_with(object, call, request, |response| match response {
             Ok(value) => interpret(value),
             // A 404 is a valid result for a read.
-            Err(ApiRequestError::Rejected(404, _)) if is_read => ChaosClientRequestOutcome::Value(None, 0),
+            Err(ApiRequestError::Rejected(404, _)) if is_read => Outcome::Value(None, 0),
             Err(error) => error.clone().outcome(),
         })
         .await
@@ -329,10 +329,10 @@ impl ChaosWorkloadClient {
     pub async fn call_with(
         &mut self,
         object: &str,
-        call: ChaosClientRequest,
+        call: ClientRequest,
         request: (Method, String, Option<Value>),
-        interpret: impl FnOnce(&Result<Value, ApiRequestError>) -> ChaosClientRequestOutcome,
-    ) -> (ChaosClientRequestOutcome, Value) {
+        interpret: impl FnOnce(&Result<Value, ApiRequestError>) -> Outcome,
+    ) -> (Outcome, Value) {
         let master_client = self.master_client().clone();
         let number = self.history.begin(self.workload, &self.name, &master_client.master, object, call);
         let (method, path, body) = request;
@@ -340,7 +340,7 @@ impl ChaosWorkloadClient {
         let outcome = interpret(&response);
         let value = response.unwrap_or(Value::Null);
         self.history.end(number, outcome.clone());
-        if matches!(outcome, ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Unknown(_)) {
+        if matches!(outcome, Outcome::Failed(_) | Outcome::Unknown(_)) {
             self.fail_over().await;
         }
         (outcome, value)
@@ -350,10 +350,10 @@ impl ChaosWorkloadClient {
     pub async fn write(
         &mut self,
         object: &str,
-        call: ChaosClientRequest,
+        call: ClientRequest,
         request: (Method, String, Option<Value>),
-    ) -> ChaosClientRequestOutcome {
-        self.call(object, call, request, |response| ChaosClientRequestOutcome::Done(revision(response))).await.0
+    ) -> Outcome {
+        self.call(object, call, request, |response| Outcome::Done(revision(response))).await.0
     }
 
     /// Reads one object and records the value that `value` extracts. Also returns the object, for a following
@@ -363,9 +363,9 @@ impl ChaosWorkloadClient {
         object: &str,
         path: String,
         value: impl FnOnce(&Value) -> Option<String>,
-    ) -> (ChaosClientRequestOutcome, Value) {
-        self.call(object, ChaosClientRequest::Read, (Method::GET, path, None), |response| {
-            ChaosClientRequestOutcome::Value(value(response), revision(response))
+    ) -> (Outcome, Value) {
+        self.call(object, ClientRequest::Read, (Method::GET, path, None), |response| {
+            Outcome::Value(value(response), revision(response))
         })
         .await
     }

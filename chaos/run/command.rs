@@ -7,16 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use super::report::{ChaosReportHeader, ChaosRunReport};
+use super::report::{Report, ReportHeader};
 use super::scenarios::ChaosScenario;
 use super::stability::{self, StabilityTestScenario};
-use super::targets::{ChaosClusterDriver, ChaosTargetArgs};
-use super::{ChaosRunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
+use super::targets::{Target, TargetArgs};
+use super::{RunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
 
 /// Arguments of `chaos run`.
 #[derive(Debug, clap::Args)]
-pub struct ChaosRunArgs {
+pub struct RunArgs {
     /// Name of the scenario, as shown by `chaos list`
     #[arg(long, value_name = "NAME")]
     scenario: String,
@@ -28,7 +28,7 @@ pub struct ChaosRunArgs {
     seed: Option<u64>,
     /// The cluster to run on.
     #[command(flatten)]
-    pub target_args: ChaosTargetArgs,
+    pub target_args: TargetArgs,
     /// Number of masters (targets local and lab) [default: set by the scenario]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
@@ -78,8 +78,8 @@ pub fn interrupted() -> CancellationToken {
     token
 }
 
-impl ChaosRunArgs {
-    fn spec(&self, scenario: &ChaosScenario) -> Result<ChaosRunSpec> {
+impl RunArgs {
+    fn spec(&self, scenario: &ChaosScenario) -> Result<RunSpec> {
         for name in &self.without {
             nemeses::find(name)?;
         }
@@ -92,7 +92,7 @@ impl ChaosRunArgs {
             selected.retain(|nemesis| nemesis.name != "upgrade");
         }
         let at_once = self.at_once.unwrap_or(scenario.max_concurrent_faults).max(1);
-        Ok(ChaosRunSpec {
+        Ok(RunSpec {
             workloads: scenario.workloads()?,
             nemeses: selected,
             max_concurrent_faults: at_once,
@@ -133,16 +133,16 @@ impl ChaosRunArgs {
     /// Awaits the run, takes the target down and writes the report.
     async fn run_and_report(
         &self,
-        target: &dyn ChaosClusterDriver,
+        target: &dyn Target,
         seed: u64,
-        run: impl Future<Output = Result<ChaosRunReport>>,
+        run: impl Future<Output = Result<Report>>,
     ) -> Result<()> {
         let directory =
             self.report.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-report-{seed}")));
         std::fs::create_dir_all(&directory).with_context(|| format!("failed to create {}", directory.display()))?;
         eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
         let performed = run.await;
-        let holds = performed.as_ref().is_ok_and(ChaosRunReport::passed);
+        let holds = performed.as_ref().is_ok_and(Report::passed);
         let ended = target.down(self.keep || !holds).await.context("cannot clean up");
         let report = performed.with_context(|| format!("seed {seed}; the cluster's data is kept"))?;
         report.write(&directory)?;
@@ -181,11 +181,11 @@ impl ChaosRunArgs {
 
     async fn run_on_target(
         &self,
-        target: &Arc<dyn ChaosClusterDriver>,
-        script: &ChaosRunSpec,
+        target: &Arc<dyn Target>,
+        script: &RunSpec,
         scenario: &ChaosScenario,
         seed: u64,
-    ) -> Result<ChaosRunReport> {
+    ) -> Result<Report> {
         target.up().await?;
         let mut session = RunningChaosTest::begin(target.clone(), SeededRng::new(seed), seed).await?;
         session.pace = self.pace;
@@ -200,7 +200,7 @@ impl ChaosRunArgs {
         let history = session.context.history.clone();
         session.end().await?;
         performed?;
-        let title = ChaosReportHeader {
+        let title = ReportHeader {
             scenario: scenario.name.to_owned(),
             about: scenario.about.to_owned(),
             target: target.name().to_owned(),
@@ -211,6 +211,6 @@ impl ChaosRunArgs {
             workloads: script.workloads.iter().map(|one| (one.name.to_owned(), one.about.to_owned())).collect(),
             repeat: self.repeat_command(scenario, target.name(), seed),
         };
-        Ok(ChaosRunReport::new(title, take_record(&history)))
+        Ok(Report::new(title, take_record(&history)))
     }
 }

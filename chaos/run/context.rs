@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use super::clients::MasterApiClients;
-use super::history::{ChaosHistoryRecorder, ObservedRaftLeadershipStatus};
-use super::targets::{ChaosClusterDriver, ChaosTargetMachine};
+use super::clients::ApiClients;
+use super::history::{LeadershipStatus, Recorder};
+use super::targets::{Target, TargetMachine};
 use crate::SeededRng;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -19,9 +19,9 @@ const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster under test and the shared state that nemeses use to choose their victims.
 pub struct NemesisContext {
-    pub target: Arc<dyn ChaosClusterDriver>,
-    pub history: Arc<ChaosHistoryRecorder>,
-    pub master_clients: MasterApiClients,
+    pub target: Arc<dyn Target>,
+    pub history: Arc<Recorder>,
+    pub master_clients: ApiClients,
     pub random: SeededRng,
     /// The hactl binary to which masters are upgraded.
     pub upgrade_to: Option<PathBuf>,
@@ -42,12 +42,7 @@ pub enum NemesisVictimPreference {
 
 impl NemesisContext {
     /// Creates a context in which no machine is under a fault.
-    pub fn new(
-        target: Arc<dyn ChaosClusterDriver>,
-        history: Arc<ChaosHistoryRecorder>,
-        master_clients: MasterApiClients,
-        random: SeededRng,
-    ) -> Self {
+    pub fn new(target: Arc<dyn Target>, history: Arc<Recorder>, master_clients: ApiClients, random: SeededRng) -> Self {
         let damaged = BTreeSet::new();
         let busy = BTreeSet::new();
         Self { target, history, master_clients, random, upgrade_to: None, certificate_ttl: None, damaged, busy }
@@ -73,7 +68,7 @@ impl NemesisContext {
     }
 
     /// Returns the masters of the target.
-    pub fn masters(&self) -> Vec<ChaosTargetMachine> {
+    pub fn masters(&self) -> Vec<TargetMachine> {
         self.target.masters()
     }
 
@@ -186,8 +181,8 @@ impl NemesisContext {
 }
 
 /// Returns the master that leads in the highest term, according to the latest sample of each.
-pub fn leader(samples: &[ObservedRaftLeadershipStatus]) -> Option<String> {
-    let mut latest: BTreeMap<&str, &ObservedRaftLeadershipStatus> = BTreeMap::new();
+pub fn leader(samples: &[LeadershipStatus]) -> Option<String> {
+    let mut latest: BTreeMap<&str, &LeadershipStatus> = BTreeMap::new();
     for sample in samples {
         latest.insert(&sample.master, sample);
     }
@@ -217,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_latest_sample_determines_the_leader() {
-        let sample = |at, master: &str, reachable, leads, term| ObservedRaftLeadershipStatus {
+        let sample = |at, master: &str, reachable, leads, term| LeadershipStatus {
             at,
             master: master.into(),
             reachable,

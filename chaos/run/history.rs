@@ -10,7 +10,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
-use super::stability::record::{PowerOffTestObservations, StabilityTestWorkloadResults};
+use super::stability::record::{PowerOffObservations, WorkloadResults};
 
 /// Microseconds since the run began.
 pub type Micros = u64;
@@ -21,7 +21,7 @@ pub type ObservedRevision = u64;
 /// The request that a workload client made. Each value is written only once, so a value identifies its write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ChaosClientRequest {
+pub enum ClientRequest {
     /// Reads one object.
     Read,
     /// Reads only whether one object exists.
@@ -43,7 +43,7 @@ pub enum ChaosClientRequest {
     Scale(u32, u64),
 }
 
-impl ChaosClientRequest {
+impl ClientRequest {
     /// Returns whether the request changes the state if it succeeds.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Read | Self::Exists | Self::List)
@@ -53,7 +53,7 @@ impl ChaosClientRequest {
 /// The result of a workload client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ChaosClientRequestOutcome {
+pub enum Outcome {
     /// The write succeeded at this revision.
     Done(ObservedRevision),
     /// The read returned this value and revision. `None` means that the object does not exist.
@@ -68,7 +68,7 @@ pub enum ChaosClientRequestOutcome {
     Unknown(String),
 }
 
-impl ChaosClientRequestOutcome {
+impl Outcome {
     /// Returns whether the request succeeded.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Done(_) | Self::Value(..) | Self::Names(..))
@@ -77,28 +77,28 @@ impl ChaosClientRequestOutcome {
 
 /// One request of a workload client, with its start time, end time and outcome.
 #[derive(Clone, Debug, Serialize)]
-pub struct RecordedChaosClientOperation {
+pub struct Operation {
     pub workload: &'static str,
     pub client: String,
     /// Name of the master that received the request.
     pub on: String,
     pub object: String,
-    pub call: ChaosClientRequest,
+    pub call: ClientRequest,
     pub begun: Micros,
     /// Time of the response, or `None` if there was none before the run ended.
     pub ended: Option<Micros>,
-    pub outcome: ChaosClientRequestOutcome,
+    pub outcome: Outcome,
 }
 
-impl RecordedChaosClientOperation {
+impl Operation {
     /// Returns whether this is a write that the API acknowledged.
     pub fn is_acknowledged_write(&self) -> bool {
-        self.call.is_write() && matches!(self.outcome, ChaosClientRequestOutcome::Done(_))
+        self.call.is_write() && matches!(self.outcome, Outcome::Done(_))
     }
 
     /// Returns whether it is unknown if the request took effect.
     pub fn is_unknown(&self) -> bool {
-        matches!(self.outcome, ChaosClientRequestOutcome::Unknown(_))
+        matches!(self.outcome, Outcome::Unknown(_))
     }
 
     /// Returns the time of the response, or the maximum time if there was none.
@@ -138,7 +138,7 @@ pub struct RecordedSnapshotRestore {
 
 /// A master's leadership status according to its own metrics, recorded whenever it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ObservedRaftLeadershipStatus {
+pub struct LeadershipStatus {
     pub at: Micros,
     pub master: String,
     #[serde(rename = "answers")]
@@ -158,15 +158,15 @@ pub struct RecordedWatchEvent {
 
 /// The changes that one watch client received, as segments that must each be free of gaps.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ChaosWatchClientHistory {
-    pub parts: Vec<GaplessWatchHistorySegment>,
+pub struct WatchHistory {
+    pub parts: Vec<WatchSegment>,
     /// Number of times that the client switched to another master.
     pub moves: usize,
 }
 
 /// A range of revisions that a watch client followed without interruption, with the changes that it received.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct GaplessWatchHistorySegment {
+pub struct WatchSegment {
     /// The revision after which the watch started.
     pub after: ObservedRevision,
     /// The revision up to which the client must have seen every change.
@@ -176,7 +176,7 @@ pub struct GaplessWatchHistorySegment {
 
 /// The node and phase of a pod at one time, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ObservedPodNodeAndPhase {
+pub struct PodObservation {
     pub at: Micros,
     pub uid: String,
     pub name: String,
@@ -197,11 +197,11 @@ pub struct ObservedDuplicateContainer {
 
 /// The objects and containers of the cluster after the faults are healed and it has converged.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ChaosFinalClusterState {
+pub struct FinalState {
     /// For each master, the uid and revision of every object that it lists.
     pub views: BTreeMap<String, BTreeMap<String, String>>,
     /// All objects, as listed by the first master.
-    pub objects: Vec<ChaosFinalObjectSummary>,
+    pub objects: Vec<ObjectSummary>,
     /// For each Deployment and StatefulSet, the desired replica count and the number of its pods that match the
     /// template and are ready.
     pub replicas: BTreeMap<String, (u64, u64)>,
@@ -218,7 +218,7 @@ pub struct ChaosFinalClusterState {
 
 /// The identity, owners and exclusive allocations of an API object in the final state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ChaosFinalObjectSummary {
+pub struct ObjectSummary {
     /// The plural resource name, such as `pods`.
     pub resource: String,
     pub namespace: String,
@@ -233,7 +233,7 @@ pub struct ChaosFinalObjectSummary {
     pub allocations: Vec<String>,
 }
 
-impl ChaosFinalObjectSummary {
+impl ObjectSummary {
     /// Returns the resource, namespace and name, for messages.
     pub fn name(&self) -> String {
         let slash = if self.namespace.is_empty() { "" } else { "/" };
@@ -243,7 +243,7 @@ impl ChaosFinalObjectSummary {
 
 /// The startup time of one pod of the `bystander` workload.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PodStartupLatencySample {
+pub struct StartupSample {
     pub name: String,
     pub begun: Micros,
     /// The time until it was Ready, or until the wait ended without that.
@@ -253,10 +253,10 @@ pub struct PodStartupLatencySample {
 
 /// The observations of a run with a hostile tenant.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct HostileTenantTestObservations {
+pub struct TenantObservations {
     /// The number of the hostile tenant's objects that the API accepted.
     pub hostile_objects: usize,
-    pub pod_starts: Vec<PodStartupLatencySample>,
+    pub pod_starts: Vec<StartupSample>,
     /// For each machine, the pid and start time of its `hactl run` process before the attacks, if it was running.
     pub processes_before: BTreeMap<String, Option<String>>,
     pub processes_after: BTreeMap<String, Option<String>>,
@@ -265,7 +265,7 @@ pub struct HostileTenantTestObservations {
 /// The workloads and nemeses that a run was configured with. A checker that had nothing to check passes only if no
 /// input was expected.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ConfiguredWorkloadsAndNemeses {
+pub struct RunConfig {
     pub workloads: Vec<&'static str>,
     pub nemeses: Vec<&'static str>,
     pub nodes: bool,
@@ -273,18 +273,18 @@ pub struct ConfiguredWorkloadsAndNemeses {
 
 /// Everything that was recorded during a chaos run; the input of the checkers.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ChaosRunHistory {
-    pub intended: ConfiguredWorkloadsAndNemeses,
+pub struct History {
+    pub intended: RunConfig,
     #[serde(skip)]
-    pub operations: Vec<RecordedChaosClientOperation>,
+    pub operations: Vec<Operation>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
-    pub leadership: Vec<ObservedRaftLeadershipStatus>,
+    pub leadership: Vec<LeadershipStatus>,
     pub restores: Vec<RecordedSnapshotRestore>,
-    pub followers: BTreeMap<String, ChaosWatchClientHistory>,
-    pub pods: Vec<ObservedPodNodeAndPhase>,
+    pub followers: BTreeMap<String, WatchHistory>,
+    pub pods: Vec<PodObservation>,
     #[serde(rename = "rest")]
-    pub final_state: ChaosFinalClusterState,
+    pub final_state: FinalState,
     /// Number of times that running containers were inspected during the faults.
     #[serde(rename = "looks")]
     pub container_inspections: usize,
@@ -294,10 +294,10 @@ pub struct ChaosRunHistory {
     /// For each Job that completed during the run, how it differed from its pods, or `None` if it did not.
     pub completed_jobs: BTreeMap<String, Option<String>>,
     /// The results of the workload `database` while hactl was disrupted.
-    pub applications: Option<StabilityTestWorkloadResults>,
+    pub applications: Option<WorkloadResults>,
     /// The observations after a machine was powered off.
-    pub failover: Option<PowerOffTestObservations>,
-    pub tenants: HostileTenantTestObservations,
+    pub failover: Option<PowerOffObservations>,
+    pub tenants: TenantObservations,
     /// Violations that the runner or a nemesis found itself, such as a cluster that did not recover.
     #[serde(rename = "found")]
     pub violations: Vec<String>,
@@ -308,39 +308,32 @@ pub struct ChaosRunHistory {
 }
 
 /// Thread-safe recorder of a chaos run, with the run's clock.
-pub struct ChaosHistoryRecorder {
+pub struct Recorder {
     begun: Instant,
-    record: Mutex<ChaosRunHistory>,
+    record: Mutex<History>,
 }
 
-impl Default for ChaosHistoryRecorder {
+impl Default for Recorder {
     fn default() -> Self {
         Self { begun: Instant::now(), record: Mutex::default() }
     }
 }
 
-impl ChaosHistoryRecorder {
+impl Recorder {
     /// Returns the time since the run began, in microseconds.
     pub fn now(&self) -> Micros {
         u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(Micros::MAX)
     }
 
     /// Locks and returns the recorded data.
-    pub fn record(&self) -> MutexGuard<'_, ChaosRunHistory> {
+    pub fn record(&self) -> MutexGuard<'_, History> {
         self.record.lock()
     }
 
     /// Records the start of an operation and returns its index, which is passed to `end`.
-    pub fn begin(
-        &self,
-        workload: &'static str,
-        client: &str,
-        on: &str,
-        object: &str,
-        call: ChaosClientRequest,
-    ) -> usize {
+    pub fn begin(&self, workload: &'static str, client: &str, on: &str, object: &str, call: ClientRequest) -> usize {
         let mut record = self.record();
-        let operation = RecordedChaosClientOperation {
+        let operation = Operation {
             workload,
             client: client.to_owned(),
             on: on.to_owned(),
@@ -348,14 +341,14 @@ impl ChaosHistoryRecorder {
             call,
             begun: self.now(),
             ended: None,
-            outcome: ChaosClientRequestOutcome::Unknown("the run ended".to_owned()),
+            outcome: Outcome::Unknown("the run ended".to_owned()),
         };
         record.operations.push(operation);
         record.operations.len() - 1
     }
 
     /// Records the outcome and end time of the operation with index `number`.
-    pub fn end(&self, number: usize, outcome: ChaosClientRequestOutcome) {
+    pub fn end(&self, number: usize, outcome: Outcome) {
         let mut record = self.record();
         let now = self.now();
         let operation = &mut record.operations[number];
@@ -370,7 +363,7 @@ impl ChaosHistoryRecorder {
     }
 
     /// Records the start of the fault phase and the run's configuration.
-    pub fn record_intent(&self, from: Micros, intended: ConfiguredWorkloadsAndNemeses) {
+    pub fn record_intent(&self, from: Micros, intended: RunConfig) {
         let mut record = self.record();
         (record.faults_from, record.intended) = (from, intended);
     }
@@ -412,10 +405,10 @@ mod tests {
 
     #[test]
     fn an_operation_without_a_response_is_unknown() {
-        let history = ChaosHistoryRecorder::default();
-        let first = history.begin("w", "c", "m", "o", ChaosClientRequest::Write("1".into()));
-        let second = history.begin("w", "c", "m", "o", ChaosClientRequest::Read);
-        history.end(second, ChaosClientRequestOutcome::Value(None, 1));
+        let history = Recorder::default();
+        let first = history.begin("w", "c", "m", "o", ClientRequest::Write("1".into()));
+        let second = history.begin("w", "c", "m", "o", ClientRequest::Read);
+        history.end(second, Outcome::Value(None, 1));
         let record = history.record();
         assert!(record.operations[first].is_unknown() && record.operations[first].ended.is_none());
         assert!(record.operations[second].begun >= record.operations[first].begun);

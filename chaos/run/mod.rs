@@ -37,17 +37,17 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use clients::{ChaosWorkloadClient, MasterApiClients};
+use clients::{ApiClients, WorkloadClient};
 use context::NemesisContext;
-use history::{ChaosHistoryRecorder, ChaosRunHistory, ConfiguredWorkloadsAndNemeses, ObservedRevision};
+use history::{History, ObservedRevision, Recorder, RunConfig};
 use nemeses::NemesisRegistryEntry;
 use scheduler::NemesisScheduler;
-use targets::{ChaosClusterDriver, ChaosTargetClusterSpec};
-use workloads::ChaosApiClientWorkload;
+use targets::{ClusterSpec, Target};
+use workloads::Workload;
 
 pub use checkers::ALL as CHECKERS;
-pub use command::ChaosRunArgs;
-pub use relay::TcpDelayRelayArgs;
+pub use command::RunArgs;
+pub use relay::RelayArgs;
 
 use crate::SeededRng;
 
@@ -68,12 +68,12 @@ const LONG_RUN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A group of client or observer tasks that record into the history until they are cancelled.
-struct ChaosHistoryRecorderTasks {
+struct Recorders {
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
-impl ChaosHistoryRecorderTasks {
+impl Recorders {
     fn new() -> Self {
         Self { stop: CancellationToken::new(), tasks: JoinSet::new() }
     }
@@ -100,7 +100,7 @@ pub struct RunningChaosTest {
     namespace: String,
     /// Factor by which the clients' pauses between requests are multiplied.
     pace: u64,
-    observers: ChaosHistoryRecorderTasks,
+    observers: Recorders,
 }
 
 impl RunningChaosTest {
@@ -108,17 +108,17 @@ impl RunningChaosTest {
     ///
     /// # Errors
     /// Fails if the cluster does not become healthy or accepts no writes.
-    async fn begin(target: Arc<dyn ChaosClusterDriver>, mut random: SeededRng, seed: u64) -> Result<Self> {
-        let master_clients = MasterApiClients::open(&target.kubeconfig(), &target.masters()).await?;
+    async fn begin(target: Arc<dyn Target>, mut random: SeededRng, seed: u64) -> Result<Self> {
+        let master_clients = ApiClients::open(&target.kubeconfig(), &target.masters()).await?;
         if master_clients.0.is_empty() {
             bail!("the target {} has no masters", target.name());
         }
-        let history = Arc::new(ChaosHistoryRecorder::default());
+        let history = Arc::new(Recorder::default());
         let namespace = format!("chaos-{seed:x}");
         let context = NemesisContext::new(target, history, master_clients, random.fork());
         context.wait_until_healthy(STARTUP_TIMEOUT).await?;
         create_namespace(&context, &namespace).await?;
-        let mut observers = ChaosHistoryRecorderTasks::new();
+        let mut observers = Recorders::new();
         for master_client in context.master_clients.0.iter() {
             let master_client = master_client.clone();
             let history = context.history.clone();
@@ -139,16 +139,11 @@ impl RunningChaosTest {
         Ok(Self { context, namespace, pace: 1, observers })
     }
 
-    fn client(
-        &mut self,
-        workload: &ChaosApiClientWorkload,
-        number: usize,
-        stop: &CancellationToken,
-    ) -> ChaosWorkloadClient {
+    fn client(&mut self, workload: &Workload, number: usize, stop: &CancellationToken) -> WorkloadClient {
         let master_clients = self.context.master_clients.clone();
         let history = self.context.history.clone();
         let random = self.context.random.fork();
-        let mut client = ChaosWorkloadClient::new(
+        let mut client = WorkloadClient::new(
             workload.name,
             number,
             self.namespace.clone(),
@@ -162,8 +157,8 @@ impl RunningChaosTest {
     }
 
     /// Starts the clients of those workloads whose `stops_last` flag equals `last`.
-    fn start(&mut self, workloads: &[&'static ChaosApiClientWorkload], last: bool) -> ChaosHistoryRecorderTasks {
-        let mut tasks = ChaosHistoryRecorderTasks::new();
+    fn start(&mut self, workloads: &[&'static Workload], last: bool) -> Recorders {
+        let mut tasks = Recorders::new();
         for workload in workloads.iter().copied().filter(|workload| workload.stops_last == last) {
             for number in 0..workload.clients {
                 let mut client = self.client(workload, number, &tasks.stop);
@@ -185,7 +180,7 @@ impl RunningChaosTest {
     }
 
     /// Performs the final reads of every workload, through each master.
-    async fn finish(&mut self, workloads: &[&'static ChaosApiClientWorkload]) {
+    async fn finish(&mut self, workloads: &[&'static Workload]) {
         let stop = CancellationToken::new();
         for workload in workloads {
             for master in 0..self.context.master_clients.0.len() {
@@ -215,7 +210,7 @@ impl RunningChaosTest {
     /// spent on a check that cannot pass.
     async fn check_idle_cluster(&self) -> Result<()> {
         let final_state = observe::wait_for_final_state(&self.context, &self.namespace, STARTUP_TIMEOUT).await?;
-        let violations = observe::final_state_violations(&ChaosRunHistory { final_state, ..Default::default() });
+        let violations = observe::final_state_violations(&History { final_state, ..Default::default() });
         if !violations.is_empty() {
             bail!("checks fail before any fault: {}", violations.join("; "));
         }
@@ -246,17 +241,17 @@ async fn create_namespace(context: &NemesisContext, name: &str) -> Result<()> {
 }
 
 /// The workloads, nemeses and duration of one chaos run.
-struct ChaosRunSpec {
-    workloads: Vec<&'static ChaosApiClientWorkload>,
+struct RunSpec {
+    workloads: Vec<&'static Workload>,
     nemeses: Vec<&'static NemesisRegistryEntry>,
     max_concurrent_faults: usize,
     duration: Duration,
 }
 
 /// Returns the cluster configuration that the given nemeses require.
-fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry]) -> ChaosTargetClusterSpec {
+fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry]) -> ClusterSpec {
     let has = |name: &str| nemeses.iter().any(|nemesis| nemesis.name == name);
-    let mut plan = ChaosTargetClusterSpec { masters, nodes, ..ChaosTargetClusterSpec::default() };
+    let mut plan = ClusterSpec { masters, nodes, ..ClusterSpec::default() };
     plan.shim = has("slow-disk") || has("clock");
     plan.small_disks = has("disk-full");
     plan.private_docker = has("docker");
@@ -273,7 +268,7 @@ fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry])
 ///
 /// # Errors
 /// Names the nemesis, the missing capability and the ways to proceed.
-fn check_capabilities(target: &dyn ChaosClusterDriver, nemeses: &[&NemesisRegistryEntry]) -> Result<()> {
+fn check_capabilities(target: &dyn Target, nemeses: &[&NemesisRegistryEntry]) -> Result<()> {
     let abilities = target.capabilities();
     for nemesis in nemeses {
         if let Some(lacks) = nemesis.needs.iter().find(|need| !abilities.contains(need)) {
@@ -291,7 +286,7 @@ fn check_capabilities(target: &dyn ChaosClusterDriver, nemeses: &[&NemesisRegist
 }
 
 /// Runs the workloads and nemeses on a running cluster and records the history.
-async fn run_spec(session: &mut RunningChaosTest, script: &ChaosRunSpec, interrupted: CancellationToken) -> Result<()> {
+async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted: CancellationToken) -> Result<()> {
     if script.duration >= LONG_RUN {
         session.check_idle_cluster().await?;
     }
@@ -306,7 +301,7 @@ async fn run_spec(session: &mut RunningChaosTest, script: &ChaosRunSpec, interru
     tokio::time::sleep(FAULT_FREE_PERIOD).await;
     let history = session.context.history.clone();
     let from = history.now();
-    let intended = ConfiguredWorkloadsAndNemeses {
+    let intended = RunConfig {
         workloads: script.workloads.iter().map(|workload| workload.name).collect(),
         nemeses: script.nemeses.iter().map(|nemesis| nemesis.name).collect(),
         nodes: !session.context.target.nodes().is_empty(),
@@ -348,6 +343,6 @@ async fn run_spec(session: &mut RunningChaosTest, script: &ChaosRunSpec, interru
 }
 
 /// Takes the recorded data out of the history.
-fn take_record(history: &ChaosHistoryRecorder) -> ChaosRunHistory {
+fn take_record(history: &Recorder) -> History {
     std::mem::take(&mut *history.record())
 }

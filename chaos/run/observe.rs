@@ -17,13 +17,10 @@ use tokio_util::sync::CancellationToken;
 use super::checkers::final_state::{check_containers_match_pods, check_replicas, check_views_equal};
 use super::checkers::objects::check_objects;
 use super::checkers::pods::{ListedContainer, find_duplicates};
-use super::clients::{MasterApiClient, MasterApiClients, revision};
+use super::clients::{ApiClient, ApiClients, revision};
 use super::context::NemesisContext;
-use super::history::{
-    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, ChaosRunHistory, ObservedPodNodeAndPhase,
-    ObservedRaftLeadershipStatus,
-};
-use super::targets::ChaosClusterDriver;
+use super::history::{FinalState, History, LeadershipStatus, ObjectSummary, PodObservation, Recorder};
+use super::targets::Target;
 use crate::controllers::{self, TEMPLATE_LABEL};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +44,7 @@ const SKIPPED_GROUPS: [&str; 2] = ["metrics.k8s.io", "events.k8s.io"];
 
 /// Periodically checks the history so far and prints new violations, until stopped, so that a long run can be diagnosed
 /// while its cluster still exists.
-pub async fn report_progress(history: &ChaosHistoryRecorder, stop: CancellationToken) {
+pub async fn report_progress(history: &Recorder, stop: CancellationToken) {
     let mut printed = BTreeSet::new();
     let mut pause = MIN_CHECK_PAUSE;
     let mut last_totals = Instant::now();
@@ -75,13 +72,9 @@ pub async fn report_progress(history: &ChaosHistoryRecorder, stop: CancellationT
 }
 
 /// Records a master's leadership status whenever it changes, until stopped.
-pub async fn record_leadership(
-    master_client: MasterApiClient,
-    history: &ChaosHistoryRecorder,
-    stop: CancellationToken,
-) {
-    let mut last: Option<ObservedRaftLeadershipStatus> = None;
-    let same = |one: &ObservedRaftLeadershipStatus, other: &ObservedRaftLeadershipStatus| {
+pub async fn record_leadership(master_client: ApiClient, history: &Recorder, stop: CancellationToken) {
+    let mut last: Option<LeadershipStatus> = None;
+    let same = |one: &LeadershipStatus, other: &LeadershipStatus| {
         (one.reachable, one.leads, one.term) == (other.reachable, other.leads, other.term)
     };
     while !stop.is_cancelled() {
@@ -97,17 +90,14 @@ pub async fn record_leadership(
     }
 }
 
-async fn sample_leadership(
-    master_client: &MasterApiClient,
-    history: &ChaosHistoryRecorder,
-) -> ObservedRaftLeadershipStatus {
+async fn sample_leadership(master_client: &ApiClient, history: &Recorder) -> LeadershipStatus {
     let text = master_client.text("/metrics", METRICS_TIMEOUT).await;
     let metric = |name: &str| {
         let text = text.as_deref().unwrap_or_default();
         let line = text.lines().find(|line| line.starts_with(name));
         line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).unwrap_or_default()
     };
-    ObservedRaftLeadershipStatus {
+    LeadershipStatus {
         at: history.now(),
         master: master_client.master.clone(),
         reachable: text.is_ok(),
@@ -117,12 +107,7 @@ async fn sample_leadership(
 }
 
 /// Watches the pods of a namespace and records every change of node, phase or deletion, until stopped.
-pub async fn record_pods(
-    master_clients: MasterApiClients,
-    namespace: String,
-    history: &ChaosHistoryRecorder,
-    stop: CancellationToken,
-) {
+pub async fn record_pods(master_clients: ApiClients, namespace: String, history: &Recorder, stop: CancellationToken) {
     let mut at = 0;
     let mut last = BTreeMap::new();
     while !stop.is_cancelled() {
@@ -137,12 +122,12 @@ pub async fn record_pods(
 }
 
 /// The latest observation of each pod, by uid.
-type LatestPodObservations = BTreeMap<String, ObservedPodNodeAndPhase>;
+type LatestPodObservations = BTreeMap<String, PodObservation>;
 
 async fn follow_pods(
-    master_client: &MasterApiClient,
+    master_client: &ApiClient,
     namespace: &str,
-    history: &ChaosHistoryRecorder,
+    history: &Recorder,
     last: &mut LatestPodObservations,
 ) -> Result<()> {
     let path = format!("/api/v1/namespaces/{namespace}/pods");
@@ -160,16 +145,15 @@ async fn follow_pods(
     Ok(())
 }
 
-fn record_pod(history: &ChaosHistoryRecorder, last: &mut LatestPodObservations, pod: Pod) {
+fn record_pod(history: &Recorder, last: &mut LatestPodObservations, pod: Pod) {
     let node = pod.spec.and_then(|spec| spec.node_name).unwrap_or_default();
     let phase = pod.status.and_then(|status| status.phase).unwrap_or_default();
     let ending = pod.metadata.deletion_timestamp.is_some();
     let uid = pod.metadata.uid.unwrap_or_default();
     let name = pod.metadata.name.unwrap_or_default();
-    let seen = ObservedPodNodeAndPhase { at: history.now(), uid, name, node, phase, ending };
-    let known = |before: &ObservedPodNodeAndPhase| {
-        (&before.node, &before.phase, before.ending) == (&seen.node, &seen.phase, ending)
-    };
+    let seen = PodObservation { at: history.now(), uid, name, node, phase, ending };
+    let known =
+        |before: &PodObservation| (&before.node, &before.phase, before.ending) == (&seen.node, &seen.phase, ending);
     if !last.get(&seen.uid).is_some_and(known) {
         last.insert(seen.uid.clone(), seen.clone());
         history.record().pods.push(seen);
@@ -177,11 +161,7 @@ fn record_pod(history: &ChaosHistoryRecorder, last: &mut LatestPodObservations, 
 }
 
 /// Polls the cluster until it has converged or the timeout expires, and returns the last state read.
-pub async fn wait_for_final_state(
-    context: &NemesisContext,
-    namespace: &str,
-    within: Duration,
-) -> Result<ChaosFinalClusterState> {
+pub async fn wait_for_final_state(context: &NemesisContext, namespace: &str, within: Duration) -> Result<FinalState> {
     let since = Instant::now();
     loop {
         let (converged, looked) = match read_cluster_state(context, namespace).await {
@@ -198,20 +178,20 @@ pub async fn wait_for_final_state(
     }
 }
 
-fn has_converged(final_state: ChaosFinalClusterState) -> (bool, ChaosFinalClusterState) {
-    let record = ChaosRunHistory { final_state, ..ChaosRunHistory::default() };
+fn has_converged(final_state: FinalState) -> (bool, FinalState) {
+    let record = History { final_state, ..History::default() };
     (final_state_violations(&record).is_empty(), record.final_state)
 }
 
 /// Returns the violations of all checks that need only the final state.
-pub fn final_state_violations(record: &ChaosRunHistory) -> Vec<String> {
+pub fn final_state_violations(record: &History) -> Vec<String> {
     let checkers = [check_views_equal, check_replicas, check_containers_match_pods, check_objects];
     let wrong_pods = record.final_state.workloads.values().flatten().flatten().cloned();
     checkers.iter().flat_map(|check| check(record).violations).chain(wrong_pods).collect()
 }
 
-async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<ChaosFinalClusterState> {
-    let mut final_state = ChaosFinalClusterState::default();
+async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<FinalState> {
+    let mut final_state = FinalState::default();
     let Some(master_client) = context.master_clients.0.first() else { return Ok(final_state) };
     // List each resource on all masters before the next resource, so that the responses are close in time.
     for (path, resource) in resources(master_client).await? {
@@ -268,7 +248,7 @@ async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result
 }
 
 /// Returns the path and plural name of every stored resource, using API discovery.
-async fn resources(master_client: &MasterApiClient) -> Result<Vec<(String, String)>> {
+async fn resources(master_client: &ApiClient) -> Result<Vec<(String, String)>> {
     let mut bases = vec!["/api/v1".to_owned()];
     for group in master_client.get("/apis").await?["groups"].as_array().map(Vec::as_slice).unwrap_or_default() {
         if !SKIPPED_GROUPS.contains(&text(&group["name"])) {
@@ -289,7 +269,7 @@ async fn resources(master_client: &MasterApiClient) -> Result<Vec<(String, Strin
     Ok(all)
 }
 
-fn summarize(resource: &str, item: &Value) -> ChaosFinalObjectSummary {
+fn summarize(resource: &str, item: &Value) -> ObjectSummary {
     let meta = &item["metadata"];
     let spec = &item["spec"];
     let all = |value: &Value| value.as_array().cloned().unwrap_or_default();
@@ -309,7 +289,7 @@ fn summarize(resource: &str, item: &Value) -> ChaosFinalObjectSummary {
         }
         _ => {}
     }
-    ChaosFinalObjectSummary {
+    ObjectSummary {
         resource: resource.to_owned(),
         namespace: text(&meta["namespace"]).to_owned(),
         name: text(&meta["name"]).to_owned(),
@@ -331,7 +311,7 @@ pub fn is_ready(pod: &Value) -> bool {
 }
 
 /// Returns the id and start time of each machine's `hactl run`; `None` where it cannot be found.
-pub async fn processes(target: &dyn ChaosClusterDriver) -> BTreeMap<String, Option<String>> {
+pub async fn processes(target: &dyn Target) -> BTreeMap<String, Option<String>> {
     let mut all = BTreeMap::new();
     for machine in target.masters().into_iter().chain(target.nodes()) {
         let lock = format!("{}/lock", target.data_dir(&machine.name));
@@ -343,7 +323,7 @@ pub async fn processes(target: &dyn ChaosClusterDriver) -> BTreeMap<String, Opti
     all
 }
 
-async fn containers(context: &NemesisContext, final_state: &mut ChaosFinalClusterState) -> Result<()> {
+async fn containers(context: &NemesisContext, final_state: &mut FinalState) -> Result<()> {
     if context.target.nodes().is_empty() {
         return Ok(());
     }
@@ -355,13 +335,13 @@ async fn containers(context: &NemesisContext, final_state: &mut ChaosFinalCluste
     Ok(())
 }
 
-async fn cluster_id(target: &dyn ChaosClusterDriver) -> Result<String> {
+async fn cluster_id(target: &dyn Target) -> Result<String> {
     let status: Value = serde_json::from_str(&target.hactl(&["cluster", "status", "-o", "json"]).await?)?;
     Ok(text(&status["clusterId"]).to_owned())
 }
 
 /// Returns the running containers of this cluster.
-async fn running_containers(target: &dyn ChaosClusterDriver, cluster: &str) -> Result<Option<Vec<ListedContainer>>> {
+async fn running_containers(target: &dyn Target, cluster: &str) -> Result<Option<Vec<ListedContainer>>> {
     let filter = format!("label={CLUSTER_LABEL}={cluster}");
     let format = [POD_LABEL, CONTAINER_LABEL, POD_NAME_LABEL].map(|key| format!("{{{{.Label \"{key}\"}}}}")).join(" ");
     let lines = target.docker(&["ps", "--filter", &filter, "--format", &format]).await?;
@@ -370,11 +350,7 @@ async fn running_containers(target: &dyn ChaosClusterDriver, cluster: &str) -> R
 
 /// Periodically records containers that run more than once, until stopped. A container runtime that is down reports
 /// none.
-pub async fn record_duplicate_containers(
-    target: Arc<dyn ChaosClusterDriver>,
-    history: &ChaosHistoryRecorder,
-    stop: CancellationToken,
-) {
+pub async fn record_duplicate_containers(target: Arc<dyn Target>, history: &Recorder, stop: CancellationToken) {
     let mut cluster = None;
     while !stop.is_cancelled() {
         if cluster.is_none() {

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `chaos relay`, a TCP relay that adds latency.
 #[derive(Clone, Debug, clap::Args)]
-pub struct TcpDelayRelayArgs {
+pub struct RelayArgs {
     #[arg(long)]
     listen: SocketAddr,
     #[arg(long)]
@@ -35,7 +35,7 @@ pub struct TcpDelayRelayArgs {
     seconds: u64,
 }
 
-impl TcpDelayRelayArgs {
+impl RelayArgs {
     /// Relays connections until the flag file is deleted or the time limit is reached.
     pub async fn run(self) -> Result<()> {
         let listener =
@@ -129,7 +129,7 @@ mod tests {
         let to = server.local_addr().expect("address");
         // Find a free port and release it for the relay.
         let listen = TcpListener::bind("127.0.0.1:0").await.expect("bind").local_addr().expect("address");
-        let relay = tokio::spawn(TcpDelayRelayArgs { listen, to, delay_ms: 30, flag: flag.clone(), seconds: 60 }.run());
+        let relay = tokio::spawn(RelayArgs { listen, to, delay_ms: 30, flag: flag.clone(), seconds: 60 }.run());
         let echo = tokio::spawn(async move {
             let (mut stream, _) = server.accept().await.expect("accept");
             let (mut read, mut write) = stream.split();

@@ -192,7 +192,7 @@ impl ChaosScenario {
     }
 
     /// Looks up the scenario's workloads. Fails if a name is unknown.
-    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::ChaosApiClientWorkload>> {
+    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::Workload>> {
         self.workloads.iter().map(|name| workloads::find(name)).collect()
     }
 }

@@ -19,11 +19,11 @@ const PROGRESS_SEEDS: u64 = 5;
 
 /// A possibly empty list of indexes into a simulation's fault schedule.
 #[derive(Clone, Debug)]
-struct SimFaultScheduleIndexes(Vec<usize>);
+struct FaultIndexes(Vec<usize>);
 
-fn parse_fault_indexes(text: &str) -> Result<SimFaultScheduleIndexes, String> {
+fn parse_fault_indexes(text: &str) -> Result<FaultIndexes, String> {
     let numbers = text.split(',').filter(|one| !one.is_empty()).map(str::parse).collect::<Result<_, _>>();
-    numbers.map(SimFaultScheduleIndexes).map_err(|_| "write for example 0,4,7".to_owned())
+    numbers.map(FaultIndexes).map_err(|_| "write for example 0,4,7".to_owned())
 }
 
 fn parse_fault_name(name: &str) -> Result<String, String> {
@@ -72,7 +72,7 @@ pub struct SimulationArgs {
     without: Vec<String>,
     /// Inject only these of the seed's faults, by index, such as `0,4,7`
     #[arg(long, value_name = "NUMBERS", value_parser = parse_fault_indexes)]
-    only: Option<SimFaultScheduleIndexes>,
+    only: Option<FaultIndexes>,
     /// Run this scripted failure instead of random faults and clients, as `chaos list` shows them
     #[arg(long, value_name = "NAME", value_parser = parse_drill_name, conflicts_with = "faults")]
     drill: Option<String>,

@@ -62,9 +62,9 @@ impl SecretEncryptor for SimPlaintextEncryption {
     }
 }
 
-struct SimApiServerDependencyStub;
+struct StubDependencies;
 
-impl HealthChecker for SimApiServerDependencyStub {
+impl HealthChecker for StubDependencies {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -75,7 +75,7 @@ impl HealthChecker for SimApiServerDependencyStub {
 }
 
 #[async_trait::async_trait]
-impl StreamOpener for SimApiServerDependencyStub {
+impl StreamOpener for StubDependencies {
     async fn logs(&self, _: &UserIdentity, pod: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
         Err(StreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
     }
@@ -158,14 +158,14 @@ impl SimControlPlane {
         let api = apiserver::service(apiserver::Config {
             replica: replica.clone(),
             settings: settings.clone(),
-            streams: Arc::new(SimApiServerDependencyStub),
+            streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             tokens: None,
             oidc: None,
             cluster_api: None,
             audit: None,
-            health: Arc::new(SimApiServerDependencyStub),
+            health: Arc::new(StubDependencies),
             metrics: None,
             limits: apiserver::ApiServerLimits::default(),
             now: now.clone(),

@@ -29,7 +29,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
 /// A scripted failure scenario for the simulation. It needs three masters and three nodes.
-pub struct ScriptedSimFailureScenario {
+pub struct Drill {
     /// The name by which the drill is selected and reported.
     pub name: &'static str,
     /// A one-line description of the drill.
@@ -42,40 +42,40 @@ pub struct ScriptedSimFailureScenario {
 type DrillFn = for<'a> fn(&'a Arc<SimCluster>, u64) -> BoxFuture<'a, Result<(), String>>;
 
 /// All drills of `chaos sim --drill`.
-pub const ALL: &[ScriptedSimFailureScenario] = &[
-    ScriptedSimFailureScenario {
+pub const ALL: &[Drill] = &[
+    Drill {
         name: "machine-failure",
         about: "stateless and opted-in pods move within 15 s; a default StatefulSet pod waits for the out-of-service taint",
         run: |world, node| Box::pin(machine_failure(world, node)),
     },
-    ScriptedSimFailureScenario {
+    Drill {
         name: "leader-failure",
         about: "the same, when the leader dies with the machine",
         run: |world, node| Box::pin(leader_failure(world, node)),
     },
-    ScriptedSimFailureScenario {
+    Drill {
         name: "planned-restart",
         about: "every pod survives a restart of 60 s, opted-in ones too; afterwards failover takes 15 s again",
         run: |world, node| Box::pin(planned_restart(world, node)),
     },
-    ScriptedSimFailureScenario {
+    Drill {
         name: "failed-restart",
         about: "a machine is cut off during a restart: stateless pods move within 15 s, opted-in ones after their extended lease",
         run: |world, node| Box::pin(failed_restart(world, node)),
     },
-    ScriptedSimFailureScenario {
+    Drill {
         name: "kubelet-outage",
         about: "a kubelet is down for 4 minutes, and only its opted-in pod moves",
         run: |world, node| Box::pin(kubelet_outage(world, node)),
     },
-    ScriptedSimFailureScenario {
+    Drill {
         name: "master-outage",
         about: "the quorum is lost for 2 minutes, then all masters are down, and they return before one kubelet does",
         run: |world, node| Box::pin(master_outage(world, node)),
     },
 ];
 
-impl ScriptedSimFailureScenario {
+impl Drill {
     /// Runs the drill on a cluster in which the [`steady`] applications are Ready.
     pub(super) async fn run(&self, cluster: &Arc<SimCluster>, mut random: SeededRng) -> Result<(), String> {
         // The seed decides where the failure falls between heartbeats, pings and the leader's checks.

@@ -44,7 +44,7 @@ pub struct SimNetwork {
 
 struct SimNetworkState {
     random: SeededRng,
-    hosts: BTreeMap<u64, SimRaftPeerEndpoint>,
+    hosts: BTreeMap<u64, PeerEndpoint>,
     /// Number of faults that currently block each direction.
     blocked: BTreeMap<(u64, u64), u32>,
     /// Maximum extra delay of each slow link.
@@ -67,7 +67,7 @@ pub struct NetworkFaultCounts {
 
 /// A simulated master process that accepts peer RPCs.
 #[derive(Clone)]
-struct SimRaftPeerEndpoint {
+struct PeerEndpoint {
     peers: RaftPeerService,
     shutdown: CancellationToken,
 }
@@ -94,7 +94,7 @@ impl SimNetwork {
 
     /// Makes a master process reachable under its member id.
     pub fn listen(&self, id: u64, peers: RaftPeerService, shutdown: CancellationToken) {
-        self.lock().hosts.insert(id, SimRaftPeerEndpoint { peers, shutdown });
+        self.lock().hosts.insert(id, PeerEndpoint { peers, shutdown });
     }
 
     /// Makes a master refuse connections.
@@ -104,7 +104,7 @@ impl SimNetwork {
 
     /// Returns the peer transport for one master process.
     pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn RaftPeerTransport> {
-        Arc::new(SimRaftPeerTransport { net: self.clone(), from, shutdown })
+        Arc::new(SimTransport { net: self.clone(), from, shutdown })
     }
 
     /// Blocks the given directions until [`Self::unblock`] has been called equally often.
@@ -169,7 +169,7 @@ impl SimNetwork {
         self.lock().blocked.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
-    fn host(&self, id: u64) -> Option<SimRaftPeerEndpoint> {
+    fn host(&self, id: u64) -> Option<PeerEndpoint> {
         self.lock().hosts.get(&id).cloned()
     }
 
@@ -263,7 +263,7 @@ impl SimNetwork {
     }
 }
 
-struct SimRaftPeerTransport {
+struct SimTransport {
     net: Arc<SimNetwork>,
     from: u64,
     /// Cancelled when the sending process has died. Its remaining tasks can then reach no one.
@@ -274,7 +274,7 @@ fn reset() -> Status {
     Status::unavailable("the connection was reset")
 }
 
-impl SimRaftPeerTransport {
+impl SimTransport {
     fn alive(&self) -> Result<(), Status> {
         if self.shutdown.is_cancelled() { Err(reset()) } else { Ok(()) }
     }
@@ -351,7 +351,7 @@ fn spawn_stream<T: Send + 'static>(
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for SimRaftPeerTransport {
+impl RaftPeerTransport for SimTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, "vote", body.len(), move |peers| {
             let body = body.clone();

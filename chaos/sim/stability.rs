@@ -43,22 +43,22 @@ pub enum SimFaultTarget {
 
 /// Checks the static stability invariant against every state change and the containers that really run.
 #[derive(Default)]
-pub struct StaticStabilityChecker(Mutex<StaticStabilityCheckerState>);
+pub struct StaticStabilityChecker(Mutex<CheckerState>);
 
 #[derive(Default)]
-struct StaticStabilityCheckerState {
+struct CheckerState {
     /// The newest state that any master has published.
     state: Arc<State>,
     /// The protected and recovering pods, by uid.
-    pods: BTreeMap<String, StabilityCheckerTrackedPod>,
-    faults: BTreeMap<SimFaultTarget, SimActiveFaultCounter>,
+    pods: BTreeMap<String, TrackedPod>,
+    faults: BTreeMap<SimFaultTarget, FaultCounter>,
     /// The time since which each node has been not Ready, by node name.
     not_ready_since: BTreeMap<String, Instant>,
     /// Whether a pod or node has changed or a fault has ended since the containers were last checked.
     is_outdated: bool,
 }
 
-struct StabilityCheckerTrackedPod {
+struct TrackedPod {
     key: Key,
     node: String,
     container_ids: BTreeSet<String>,
@@ -66,18 +66,18 @@ struct StabilityCheckerTrackedPod {
 }
 
 #[derive(Default)]
-struct SimActiveFaultCounter {
+struct FaultCounter {
     active: u32,
     last_end: Option<Instant>,
 }
 
 /// Suspends the protection of the pods that a fault hits, until it is dropped.
-pub struct StabilityCheckExemptionGuard<'a> {
+pub struct ExemptionGuard<'a> {
     checker: &'a StaticStabilityChecker,
     target: SimFaultTarget,
 }
 
-impl Drop for StabilityCheckExemptionGuard<'_> {
+impl Drop for ExemptionGuard<'_> {
     fn drop(&mut self) {
         let mut inner = self.checker.lock();
         let history = inner.faults.entry(self.target.clone()).or_default();
@@ -88,16 +88,16 @@ impl Drop for StabilityCheckExemptionGuard<'_> {
 }
 
 impl StaticStabilityChecker {
-    fn lock(&self) -> MutexGuard<'_, StaticStabilityCheckerState> {
+    fn lock(&self) -> MutexGuard<'_, CheckerState> {
         self.0.lock()
     }
 
     /// Declares a fault that may harm pods. Call it before the fault takes effect.
-    pub fn exempt(&self, target: SimFaultTarget) -> StabilityCheckExemptionGuard<'_> {
+    pub fn exempt(&self, target: SimFaultTarget) -> ExemptionGuard<'_> {
         let mut inner = self.lock();
         inner.pods.retain(|uid, pod| !targets(uid, &pod.node).contains(&target));
         inner.faults.entry(target.clone()).or_default().active += 1;
-        StabilityCheckExemptionGuard { checker: self, target }
+        ExemptionGuard { checker: self, target }
     }
 
     /// Returns the newest state that any master has published.
@@ -157,15 +157,15 @@ fn targets(uid: &str, node: &str) -> [SimFaultTarget; 2] {
     [SimFaultTarget::Pod(uid.to_owned()), SimFaultTarget::Machine(node.to_owned())]
 }
 
-impl StabilityCheckerTrackedPod {
+impl TrackedPod {
     fn violation(&self, harm: &str) -> Option<String> {
         (self.protected_from <= Instant::now()).then(|| format!("pod {} on {} {harm}", self.key.name, self.node))
     }
 }
 
-impl StaticStabilityCheckerState {
+impl CheckerState {
     /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
-    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<StabilityCheckerTrackedPod> {
+    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<TrackedPod> {
         let key = self.state.by_uid(uid)?;
         let pod =
             self.state.get(key).filter(|pod| PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready())?;
@@ -174,7 +174,7 @@ impl StaticStabilityCheckerState {
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
             faults.iter().any(|fault| fault.active > 0 || NodeHeader::new(node).pods_unreachable_since_ms().is_some());
-        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| StabilityCheckerTrackedPod {
+        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
             container_ids,

@@ -11,7 +11,7 @@ use super::{
     AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, POLL_INTERVAL, WRITE_RECOVERY_TIMEOUT,
     format_distribution,
 };
-use crate::run::clients::MasterApiClient;
+use crate::run::clients::ApiClient;
 use crate::run::history::Micros;
 use crate::run::targets::ProcessSignal;
 
@@ -73,12 +73,7 @@ async fn time_of_first_pod(bench: &AvailabilityBenchmarkContext, dead: &str, num
 }
 
 /// Repeats a request until it is accepted.
-async fn request_with_retries(
-    master_client: &MasterApiClient,
-    method: Method,
-    path: &str,
-    object: &Value,
-) -> Result<()> {
+async fn request_with_retries(master_client: &ApiClient, method: Method, path: &str, object: &Value) -> Result<()> {
     let since = Instant::now();
     loop {
         match master_client.request(method.clone(), path, Some(object)).await {

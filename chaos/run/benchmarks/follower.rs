@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult};
 use crate::run::context::NemesisVictimPreference;
-use crate::run::history::{ChaosRunHistory, Micros};
+use crate::run::history::{History, Micros};
 use crate::run::report::{format_micros, quantile};
 use crate::run::targets::ProcessSignal;
 
@@ -58,13 +58,13 @@ pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<Availab
     })
 }
 
-struct BenchWriteRateAndLatency {
+struct WriteStats {
     rate: f64,
     p99: Micros,
     gap: Micros,
 }
 
-fn window(record: &ChaosRunHistory, from: Micros, to: Micros) -> BenchWriteRateAndLatency {
+fn window(record: &History, from: Micros, to: Micros) -> WriteStats {
     let writes = record.operations.iter().filter(|one| one.is_acknowledged_write() && (from..to).contains(&one.end()));
     let (mut times, mut ends): (Vec<Micros>, Vec<Micros>) =
         writes.map(|one| (one.end() - one.begun, one.end())).unzip();
@@ -72,5 +72,5 @@ fn window(record: &ChaosRunHistory, from: Micros, to: Micros) -> BenchWriteRateA
     ends.sort_unstable();
     let gap = ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(to - from);
     let rate = ends.len() as f64 / ((to - from).max(1) as f64 / 1e6);
-    BenchWriteRateAndLatency { rate, p99: quantile(&times, 0.99), gap }
+    WriteStats { rate, p99: quantile(&times, 0.99), gap }
 }

@@ -22,13 +22,13 @@ use anyhow::{Context as _, Result, bail};
 
 use super::history::Micros;
 use super::report::{format_micros, gap_at, quantile};
-use super::targets::{ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetArgs, ChaosTargetClusterSpec};
-use super::{ChaosHistoryRecorderTasks, RunningChaosTest, command};
+use super::targets::{Capability, ClusterSpec, Target, TargetArgs};
+use super::{Recorders, RunningChaosTest, command};
 use crate::{SeededRng, parse_duration};
 
 /// The kind of cluster that an availability benchmark needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BenchmarkRequiredClusterKind {
+pub enum ClusterKind {
     /// Only masters.
     Masters,
     /// Masters and two nodes.
@@ -50,7 +50,7 @@ pub struct AvailabilityBenchmark {
     /// Description of the target that the result must meet.
     pub objective: &'static str,
     /// The kind of cluster that the benchmark needs.
-    pub requires: BenchmarkRequiredClusterKind,
+    pub requires: ClusterKind,
     /// Settings that differ from the defaults for this benchmark.
     settings: &'static [(&'static str, &'static str)],
     /// Default duration, for benchmarks that run for a fixed time.
@@ -63,7 +63,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "leader-killed",
         objective: "last to next accepted write: median at most 500 ms, p99 at most 1.5 s",
-        requires: BenchmarkRequiredClusterKind::Masters,
+        requires: ClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_killed::measure(bench)),
@@ -71,7 +71,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "restarts",
         objective: "planned restart of every master under load: no request fails with retries, none takes more than 500 ms",
-        requires: BenchmarkRequiredClusterKind::Masters,
+        requires: ClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(restarts::measure(bench)),
@@ -79,7 +79,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "controllers",
         objective: "after loss of the leader controllers act within 1 s of the new leader's first write",
-        requires: BenchmarkRequiredClusterKind::Masters,
+        requires: ClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(controllers::measure(bench)),
@@ -87,7 +87,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "follower",
         objective: "a follower that was down under load catches up without slowing writes",
-        requires: BenchmarkRequiredClusterKind::Masters,
+        requires: ClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(follower::measure(bench)),
@@ -95,7 +95,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed",
         objective: "a dead node's pods run elsewhere within 15 s",
-        requires: BenchmarkRequiredClusterKind::Nodes,
+        requires: ClusterKind::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(15))),
@@ -103,7 +103,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed-tuned",
         objective: "the same within 5 s, with node-monitor-grace-period and pod-eviction-timeout at 1 s",
-        requires: BenchmarkRequiredClusterKind::Nodes,
+        requires: ClusterKind::Nodes,
         settings: &[("node-monitor-grace-period", "1s"), ("pod-eviction-timeout", "1s")],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(5))),
@@ -111,7 +111,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "machine-killed",
         objective: "a machine that leads and runs pods dies: pods elsewhere within 15 s, and the gap of a killed leader",
-        requires: BenchmarkRequiredClusterKind::Nodes,
+        requires: ClusterKind::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, true, Duration::from_secs(15))),
@@ -119,7 +119,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "cut-off",
         objective: "the leader is cut off: a write is accepted within 2 s, and the old leader serves no stale read",
-        requires: BenchmarkRequiredClusterKind::Machines,
+        requires: ClusterKind::Machines,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_partitioned::measure(bench)),
@@ -127,7 +127,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "topology",
         objective: "one-way and flapping partitions: at most one change of leader per change of topology",
-        requires: BenchmarkRequiredClusterKind::Machines,
+        requires: ClusterKind::Machines,
         settings: &[],
         default_duration: Duration::from_secs(1_800),
         measure: |bench| Box::pin(topology::measure(bench)),
@@ -135,7 +135,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "needless",
         objective: "10 % of packets lost, every core busy: no pod is moved",
-        requires: BenchmarkRequiredClusterKind::MachinesAndNodes,
+        requires: ClusterKind::MachinesAndNodes,
         settings: &[],
         default_duration: Duration::from_secs(3_600),
         measure: |bench| Box::pin(false_evictions::measure(bench)),
@@ -184,7 +184,7 @@ pub struct AvailabilityBenchmarkArgs {
     json: Option<std::path::PathBuf>,
     /// The cluster to run on.
     #[command(flatten)]
-    pub target_args: ChaosTargetArgs,
+    pub target_args: TargetArgs,
 }
 
 impl AvailabilityBenchmarkArgs {
@@ -237,25 +237,13 @@ impl AvailabilityBenchmarkArgs {
         figure: &AvailabilityBenchmark,
         seed: u64,
     ) -> Result<Option<AvailabilityBenchmarkResult>> {
-        let nodes = if matches!(
-            figure.requires,
-            BenchmarkRequiredClusterKind::Nodes | BenchmarkRequiredClusterKind::MachinesAndNodes
-        ) {
-            2
-        } else {
-            0
-        };
+        let nodes = if matches!(figure.requires, ClusterKind::Nodes | ClusterKind::MachinesAndNodes) { 2 } else { 0 };
         let settings = figure.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let target = self.target_args.create(
-            ChaosTargetClusterSpec { masters: 3, nodes, settings, ..ChaosTargetClusterSpec::default() },
-            seed,
-        )?;
+        let target =
+            self.target_args.create(ClusterSpec { masters: 3, nodes, settings, ..ClusterSpec::default() }, seed)?;
         let abilities = target.capabilities();
-        let machines = matches!(
-            figure.requires,
-            BenchmarkRequiredClusterKind::Machines | BenchmarkRequiredClusterKind::MachinesAndNodes
-        );
-        if machines && !abilities.contains(&ChaosDriverFaultCapability::Partitions) {
+        let machines = matches!(figure.requires, ClusterKind::Machines | ClusterKind::MachinesAndNodes);
+        if machines && !abilities.contains(&Capability::Partitions) {
             return Ok(None);
         }
         eprintln!("measuring {}", figure.name);
@@ -267,7 +255,7 @@ impl AvailabilityBenchmarkArgs {
     async fn run_on_target(
         &self,
         figure: &AvailabilityBenchmark,
-        target: &Arc<dyn ChaosClusterDriver>,
+        target: &Arc<dyn Target>,
         seed: u64,
     ) -> Result<AvailabilityBenchmarkResult> {
         target.up().await?;
@@ -296,7 +284,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl AvailabilityBenchmarkContext {
-    fn probe(&mut self) -> ChaosHistoryRecorderTasks {
+    fn probe(&mut self) -> Recorders {
         self.session.start(&[&probe::PROBE], false)
     }
 

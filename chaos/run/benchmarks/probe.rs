@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::run::clients::{ApiRequestError, ChaosWorkloadClient, revision};
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
-use crate::run::workloads::ChaosApiClientWorkload;
+use crate::run::clients::{ApiRequestError, WorkloadClient, revision};
+use crate::run::history::{ClientRequest, Outcome};
+use crate::run::workloads::Workload;
 
 /// Range of the pause between two writes, in milliseconds.
 const PACE_MS: (u64, u64) = (4, 6);
@@ -18,7 +18,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The workload that writes continuously during availability benchmarks.
-pub static PROBE: ChaosApiClientWorkload = ChaosApiClientWorkload {
+pub static PROBE: Workload = Workload {
     name: "probe",
     about: "writes, one after the other, each repeated until it is accepted",
     clients: 3,
@@ -27,20 +27,20 @@ pub static PROBE: ChaosApiClientWorkload = ChaosApiClientWorkload {
     finish: |_| Box::pin(async {}),
 };
 
-async fn run(client: &mut ChaosWorkloadClient) {
+async fn run(client: &mut WorkloadClient) {
     let name = format!("probe-{}", client.number);
     while !client.is_stopped() {
         let value = client.unique().to_string();
         let on = &client.master_client().master;
         let number =
-            client.history.begin(client.workload, &client.name, on, &name, ChaosClientRequest::Write(value.clone()));
+            client.history.begin(client.workload, &client.name, on, &name, ClientRequest::Write(value.clone()));
         let outcome = write_with_retries(client, &name, &value).await;
         client.history.end(number, outcome);
         client.pause(PACE_MS.0, PACE_MS.1).await;
     }
 }
 
-async fn write_with_retries(client: &mut ChaosWorkloadClient, name: &str, value: &str) -> ChaosClientRequestOutcome {
+async fn write_with_retries(client: &mut WorkloadClient, name: &str, value: &str) -> Outcome {
     let object: Value = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": { "name": name, "namespace": client.namespace }, "data": { "value": value },
@@ -54,7 +54,7 @@ async fn write_with_retries(client: &mut ChaosWorkloadClient, name: &str, value:
             (Method::PUT, client.path("configmaps", name))
         };
         let error = match client.master_client().request(method, &path, Some(&object)).await {
-            Ok(response) => return ChaosClientRequestOutcome::Done(revision(&response)),
+            Ok(response) => return Outcome::Done(revision(&response)),
             Err(error) => error,
         };
         match &error {

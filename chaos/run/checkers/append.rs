@@ -3,18 +3,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{
-    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, RecordedChaosClientOperation,
-};
+use super::Findings;
+use crate::run::history::{ClientRequest, History, Operation, Outcome};
 
 /// Checks every list of the `append` workload.
-pub fn check_lists(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut lists: BTreeMap<&str, Vec<&RecordedChaosClientOperation>> = BTreeMap::new();
+pub fn check_lists(record: &History) -> Findings {
+    let mut lists: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for one in record.operations.iter().filter(|one| one.workload == "append") {
         lists.entry(&one.object).or_default().push(one);
     }
-    let mut result = ChaosCheckerFindings { checked: lists.len(), ..ChaosCheckerFindings::default() };
+    let mut result = Findings { checked: lists.len(), ..Findings::default() };
     for (name, history) in lists {
         result.violations.extend(check_list(&history).into_iter().map(|what| format!("{name}: {what}")));
     }
@@ -27,16 +25,16 @@ fn parse(text: Option<&str>) -> Vec<u64> {
     numbers.map(|one| one.parse().unwrap_or(u64::MAX)).collect()
 }
 
-fn check_list(history: &[&RecordedChaosClientOperation]) -> Vec<String> {
+fn check_list(history: &[&Operation]) -> Vec<String> {
     let mut found = Vec::new();
-    let appends: HashMap<u64, &RecordedChaosClientOperation> = history
+    let appends: HashMap<u64, &Operation> = history
         .iter()
-        .filter_map(|one| if let ChaosClientRequest::Append(number) = one.call { Some((number, *one)) } else { None })
+        .filter_map(|one| if let ClientRequest::Append(number) = one.call { Some((number, *one)) } else { None })
         .collect();
-    let mut reads: Vec<(&RecordedChaosClientOperation, Vec<u64>)> = history
+    let mut reads: Vec<(&Operation, Vec<u64>)> = history
         .iter()
         .filter_map(|one| match &one.outcome {
-            ChaosClientRequestOutcome::Value(text, _) => Some((*one, parse(text.as_deref()))),
+            Outcome::Value(text, _) => Some((*one, parse(text.as_deref()))),
             _ => None,
         })
         .collect();
@@ -54,7 +52,7 @@ fn check_list(history: &[&RecordedChaosClientOperation]) -> Vec<String> {
     for number in longest {
         match appends.get(number).map(|one| &one.outcome) {
             None => found.push(format!("nobody appended {number}")),
-            Some(ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Rejected(_)) => {
+            Some(Outcome::Failed(_) | Outcome::Rejected(_)) => {
                 found.push(format!("{number} was not appended and is there"))
             }
             Some(_) => {}
@@ -64,7 +62,7 @@ fn check_list(history: &[&RecordedChaosClientOperation]) -> Vec<String> {
         // A read contains a number if its position in the longest read is within that read's length.
         for (number, one) in &appends {
             let there = position.get(number).is_some_and(|at| *at < items.len());
-            if matches!(one.outcome, ChaosClientRequestOutcome::Done(_)) && one.end() < read.begun && !there {
+            if matches!(one.outcome, Outcome::Done(_)) && one.end() < read.begun && !there {
                 found.push(format!("{number} was acknowledged and is missing in a later read on {}", read.on));
             }
             if there && one.begun > read.end() {
@@ -72,10 +70,10 @@ fn check_list(history: &[&RecordedChaosClientOperation]) -> Vec<String> {
             }
         }
     }
-    let mut by_begin: Vec<(&RecordedChaosClientOperation, usize)> =
+    let mut by_begin: Vec<(&Operation, usize)> =
         appends.iter().filter_map(|(number, one)| Some((*one, *position.get(number)?))).collect();
     by_begin.sort_by_key(|(one, _)| one.begun);
-    let acknowledged = |one: &RecordedChaosClientOperation| matches!(one.outcome, ChaosClientRequestOutcome::Done(_));
+    let acknowledged = |one: &Operation| matches!(one.outcome, Outcome::Done(_));
     for (at, (later, behind)) in by_begin.iter().enumerate() {
         let earlier = by_begin[..at]
             .iter()
@@ -100,12 +98,12 @@ mod tests {
     use super::super::testing::{assert_violations, failed, operation, rejected, unknown, value};
     use super::*;
 
-    fn append(times: (u64, u64), number: u64, outcome: ChaosClientRequestOutcome) -> RecordedChaosClientOperation {
-        operation("append", "c", "l", times, ChaosClientRequest::Append(number), outcome)
+    fn append(times: (u64, u64), number: u64, outcome: Outcome) -> Operation {
+        operation("append", "c", "l", times, ClientRequest::Append(number), outcome)
     }
 
-    fn read(times: (u64, u64), text: &str) -> RecordedChaosClientOperation {
-        operation("append", "c", "l", times, ChaosClientRequest::Read, value(text))
+    fn read(times: (u64, u64), text: &str) -> Operation {
+        operation("append", "c", "l", times, ClientRequest::Read, value(text))
     }
 
     #[test]
@@ -113,13 +111,13 @@ mod tests {
         assert_violations(check_lists, vec![], 0);
         let usual = vec![
             read((0, 1), ""),
-            append((2, 3), 1, ChaosClientRequestOutcome::Done(1)),
+            append((2, 3), 1, Outcome::Done(1)),
             append((4, 9), 2, unknown()),
             append((5, 6), 3, rejected()),
             append((7, 8), 4, failed()),
             read((6, 7), "1"),
             read((10, 11), "1,2"),
-            append((12, 13), 5, ChaosClientRequestOutcome::Done(3)),
+            append((12, 13), 5, Outcome::Done(3)),
             read((14, 15), "1,2,5"),
         ];
         assert_violations(check_lists, usual, 0);
@@ -127,7 +125,7 @@ mod tests {
 
     #[test]
     fn known_bad_histories_fail() {
-        let done = |times, number| append(times, number, ChaosClientRequestOutcome::Done(1));
+        let done = |times, number| append(times, number, Outcome::Done(1));
         // A lost append; diverging reads; a duplicate; an unexpected element; a failed append that is present.
         assert_violations(check_lists, vec![done((0, 1), 1), read((2, 3), "")], 1);
         assert_violations(

@@ -3,22 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{
-    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, RecordedChaosClientOperation,
-};
+use super::Findings;
+use crate::run::history::{ClientRequest, History, Operation, Outcome};
 
 /// Checks every counter of the `counter` workload.
-pub fn check_counters(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut counters: BTreeMap<&str, Vec<&RecordedChaosClientOperation>> = BTreeMap::new();
+pub fn check_counters(record: &History) -> Findings {
+    let mut counters: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for one in record.operations.iter().filter(|one| one.workload == "counter") {
         counters.entry(&one.object).or_default().push(one);
     }
-    let mut result = ChaosCheckerFindings::default();
+    let mut result = Findings::default();
     for (name, history) in counters {
-        let mut reads: Vec<(&RecordedChaosClientOperation, i64)> = Vec::new();
+        let mut reads: Vec<(&Operation, i64)> = Vec::new();
         for one in &history {
-            let ChaosClientRequestOutcome::Value(text, _) = &one.outcome else { continue };
+            let Outcome::Value(text, _) = &one.outcome else { continue };
             match text.as_deref().unwrap_or("0").parse() {
                 Ok(count) => reads.push((one, count)),
                 Err(_) => result.violations.push(format!("{name} holds {text:?}")),
@@ -26,19 +24,17 @@ pub fn check_counters(record: &ChaosRunHistory) -> ChaosCheckerFindings {
         }
         result.checked += reads.len();
         for (read, count) in &reads {
-            let sum = |counts: &dyn Fn(&RecordedChaosClientOperation) -> bool| -> i64 {
+            let sum = |counts: &dyn Fn(&Operation) -> bool| -> i64 {
                 history
                     .iter()
                     .filter_map(|one| {
-                        if let ChaosClientRequest::Add(more) = one.call { counts(one).then_some(more) } else { None }
+                        if let ClientRequest::Add(more) = one.call { counts(one).then_some(more) } else { None }
                     })
                     .sum()
             };
-            let least = sum(&|one| matches!(one.outcome, ChaosClientRequestOutcome::Done(_)) && one.end() < read.begun);
-            let most = sum(&|one| {
-                matches!(one.outcome, ChaosClientRequestOutcome::Done(_) | ChaosClientRequestOutcome::Unknown(_))
-                    && one.begun < read.end()
-            });
+            let least = sum(&|one| matches!(one.outcome, Outcome::Done(_)) && one.end() < read.begun);
+            let most =
+                sum(&|one| matches!(one.outcome, Outcome::Done(_) | Outcome::Unknown(_)) && one.begun < read.end());
             if !(least..=most).contains(count) {
                 let on = &read.on;
                 result.violations.push(format!(
@@ -69,12 +65,12 @@ mod tests {
     use super::super::testing::{assert_violations, failed, operation, rejected, unknown, value};
     use super::*;
 
-    fn add(times: (u64, u64), more: i64, outcome: ChaosClientRequestOutcome) -> RecordedChaosClientOperation {
-        operation("counter", "c", "n", times, ChaosClientRequest::Add(more), outcome)
+    fn add(times: (u64, u64), more: i64, outcome: Outcome) -> Operation {
+        operation("counter", "c", "n", times, ClientRequest::Add(more), outcome)
     }
 
-    fn read(times: (u64, u64), text: &str) -> RecordedChaosClientOperation {
-        operation("counter", "c", "n", times, ChaosClientRequest::Read, value(text))
+    fn read(times: (u64, u64), text: &str) -> Operation {
+        operation("counter", "c", "n", times, ClientRequest::Read, value(text))
     }
 
     #[test]
@@ -82,8 +78,8 @@ mod tests {
         assert_violations(check_counters, vec![], 0);
         let usual = vec![
             read((0, 1), ""),
-            add((2, 3), 5, ChaosClientRequestOutcome::Done(1)),
-            add((4, 9), 3, ChaosClientRequestOutcome::Done(2)),
+            add((2, 3), 5, Outcome::Done(1)),
+            add((4, 9), 3, Outcome::Done(2)),
             read((5, 6), "5"),
             read((7, 8), "8"),
             add((10, 11), 7, unknown()),
@@ -97,7 +93,7 @@ mod tests {
 
     #[test]
     fn known_bad_histories_fail() {
-        let done = |times, more| add(times, more, ChaosClientRequestOutcome::Done(1));
+        let done = |times, more| add(times, more, Outcome::Done(1));
         assert_violations(check_counters, vec![done((0, 1), 5), read((2, 3), "0")], 1);
         assert_violations(check_counters, vec![done((0, 1), 5), read((2, 3), "10")], 1);
         assert_violations(check_counters, vec![done((0, 1), 5), add((2, 3), 2, failed()), read((4, 5), "7")], 1);

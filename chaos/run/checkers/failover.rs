@@ -1,26 +1,26 @@
 //! After a machine is powered off, its stateless and at-most-once pods run elsewhere within the limit, and a default
 //! StatefulSet pod only once the operator has released it. No StatefulSet pod is started twice.
 
-use super::ChaosCheckerFindings;
-use crate::run::history::ChaosRunHistory;
+use super::Findings;
+use crate::run::history::History;
 use crate::run::report::format_micros;
-use crate::run::stability::record::{PowerOffTestObservations, PowerOffTestPodRole};
+use crate::run::stability::record::{PodRole, PowerOffObservations};
 
 /// Checks the failover of the three test pods, based on the container starts that Docker reported.
-pub fn check_failover(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let Some(record) = &record.failover else { return ChaosCheckerFindings::default() };
-    let finding = |role: PowerOffTestPodRole| Some(format!("{} {}", role.description(), violation(record, role)?));
-    ChaosCheckerFindings {
-        checked: PowerOffTestPodRole::ALL.len(),
-        violations: PowerOffTestPodRole::ALL.into_iter().filter_map(finding).collect(),
+pub fn check_failover(record: &History) -> Findings {
+    let Some(record) = &record.failover else { return Findings::default() };
+    let finding = |role: PodRole| Some(format!("{} {}", role.description(), violation(record, role)?));
+    Findings {
+        checked: PodRole::ALL.len(),
+        violations: PodRole::ALL.into_iter().filter_map(finding).collect(),
         inconclusive: Vec::new(),
     }
 }
 
-fn violation(record: &PowerOffTestObservations, role: PowerOffTestPodRole) -> Option<String> {
+fn violation(record: &PowerOffObservations, role: PodRole) -> Option<String> {
     let machines: Vec<&str> =
         record.starts.iter().filter(|start| start.role == role).map(|start| start.machine.as_str()).collect();
-    if role != PowerOffTestPodRole::Stateless && machines.len() > 1 {
+    if role != PodRole::Stateless && machines.len() > 1 {
         return Some(format!("was started more than once, on {machines:?}"));
     }
     let Some(moved) = record.moved(role) else { return Some("never ran on another machine".to_owned()) };
@@ -40,15 +40,13 @@ mod tests {
 
     /// Returns the violations after a change to a good history, in which `c` is powered off at 100 and the pod is
     /// released at 130.
-    fn broken(change: impl FnOnce(&mut PowerOffTestObservations)) -> String {
-        let starts = PowerOffTestPodRole::ALL.into_iter().zip([111, 115, 132]);
+    fn broken(change: impl FnOnce(&mut PowerOffObservations)) -> String {
+        let starts = PodRole::ALL.into_iter().zip([111, 115, 132]);
         let starts = starts.map(|(role, at)| ContainerStartEvent { at, machine: "a".into(), role }).collect();
         let mut failover =
-            PowerOffTestObservations { machine: "c".into(), powered_off: 100, limit: 15, released: Some(130), starts };
+            PowerOffObservations { machine: "c".into(), powered_off: 100, limit: 15, released: Some(130), starts };
         change(&mut failover);
-        check_failover(&ChaosRunHistory { failover: Some(failover), ..ChaosRunHistory::default() })
-            .violations
-            .join("; ")
+        check_failover(&History { failover: Some(failover), ..History::default() }).violations.join("; ")
     }
 
     #[test]
@@ -72,8 +70,8 @@ mod tests {
     #[test]
     fn a_stateful_pod_that_the_rebooted_machine_starts_again_is_found() {
         let again = |role| broken(|all| all.starts.push(ContainerStartEvent { at: 150, machine: "c".into(), role }));
-        assert!(again(PowerOffTestPodRole::AtMostOnce).contains("more than once"));
-        assert!(again(PowerOffTestPodRole::DefaultStateful).contains("more than once"));
-        assert_eq!(again(PowerOffTestPodRole::Stateless), "");
+        assert!(again(PodRole::AtMostOnce).contains("more than once"));
+        assert!(again(PodRole::DefaultStateful).contains("more than once"));
+        assert_eq!(again(PodRole::Stateless), "");
     }
 }

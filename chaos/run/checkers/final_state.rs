@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory};
+use super::Findings;
+use crate::run::history::{ClientRequest, History, Outcome};
 
 /// Checks that every master lists the same objects at the same revisions.
-pub fn check_views_equal(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result =
-        ChaosCheckerFindings { checked: record.final_state.views.len(), ..ChaosCheckerFindings::default() };
+pub fn check_views_equal(record: &History) -> Findings {
+    let mut result = Findings { checked: record.final_state.views.len(), ..Findings::default() };
     let mut views = record.final_state.views.iter();
     let Some((first, expected)) = views.next() else { return result };
     for (master, view) in views {
@@ -24,7 +23,7 @@ pub fn check_views_equal(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 
 /// Checks that every acknowledged Deployment and StatefulSet exists, has the replica count that was last requested, and
 /// has that many pods.
-pub fn check_replicas(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+pub fn check_replicas(record: &History) -> Findings {
     let rest = &record.final_state.replicas;
     let short = rest.iter().filter(|(_, (wanted, there))| wanted != there);
     let mut broken: Vec<String> =
@@ -38,30 +37,29 @@ pub fn check_replicas(record: &ChaosRunHistory) -> ChaosCheckerFindings {
             _ => {}
         }
     }
-    ChaosCheckerFindings { checked: rest.len(), violations: broken, ..ChaosCheckerFindings::default() }
+    Findings { checked: rest.len(), violations: broken, ..Findings::default() }
 }
 
 /// The replica counts that a Deployment may have, given the requests in the history.
 #[derive(Default)]
-struct ChaosExpectedReplicaCounts {
+struct ExpectedReplicas {
     replicas: BTreeSet<u64>,
     certainly_there: bool,
 }
 
 /// Returns the expected replicas of each Deployment, from the requests of the one client that owns it. After a restore
 /// only later requests count, because the snapshot may hold any earlier value.
-fn expected_replicas(record: &ChaosRunHistory) -> BTreeMap<&str, ChaosExpectedReplicaCounts> {
-    let mut all: BTreeMap<&str, ChaosExpectedReplicaCounts> = BTreeMap::new();
+fn expected_replicas(record: &History) -> BTreeMap<&str, ExpectedReplicas> {
+    let mut all: BTreeMap<&str, ExpectedReplicas> = BTreeMap::new();
     let restored = record.restores.last().map(|restore| restore.restored);
     for one in record.operations.iter().filter(|one| one.begun >= restored.unwrap_or_default()) {
-        let ChaosClientRequest::Scale(replicas, _) = one.call else { continue };
+        let ClientRequest::Scale(replicas, _) = one.call else { continue };
         match one.outcome {
-            ChaosClientRequestOutcome::Done(_) => {
-                let expected =
-                    ChaosExpectedReplicaCounts { replicas: [u64::from(replicas)].into(), certainly_there: true };
+            Outcome::Done(_) => {
+                let expected = ExpectedReplicas { replicas: [u64::from(replicas)].into(), certainly_there: true };
                 all.insert(&one.object, expected);
             }
-            ChaosClientRequestOutcome::Unknown(_) if restored.is_none() || all.contains_key(one.object.as_str()) => {
+            Outcome::Unknown(_) if restored.is_none() || all.contains_key(one.object.as_str()) => {
                 all.entry(&one.object).or_default().replicas.insert(u64::from(replicas));
             }
             _ => {}
@@ -71,9 +69,9 @@ fn expected_replicas(record: &ChaosRunHistory) -> BTreeMap<&str, ChaosExpectedRe
 }
 
 /// Checks that every container has a pod, every running pod has a sandbox, and none runs twice.
-pub fn check_containers_match_pods(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+pub fn check_containers_match_pods(record: &History) -> Findings {
     let rest = &record.final_state;
-    let mut result = ChaosCheckerFindings { checked: rest.containers.len(), ..ChaosCheckerFindings::default() };
+    let mut result = Findings { checked: rest.containers.len(), ..Findings::default() };
     if !rest.engines {
         return result;
     }
@@ -100,10 +98,10 @@ pub fn check_containers_match_pods(record: &ChaosRunHistory) -> ChaosCheckerFind
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::ChaosFinalClusterState;
+    use crate::run::history::FinalState;
 
-    fn record(rest: ChaosFinalClusterState) -> ChaosRunHistory {
-        ChaosRunHistory { final_state: rest, ..ChaosRunHistory::default() }
+    fn record(rest: FinalState) -> History {
+        History { final_state: rest, ..History::default() }
     }
 
     #[test]
@@ -113,8 +111,7 @@ mod tests {
                 entries.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
             };
             let views = views.iter().enumerate().map(|(at, entries)| (format!("m{at}"), view(entries))).collect();
-            let result =
-                check_views_equal(&record(ChaosFinalClusterState { views, ..ChaosFinalClusterState::default() }));
+            let result = check_views_equal(&record(FinalState { views, ..FinalState::default() }));
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(&[], 0);
@@ -128,9 +125,7 @@ mod tests {
         let check = |wanted: u64, there: u64, broken: usize| {
             let replicas = [("d".to_owned(), (wanted, there))].into();
             assert_eq!(
-                check_replicas(&record(ChaosFinalClusterState { replicas, ..ChaosFinalClusterState::default() }))
-                    .violations
-                    .len(),
+                check_replicas(&record(FinalState { replicas, ..FinalState::default() })).violations.len(),
                 broken
             );
         };
@@ -142,25 +137,19 @@ mod tests {
     #[test]
     fn replicas_must_match_the_last_request() {
         use super::super::testing::{operation, rejected, unknown};
-        let scale = |replicas, outcome| {
-            operation("deployments", "c", "d", (0, 1), ChaosClientRequest::Scale(replicas, 1), outcome)
-        };
+        let scale =
+            |replicas, outcome| operation("deployments", "c", "d", (0, 1), ClientRequest::Scale(replicas, 1), outcome);
         let check = |operations: Vec<_>, there: Option<u64>, broken: usize| {
             let replicas = there.map(|there| ("d".to_owned(), (there, there))).into_iter().collect();
-            let rest = ChaosFinalClusterState { replicas, ..ChaosFinalClusterState::default() };
-            let result =
-                check_replicas(&ChaosRunHistory { operations, final_state: rest, ..ChaosRunHistory::default() });
+            let rest = FinalState { replicas, ..FinalState::default() };
+            let result = check_replicas(&History { operations, final_state: rest, ..History::default() });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(vec![scale(2, unknown())], None, 0);
-        check(vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, rejected())], Some(2), 0);
-        check(vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, unknown())], Some(3), 0);
-        check(
-            vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, ChaosClientRequestOutcome::Done(2))],
-            Some(2),
-            1,
-        );
-        check(vec![scale(2, ChaosClientRequestOutcome::Done(1))], None, 1);
+        check(vec![scale(2, Outcome::Done(1)), scale(3, rejected())], Some(2), 0);
+        check(vec![scale(2, Outcome::Done(1)), scale(3, unknown())], Some(3), 0);
+        check(vec![scale(2, Outcome::Done(1)), scale(3, Outcome::Done(2))], Some(2), 1);
+        check(vec![scale(2, Outcome::Done(1))], None, 1);
     }
 
     #[test]
@@ -168,27 +157,12 @@ mod tests {
         use super::super::testing::operation;
         use crate::run::history::RecordedSnapshotRestore;
         let scale = |at, replicas| {
-            operation(
-                "deployments",
-                "c",
-                "d",
-                (at, at + 1),
-                ChaosClientRequest::Scale(replicas, 1),
-                ChaosClientRequestOutcome::Done(at),
-            )
+            operation("deployments", "c", "d", (at, at + 1), ClientRequest::Scale(replicas, 1), Outcome::Done(at))
         };
         let check = |operations: Vec<_>, there: u64, broken: usize| {
-            let rest = ChaosFinalClusterState {
-                replicas: [("d".to_owned(), (there, there))].into(),
-                ..ChaosFinalClusterState::default()
-            };
+            let rest = FinalState { replicas: [("d".to_owned(), (there, there))].into(), ..FinalState::default() };
             let restores = vec![RecordedSnapshotRestore { saved: 10, lost: 20, restored: 21 }];
-            let result = check_replicas(&ChaosRunHistory {
-                operations,
-                final_state: rest,
-                restores,
-                ..ChaosRunHistory::default()
-            });
+            let result = check_replicas(&History { operations, final_state: rest, restores, ..History::default() });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(vec![scale(1, 2), scale(15, 4)], 2, 0);
@@ -201,7 +175,7 @@ mod tests {
         let check = |pods: &[&str], containers: &[(&str, &str)], broken: usize| {
             let pods = pods.iter().map(|uid| ((*uid).to_owned(), format!("pod-{uid}"))).collect();
             let containers = containers.iter().map(|(uid, name)| ((*uid).to_owned(), (*name).to_owned())).collect();
-            let rest = ChaosFinalClusterState { pods, containers, engines: true, ..ChaosFinalClusterState::default() };
+            let rest = FinalState { pods, containers, engines: true, ..FinalState::default() };
             let result = check_containers_match_pods(&record(rest));
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::ChaosCheckerFindings;
-use crate::run::history::ChaosRunHistory;
+use super::Findings;
+use crate::run::history::History;
 
 /// Checks that at most one master leads in each term. Terms start again after a restore.
-pub fn check_one_leader_per_term(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result = ChaosCheckerFindings::default();
+pub fn check_one_leader_per_term(record: &History) -> Findings {
+    let mut result = Findings::default();
     let mut leaders: BTreeMap<(usize, u64), &str> = BTreeMap::new();
     for sample in record.leadership.iter().filter(|sample| sample.reachable && sample.leads) {
         let epoch = record.restores.iter().filter(|restore| restore.restored <= sample.at).count();
@@ -23,25 +23,21 @@ pub fn check_one_leader_per_term(record: &ChaosRunHistory) -> ChaosCheckerFindin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::{ObservedRaftLeadershipStatus, RecordedSnapshotRestore};
+    use crate::run::history::{LeadershipStatus, RecordedSnapshotRestore};
 
     #[test]
     fn two_leaders_of_a_term_are_found() {
         let check = |samples: &[(u64, &str, bool, u64)],
                      restores: Vec<RecordedSnapshotRestore>,
                      (checked, broken): (usize, usize)| {
-            let sample = |&(at, master, leads, term): &(u64, &str, bool, u64)| ObservedRaftLeadershipStatus {
+            let sample = |&(at, master, leads, term): &(u64, &str, bool, u64)| LeadershipStatus {
                 at,
                 master: master.into(),
                 reachable: true,
                 leads,
                 term,
             };
-            let record = ChaosRunHistory {
-                leadership: samples.iter().map(sample).collect(),
-                restores,
-                ..ChaosRunHistory::default()
-            };
+            let record = History { leadership: samples.iter().map(sample).collect(), restores, ..History::default() };
             let result = check_one_leader_per_term(&record);
             assert_eq!((result.checked, result.violations.len()), (checked, broken), "{:?}", result.violations);
         };

@@ -24,7 +24,7 @@ use serde::Serialize;
 
 use std::collections::BTreeMap;
 
-use super::history::{ChaosRunHistory, ConfiguredWorkloadsAndNemeses, Micros, RecordedChaosClientOperation};
+use super::history::{History, Micros, Operation, RunConfig};
 use super::stability;
 use super::workloads::HOSTILE_TENANT;
 
@@ -35,7 +35,7 @@ const REPLICAS_CHECKER: &str = "desired replicas are reached";
 
 /// The findings of one checker on the history of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ChaosCheckerFindings {
+pub struct Findings {
     /// Number of items that were checked, in the checker's own unit.
     pub checked: usize,
     pub violations: Vec<String>,
@@ -46,7 +46,7 @@ pub struct ChaosCheckerFindings {
 /// The input that a checker needs. If a run should have produced it but nothing was checked, the result is
 /// inconclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChaosCheckerRequiredInput {
+pub enum CheckerInput {
     Always,
     /// The workload with this name.
     Workload(&'static str),
@@ -61,8 +61,8 @@ pub enum ChaosCheckerRequiredInput {
     PowerOff,
 }
 
-impl ChaosCheckerRequiredInput {
-    fn is_expected(self, intended: &ConfiguredWorkloadsAndNemeses) -> bool {
+impl CheckerInput {
+    fn is_expected(self, intended: &RunConfig) -> bool {
         let works = |name: &str| intended.workloads.contains(&name);
         match self {
             Self::Always => true,
@@ -77,170 +77,127 @@ impl ChaosCheckerRequiredInput {
 }
 
 /// A named property that is checked on the history of a chaos run.
-pub struct ChaosHistoryChecker {
+pub struct Checker {
     pub name: &'static str,
-    pub input: ChaosCheckerRequiredInput,
+    pub input: CheckerInput,
     /// The unit of `checked`, such as `pods` or `writes`.
     pub unit: &'static str,
-    pub check: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
+    pub check: fn(&History) -> Findings,
 }
 
 /// All checkers that run on the history of a chaos run.
-pub const ALL: &[ChaosHistoryChecker] = &[
-    checker(
-        "registers are linearizable",
-        ChaosCheckerRequiredInput::Workload("registers"),
-        "registers",
-        registers::check_registers,
-    ),
-    checker(
-        "sets have no lost or unexpected elements",
-        ChaosCheckerRequiredInput::Workload("set"),
-        "elements",
-        set::check_sets,
-    ),
+pub const ALL: &[Checker] = &[
+    checker("registers are linearizable", CheckerInput::Workload("registers"), "registers", registers::check_registers),
+    checker("sets have no lost or unexpected elements", CheckerInput::Workload("set"), "elements", set::check_sets),
     checker(
         "lists are append-only and consistently ordered",
-        ChaosCheckerRequiredInput::Workload("append"),
+        CheckerInput::Workload("append"),
         "lists",
         append::check_lists,
     ),
     checker(
         "counters include each increment exactly once",
-        ChaosCheckerRequiredInput::Workload("counter"),
+        CheckerInput::Workload("counter"),
         "reads",
         counter::check_counters,
     ),
-    checker(
-        "a lock has one holder at a time",
-        ChaosCheckerRequiredInput::Workload("leases"),
-        "times held",
-        leases::check_locks,
-    ),
+    checker("a lock has one holder at a time", CheckerInput::Workload("leases"), "times held", leases::check_locks),
     checker(
         "a node port has one holder at a time",
-        ChaosCheckerRequiredInput::Workload("services"),
+        CheckerInput::Workload("services"),
         "times held",
         node_ports::check_node_ports,
     ),
     checker(
         "followers see every change once and in order",
-        ChaosCheckerRequiredInput::Workload("followers"),
+        CheckerInput::Workload("followers"),
         "changes",
         watches::check_watches,
     ),
     checker(
         "revisions never repeat and follow the order of calls",
-        ChaosCheckerRequiredInput::ApiClients,
+        CheckerInput::ApiClients,
         "writes",
         revisions::check_revisions,
     ),
-    checker(
-        "one master leads in a term",
-        ChaosCheckerRequiredInput::ApiClients,
-        "terms",
-        leaders::check_one_leader_per_term,
-    ),
+    checker("one master leads in a term", CheckerInput::ApiClients, "terms", leaders::check_one_leader_per_term),
     checker(
         "bound pods never move and terminal phases are final",
-        ChaosCheckerRequiredInput::Pods,
+        CheckerInput::Pods,
         "pods",
         pods::check_pod_transitions,
     ),
-    checker(
-        "no pod runs twice during faults",
-        ChaosCheckerRequiredInput::Pods,
-        "inspections",
-        pods::check_no_duplicate_containers,
-    ),
-    checker(
-        "all masters converge to the same state",
-        ChaosCheckerRequiredInput::Always,
-        "masters",
-        final_state::check_views_equal,
-    ),
+    checker("no pod runs twice during faults", CheckerInput::Pods, "inspections", pods::check_no_duplicate_containers),
+    checker("all masters converge to the same state", CheckerInput::Always, "masters", final_state::check_views_equal),
     checker(
         "uids and allocations are unique, and references resolve",
-        ChaosCheckerRequiredInput::Always,
+        CheckerInput::Always,
         "objects",
         objects::check_objects,
     ),
-    checker(
-        REPLICAS_CHECKER,
-        ChaosCheckerRequiredInput::Workload("deployments"),
-        "workloads",
-        final_state::check_replicas,
-    ),
+    checker(REPLICAS_CHECKER, CheckerInput::Workload("deployments"), "workloads", final_state::check_replicas),
     checker(
         "the status of a ReplicaSet counts its pods",
-        ChaosCheckerRequiredInput::PodsOf("deployments"),
+        CheckerInput::PodsOf("deployments"),
         "ReplicaSets",
         |record| controllers::check_resource(record, "replicasets"),
     ),
     checker(
         "a StatefulSet has one current pod per ordinal",
-        ChaosCheckerRequiredInput::PodsOf("statefulsets"),
+        CheckerInput::PodsOf("statefulsets"),
         "StatefulSets",
         |record| controllers::check_resource(record, "statefulsets"),
     ),
-    checker(
-        "a DaemonSet has one current pod per node",
-        ChaosCheckerRequiredInput::PodsOf("daemonsets"),
-        "DaemonSets",
-        |record| controllers::check_resource(record, "daemonsets"),
-    ),
-    checker("a Job completes exactly its completions", ChaosCheckerRequiredInput::PodsOf("jobs"), "Jobs", |record| {
+    checker("a DaemonSet has one current pod per node", CheckerInput::PodsOf("daemonsets"), "DaemonSets", |record| {
+        controllers::check_resource(record, "daemonsets")
+    }),
+    checker("a Job completes exactly its completions", CheckerInput::PodsOf("jobs"), "Jobs", |record| {
         controllers::check_resource(record, "jobs")
     }),
     checker(
         "containers match the pods in the API",
-        ChaosCheckerRequiredInput::Pods,
+        CheckerInput::Pods,
         "containers",
         final_state::check_containers_match_pods,
     ),
     checker(
         "applications are undisturbed",
-        ChaosCheckerRequiredInput::Workload(stability::WORKLOAD),
+        CheckerInput::Workload(stability::WORKLOAD),
         "attempts",
         undisturbed::check_undisturbed,
     ),
     checker(
         "pods leave a dead machine in time, and never run twice",
-        ChaosCheckerRequiredInput::PowerOff,
+        CheckerInput::PowerOff,
         "pods",
         failover::check_failover,
     ),
     checker(
         "another tenant's pods start within 10 s",
-        ChaosCheckerRequiredInput::Workload(HOSTILE_TENANT),
+        CheckerInput::Workload(HOSTILE_TENANT),
         "pods",
         tenants::pods_start_in_time,
     ),
-    checker(
-        "no process restarts",
-        ChaosCheckerRequiredInput::Workload(HOSTILE_TENANT),
-        "processes",
-        tenants::no_process_restarts,
-    ),
-    checker("faults were injected", ChaosCheckerRequiredInput::Nemeses, "faults", check_faults_injected),
-    checker("a healed cluster converges", ChaosCheckerRequiredInput::Always, "runs", |record| ChaosCheckerFindings {
+    checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
+    checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
+    checker("a healed cluster converges", CheckerInput::Always, "runs", |record| Findings {
         checked: 1,
         violations: record.violations.clone(),
-        ..ChaosCheckerFindings::default()
+        ..Findings::default()
     }),
 ];
 
 const fn checker(
     name: &'static str,
-    input: ChaosCheckerRequiredInput,
+    input: CheckerInput,
     unit: &'static str,
-    check: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
-) -> ChaosHistoryChecker {
-    ChaosHistoryChecker { name, input, unit, check }
+    check: fn(&History) -> Findings,
+) -> Checker {
+    Checker { name, input, unit, check }
 }
 
 /// Reports nemeses that were tried repeatedly but never injected their fault, because they prove nothing.
-fn check_faults_injected(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+fn check_faults_injected(record: &History) -> Findings {
     let mut tries: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for fault in &record.faults {
         let (all, good) = tries.entry(fault.nemesis).or_default();
@@ -248,18 +205,18 @@ fn check_faults_injected(record: &ChaosRunHistory) -> ChaosCheckerFindings {
         *good += usize::from(fault.effective);
     }
     let unknown = tries.iter().filter(|(_, (all, good))| *all > 1 && *good == 0);
-    ChaosCheckerFindings {
+    Findings {
         checked: tries.values().map(|(_, good)| good).sum(),
         inconclusive: unknown
             .map(|(name, (all, _))| format!("{name} was tried {all} times and never injected a fault"))
             .collect(),
-        ..ChaosCheckerFindings::default()
+        ..Findings::default()
     }
 }
 
 /// The result of one checker, as shown in the report of a run.
 #[derive(Clone, Debug, Serialize)]
-pub struct ChaosCheckerVerdict {
+pub struct Verdict {
     #[serde(rename = "law")]
     pub checker: &'static str,
     pub checked: usize,
@@ -269,7 +226,7 @@ pub struct ChaosCheckerVerdict {
     pub unknown: Vec<String>,
 }
 
-impl ChaosCheckerVerdict {
+impl Verdict {
     /// Returns whether the checker found no violation and nothing inconclusive.
     pub fn passed(&self) -> bool {
         self.broken.is_empty() && self.unknown.is_empty()
@@ -285,23 +242,22 @@ impl ChaosCheckerVerdict {
 pub use registers::check_registers as registers;
 
 /// Runs all checkers on the history of a run.
-pub fn check_all(record: &ChaosRunHistory) -> Vec<ChaosCheckerVerdict> {
+pub fn check_all(record: &History) -> Vec<Verdict> {
     // A restore may roll back a register or list, so only its operations before the restore can be checked.
     let kept;
     let record = if record.restores.is_empty() {
         record
     } else {
-        kept = ChaosRunHistory { operations: before_restores(record), ..record.clone() };
+        kept = History { operations: before_restores(record), ..record.clone() };
         &kept
     };
     ALL.iter()
         .map(|checker| {
-            let ChaosCheckerFindings { checked, violations: broken, inconclusive: mut unknown } =
-                (checker.check)(record);
+            let Findings { checked, violations: broken, inconclusive: mut unknown } = (checker.check)(record);
             if checked == 0 && broken.is_empty() && checker.input.is_expected(&record.intended) {
                 unknown.push("there was nothing to check".to_owned());
             }
-            ChaosCheckerVerdict {
+            Verdict {
                 checker: checker.name,
                 checked,
                 unit: checker.unit,
@@ -313,12 +269,11 @@ pub fn check_all(record: &ChaosRunHistory) -> Vec<ChaosCheckerVerdict> {
 }
 
 /// Runs the checkers on the history of a run that is still in progress, and returns the violations.
-pub fn check_so_far(mut record: ChaosRunHistory) -> Vec<String> {
+pub fn check_so_far(mut record: History) -> Vec<String> {
     // These were printed when they were recorded.
     record.violations.clear();
     let verdicts = check_all(&record).into_iter().filter(|verdict| verdict.checker != REPLICAS_CHECKER);
-    let describe =
-        |ChaosCheckerVerdict { checker, broken, .. }| broken.into_iter().map(move |what| format!("{checker}: {what}"));
+    let describe = |Verdict { checker, broken, .. }| broken.into_iter().map(move |what| format!("{checker}: {what}"));
     verdicts.flat_map(describe).collect()
 }
 
@@ -333,13 +288,13 @@ fn truncate_findings(mut found: Vec<String>) -> Vec<String> {
 
 /// Returns the operations without those that touch an object from before a restore after that restore. Sets,
 /// Deployments and StatefulSets are checked across restores, so theirs are all kept.
-fn before_restores(record: &ChaosRunHistory) -> Vec<RecordedChaosClientOperation> {
+fn before_restores(record: &History) -> Vec<Operation> {
     let epoch = |at: Micros| record.restores.iter().filter(|restore| restore.lost <= at).count();
     let mut epochs: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for one in &record.operations {
         epochs.entry((one.workload, &one.object)).or_insert(epoch(one.begun));
     }
-    let own = |one: &&RecordedChaosClientOperation| {
+    let own = |one: &&Operation| {
         matches!(one.workload, "set" | "deployments" | "statefulsets")
             || epochs[&(one.workload, one.object.as_str())] == epoch(one.begun)
     };
@@ -350,10 +305,8 @@ fn before_restores(record: &ChaosRunHistory) -> Vec<RecordedChaosClientOperation
 mod testing {
     //! Helpers for writing test histories.
 
-    use super::super::history::{
-        ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, RecordedChaosClientOperation,
-    };
-    use super::ChaosCheckerFindings;
+    use super::super::history::{ClientRequest, History, Operation, Outcome};
+    use super::Findings;
 
     /// Returns an operation of `client` on `object` with the given start and end times.
     pub fn operation(
@@ -361,51 +314,38 @@ mod testing {
         client: &str,
         object: &str,
         (begun, ended): (u64, u64),
-        call: ChaosClientRequest,
-        outcome: ChaosClientRequestOutcome,
-    ) -> RecordedChaosClientOperation {
+        call: ClientRequest,
+        outcome: Outcome,
+    ) -> Operation {
         let client = client.to_owned();
         let object = object.to_owned();
-        RecordedChaosClientOperation {
-            workload,
-            client,
-            on: "master-1".into(),
-            object,
-            call,
-            begun,
-            ended: Some(ended),
-            outcome,
-        }
+        Operation { workload, client, on: "master-1".into(), object, call, begun, ended: Some(ended), outcome }
     }
 
     /// Returns the outcome of a request whose response was lost.
-    pub fn unknown() -> ChaosClientRequestOutcome {
-        ChaosClientRequestOutcome::Unknown("lost".into())
+    pub fn unknown() -> Outcome {
+        Outcome::Unknown("lost".into())
     }
 
     /// Returns the outcome of a request that was rejected with a conflict.
-    pub fn rejected() -> ChaosClientRequestOutcome {
-        ChaosClientRequestOutcome::Rejected("409".into())
+    pub fn rejected() -> Outcome {
+        Outcome::Rejected("409".into())
     }
 
     /// Returns the outcome of a request that certainly had no effect.
-    pub fn failed() -> ChaosClientRequestOutcome {
-        ChaosClientRequestOutcome::Failed("503".into())
+    pub fn failed() -> Outcome {
+        Outcome::Failed("503".into())
     }
 
     /// Returns the outcome of a read. An empty text means that the object does not exist.
-    pub fn value(text: &str) -> ChaosClientRequestOutcome {
-        ChaosClientRequestOutcome::Value((!text.is_empty()).then(|| text.to_owned()), 0)
+    pub fn value(text: &str) -> Outcome {
+        Outcome::Value((!text.is_empty()).then(|| text.to_owned()), 0)
     }
 
     /// Asserts that a checker finds the expected number of violations in the operations.
     #[track_caller]
-    pub fn assert_violations(
-        checker_fn: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
-        operations: Vec<RecordedChaosClientOperation>,
-        broken: usize,
-    ) {
-        let record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
+    pub fn assert_violations(checker_fn: fn(&History) -> Findings, operations: Vec<Operation>, broken: usize) {
+        let record = History { operations, ..History::default() };
         let result = checker_fn(&record);
         assert_eq!(result.violations.len(), broken, "{:?} of {:?}", result.violations, record.operations);
     }
@@ -417,30 +357,16 @@ mod tests {
 
     #[test]
     fn a_register_is_checked_only_up_to_the_next_restore() {
-        use super::super::history::{ChaosClientRequest, ChaosClientRequestOutcome, RecordedSnapshotRestore};
+        use super::super::history::{ClientRequest, Outcome, RecordedSnapshotRestore};
         use super::testing::{operation, value};
         let operations = vec![
-            operation(
-                "registers",
-                "c",
-                "old",
-                (0, 1),
-                ChaosClientRequest::Create("1".into()),
-                ChaosClientRequestOutcome::Done(1),
-            ),
-            operation("registers", "c", "old", (10, 11), ChaosClientRequest::Read, value("")),
-            operation(
-                "registers",
-                "c",
-                "new",
-                (12, 13),
-                ChaosClientRequest::Create("2".into()),
-                ChaosClientRequestOutcome::Done(9),
-            ),
-            operation("registers", "c", "new", (14, 15), ChaosClientRequest::Read, value("")),
+            operation("registers", "c", "old", (0, 1), ClientRequest::Create("1".into()), Outcome::Done(1)),
+            operation("registers", "c", "old", (10, 11), ClientRequest::Read, value("")),
+            operation("registers", "c", "new", (12, 13), ClientRequest::Create("2".into()), Outcome::Done(9)),
+            operation("registers", "c", "new", (14, 15), ClientRequest::Read, value("")),
         ];
-        let mut record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
-        let broken = |record: &ChaosRunHistory| check_all(record)[0].broken.len();
+        let mut record = History { operations, ..History::default() };
+        let broken = |record: &History| check_all(record)[0].broken.len();
         assert_eq!(broken(&record), 2);
         record.restores.push(RecordedSnapshotRestore { saved: 2, lost: 5, restored: 6 });
         assert_eq!(broken(&record), 1, "what is lost after a restore is lost");
@@ -448,14 +374,13 @@ mod tests {
 
     #[test]
     fn a_checker_without_input_passes_only_if_none_was_expected() {
-        let names = |record: &ChaosRunHistory| -> Vec<&'static str> {
+        let names = |record: &History| -> Vec<&'static str> {
             check_all(record).into_iter().filter(|verdict| !verdict.passed()).map(|verdict| verdict.checker).collect()
         };
-        let mut record = ChaosRunHistory::default();
+        let mut record = History::default();
         let always = names(&record);
         assert!(always.contains(&"all masters converge to the same state"), "{always:?}");
-        record.intended =
-            ConfiguredWorkloadsAndNemeses { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
+        record.intended = RunConfig { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
         let more: Vec<&str> = names(&record).into_iter().filter(|checker| !always.contains(checker)).collect();
         let pods = ["bound pods never move and terminal phases are final", "no pod runs twice during faults"];
         let rest = [
@@ -479,7 +404,7 @@ mod tests {
             effective,
         };
         let check = |faults: Vec<RecordedFault>, expected: (usize, usize)| {
-            let result = check_faults_injected(&ChaosRunHistory { faults, ..ChaosRunHistory::default() });
+            let result = check_faults_injected(&History { faults, ..History::default() });
             assert_eq!((result.checked, result.inconclusive.len()), expected);
         };
         check(vec![fault("kill", true), fault("damage", false)], (1, 0));
@@ -490,7 +415,7 @@ mod tests {
     #[test]
     fn violations_beyond_the_limit_are_only_counted() {
         let found = (0..15).map(|number| number.to_string()).collect();
-        let record = ChaosRunHistory { violations: found, ..ChaosRunHistory::default() };
+        let record = History { violations: found, ..History::default() };
         let verdicts = check_all(&record);
         let last = verdicts.last().expect("a verdict");
         assert_eq!((last.broken.len(), last.broken.last().map(String::as_str)), (11, Some("and 5 more")));

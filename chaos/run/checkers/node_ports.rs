@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosClientRequest, ChaosRunHistory, Micros};
+use super::Findings;
+use crate::run::history::{ClientRequest, History, Micros};
 
 /// Checks that node ports are exclusive. A Service holds its port from the response to its creation until its deletion
 /// is requested.
-pub fn check_node_ports(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result = ChaosCheckerFindings::default();
+pub fn check_node_ports(record: &History) -> Findings {
+    let mut result = Findings::default();
     let mut held: BTreeMap<&str, Vec<(Micros, Micros, &str)>> = BTreeMap::new();
     let own = || record.operations.iter().filter(|one| one.workload == "services");
     let mut deleted: BTreeMap<&str, Micros> = BTreeMap::new();
-    for one in own().filter(|one| one.call == ChaosClientRequest::Delete) {
+    for one in own().filter(|one| one.call == ClientRequest::Delete) {
         deleted.entry(&one.object).or_insert(one.begun);
     }
     for made in own().filter(|one| one.is_acknowledged_write()) {
-        let ChaosClientRequest::Create(port) = &made.call else { continue };
+        let ClientRequest::Create(port) = &made.call else { continue };
         let from = made.end();
         // A restore from a snapshot may release the port.
         let restored = record.restores.iter().map(|restore| restore.restored).filter(|restored| *restored >= from);
@@ -39,28 +39,23 @@ pub fn check_node_ports(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 mod tests {
     use super::super::testing::{assert_violations, operation, rejected, unknown};
     use super::*;
-    use crate::run::history::ChaosClientRequestOutcome;
+    use crate::run::history::Outcome;
 
     #[test]
     fn a_port_with_two_holders_is_found() {
         let create = |object: &str, times, outcome| {
-            operation("services", "c", object, times, ChaosClientRequest::Create("1".into()), outcome)
+            operation("services", "c", object, times, ClientRequest::Create("1".into()), outcome)
         };
-        let delete = |object: &str, times, outcome| {
-            operation("services", "c", object, times, ChaosClientRequest::Delete, outcome)
-        };
-        let one = create("a", (0, 1), ChaosClientRequestOutcome::Done(1));
-        let two = create("b", (5, 6), ChaosClientRequestOutcome::Done(3));
+        let delete =
+            |object: &str, times, outcome| operation("services", "c", object, times, ClientRequest::Delete, outcome);
+        let one = create("a", (0, 1), Outcome::Done(1));
+        let two = create("b", (5, 6), Outcome::Done(3));
         assert_violations(check_node_ports, vec![one.clone(), create("b", (5, 6), rejected())], 0);
         assert_violations(check_node_ports, vec![one.clone(), create("b", (5, 6), unknown())], 0);
-        assert_violations(
-            check_node_ports,
-            vec![one.clone(), delete("a", (2, 3), ChaosClientRequestOutcome::Done(2)), two.clone()],
-            0,
-        );
+        assert_violations(check_node_ports, vec![one.clone(), delete("a", (2, 3), Outcome::Done(2)), two.clone()], 0);
         // A deletion with an unknown outcome may have freed the port.
         assert_violations(check_node_ports, vec![one.clone(), delete("a", (2, 3), unknown()), two.clone()], 0);
         assert_violations(check_node_ports, vec![one.clone(), two.clone()], 1);
-        assert_violations(check_node_ports, vec![one, two, delete("a", (7, 8), ChaosClientRequestOutcome::Done(4))], 1);
+        assert_violations(check_node_ports, vec![one, two, delete("a", (7, 8), Outcome::Done(4))], 1);
     }
 }

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosFinalObjectSummary, ChaosRunHistory};
+use super::Findings;
+use crate::run::history::{History, ObjectSummary};
 
 /// Checks that uids and allocations (ClusterIP, node port, pod CIDR) are unique, and that referenced owners, nodes and
 /// namespaces exist.
-pub fn check_objects(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+pub fn check_objects(record: &History) -> Findings {
     let all = &record.final_state.objects;
-    let mut result = ChaosCheckerFindings { checked: all.len(), ..ChaosCheckerFindings::default() };
-    let mut holders: BTreeMap<String, &ChaosFinalObjectSummary> = BTreeMap::new();
+    let mut result = Findings { checked: all.len(), ..Findings::default() };
+    let mut holders: BTreeMap<String, &ObjectSummary> = BTreeMap::new();
     for one in all {
         for claim in one.allocations.iter().cloned().chain([format!("the uid {}", one.uid)]) {
             if let Some(other) = holders.insert(claim.clone(), one) {
@@ -42,16 +42,16 @@ pub fn check_objects(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::ChaosFinalClusterState;
+    use crate::run::history::FinalState;
 
-    fn shown(resource: &str, name: &str, change: impl FnOnce(&mut ChaosFinalObjectSummary)) -> ChaosFinalObjectSummary {
+    fn shown(resource: &str, name: &str, change: impl FnOnce(&mut ObjectSummary)) -> ObjectSummary {
         let namespace = if matches!(resource, "nodes" | "namespaces") { "" } else { "default" };
-        let mut one = ChaosFinalObjectSummary {
+        let mut one = ObjectSummary {
             resource: resource.into(),
             namespace: namespace.into(),
             name: name.into(),
             uid: format!("{resource}-{name}"),
-            ..ChaosFinalObjectSummary::default()
+            ..ObjectSummary::default()
         };
         change(&mut one);
         one
@@ -59,16 +59,16 @@ mod tests {
 
     #[test]
     fn each_invariant_violation_is_found() {
-        let check = |more: Vec<ChaosFinalObjectSummary>, broken: usize| {
+        let check = |more: Vec<ObjectSummary>, broken: usize| {
             let mut objects = vec![
                 shown("namespaces", "default", |_| {}),
                 shown("nodes", "n1", |one| one.allocations = vec!["the pod range 10.1.0.0/24".into()]),
                 shown("services", "a", |one| one.allocations = vec!["the ClusterIP 10.0.0.1".into()]),
             ];
             objects.extend(more);
-            let result = check_objects(&ChaosRunHistory {
-                final_state: ChaosFinalClusterState { objects, ..ChaosFinalClusterState::default() },
-                ..ChaosRunHistory::default()
+            let result = check_objects(&History {
+                final_state: FinalState { objects, ..FinalState::default() },
+                ..History::default()
             });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };

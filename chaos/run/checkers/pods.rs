@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::ChaosCheckerFindings;
+use super::Findings;
 use crate::controllers::STATEFUL_CONTAINER;
-use crate::run::history::{ChaosRunHistory, Micros, ObservedDuplicateContainer, ObservedPodNodeAndPhase};
+use crate::run::history::{History, Micros, ObservedDuplicateContainer, PodObservation};
 
 /// Time after the start of a restore within which every node has reconnected, even if another fault delays it.
 const RECONNECT_MICROS: Micros = 120_000_000;
 
 /// Checks that a pod's node, terminal phase and deletion timestamp never change once set.
-pub fn check_pod_transitions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut pods: BTreeMap<&str, &ObservedPodNodeAndPhase> = BTreeMap::new();
-    let mut result = ChaosCheckerFindings::default();
+pub fn check_pod_transitions(record: &History) -> Findings {
+    let mut pods: BTreeMap<&str, &PodObservation> = BTreeMap::new();
+    let mut result = Findings::default();
     let mut restores = record.restores.iter().map(|restore| restore.restored).peekable();
     for seen in &record.pods {
         // A restored cluster schedules again the pods that were unbound in its snapshot.
@@ -43,18 +43,18 @@ fn is_final(phase: &str) -> bool {
 
 /// Checks that no pod ever had two running sandboxes or two running containers with the same name, and that no ordinal
 /// of a StatefulSet had two running pods.
-pub fn check_no_duplicate_containers(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+pub fn check_no_duplicate_containers(record: &History) -> Findings {
     let found = record.duplicate_containers.iter().filter(|duplicate| !is_caused_by_restore(record, duplicate));
-    ChaosCheckerFindings {
+    Findings {
         checked: record.container_inspections,
         violations: found.map(|one| format!("{} after {} s", one.description, one.at / 1_000_000)).collect(),
-        ..ChaosCheckerFindings::default()
+        ..Findings::default()
     }
 }
 
 /// Returns whether a recent restore may have lost the binding of one of the pods. The restored cluster cannot know of
 /// such a pod, which runs until its node has reconnected.
-fn is_caused_by_restore(record: &ChaosRunHistory, duplicate: &ObservedDuplicateContainer) -> bool {
+fn is_caused_by_restore(record: &History, duplicate: &ObservedDuplicateContainer) -> bool {
     let first_bound = |uid: &String| record.pods.iter().find(|seen| seen.uid == *uid && !seen.node.is_empty());
     record.restores.iter().any(|restore| {
         let is_lost =
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn only_a_binding_that_a_restore_lost_excuses_a_duplicate() {
-        let bound = |uid: &str, at| ObservedPodNodeAndPhase {
+        let bound = |uid: &str, at| PodObservation {
             at,
             uid: uid.into(),
             name: "db-0".into(),
@@ -123,11 +123,11 @@ mod tests {
             ending: false,
         };
         for (second_bound, violations) in [(5, 1), (11, 0), (16, 1)] {
-            let record = ChaosRunHistory {
+            let record = History {
                 pods: vec![bound("1", 1), bound("2", second_bound)],
                 restores: vec![RecordedSnapshotRestore { saved: 10, lost: 12, restored: 15 }],
                 duplicate_containers: duplicates(&[("1", STATEFUL_CONTAINER), ("2", STATEFUL_CONTAINER)]),
-                ..ChaosRunHistory::default()
+                ..History::default()
             };
             assert_eq!(check_no_duplicate_containers(&record).violations.len(), violations, "{second_bound}");
         }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_pod_that_moves_or_is_unbound_is_found() {
-        let seen = |uid: &str, node: &str| ObservedPodNodeAndPhase {
+        let seen = |uid: &str, node: &str| PodObservation {
             at: 0,
             uid: uid.into(),
             name: "p".into(),
@@ -143,15 +143,15 @@ mod tests {
             phase: "Running".into(),
             ending: false,
         };
-        let judge = |pods: Vec<ObservedPodNodeAndPhase>, broken: usize| {
-            let record = ChaosRunHistory { pods, ..ChaosRunHistory::default() };
+        let judge = |pods: Vec<PodObservation>, broken: usize| {
+            let record = History { pods, ..History::default() };
             assert_eq!(check_pod_transitions(&record).violations.len(), broken, "{:?}", record.pods);
         };
         let check = |all: &[(&str, &str)], broken: usize| {
             judge(all.iter().map(|(uid, node)| seen(uid, node)).collect(), broken);
         };
-        let failed = ObservedPodNodeAndPhase { phase: "Failed".into(), ..seen("1", "a") };
-        let ending = ObservedPodNodeAndPhase { ending: true, ..seen("1", "a") };
+        let failed = PodObservation { phase: "Failed".into(), ..seen("1", "a") };
+        let ending = PodObservation { ending: true, ..seen("1", "a") };
         judge(vec![seen("1", "a"), failed.clone(), failed.clone()], 0);
         judge(vec![failed, seen("1", "a")], 1);
         judge(vec![seen("1", "a"), ending.clone(), ending.clone()], 0);

@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, RecordedChaosClientOperation};
+use super::Findings;
+use crate::run::history::{History, ObservedRevision, Operation, Outcome};
 
 /// Checks that the revisions of acknowledged writes are unique and follow real-time order.
-pub fn check_revisions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let revision = |one: &RecordedChaosClientOperation| match one.outcome {
+pub fn check_revisions(record: &History) -> Findings {
+    let revision = |one: &Operation| match one.outcome {
         // The response to a deletion may have no revision.
-        ChaosClientRequestOutcome::Done(revision) if one.call.is_write() && revision > 0 => Some(revision),
+        Outcome::Done(revision) if one.call.is_write() && revision > 0 => Some(revision),
         _ => None,
     };
-    let mut writes: Vec<(&RecordedChaosClientOperation, ObservedRevision)> =
+    let mut writes: Vec<(&Operation, ObservedRevision)> =
         record.operations.iter().filter_map(|one| Some((one, revision(one)?))).collect();
-    let mut result = ChaosCheckerFindings { checked: writes.len(), ..ChaosCheckerFindings::default() };
-    let mut taken: BTreeMap<ObservedRevision, &RecordedChaosClientOperation> = BTreeMap::new();
+    let mut result = Findings { checked: writes.len(), ..Findings::default() };
+    let mut taken: BTreeMap<ObservedRevision, &Operation> = BTreeMap::new();
     for (one, revision) in &writes {
         if let Some(other) = taken.insert(*revision, one)
             && !same_change(other, one)
@@ -38,7 +38,7 @@ pub fn check_revisions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
             at += 1;
         }
         // A write that changes nothing returns the object's existing revision.
-        if *revision < highest && !matches!(one.call, crate::run::history::ChaosClientRequest::Scale(..)) {
+        if *revision < highest && !matches!(one.call, crate::run::history::ClientRequest::Scale(..)) {
             result.violations.push(format!(
                 "{:?} of {} took revision {revision} after {highest} had been acknowledged",
                 one.call, one.object
@@ -49,7 +49,7 @@ pub fn check_revisions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 }
 
 /// Returns whether two operations write the same thing, in which case they may return the same revision.
-fn same_change(one: &RecordedChaosClientOperation, other: &RecordedChaosClientOperation) -> bool {
+fn same_change(one: &Operation, other: &Operation) -> bool {
     one.object == other.object && one.call == other.call
 }
 
@@ -57,17 +57,10 @@ fn same_change(one: &RecordedChaosClientOperation, other: &RecordedChaosClientOp
 mod tests {
     use super::super::testing::{assert_violations, operation};
     use super::*;
-    use crate::run::history::ChaosClientRequest;
+    use crate::run::history::ClientRequest;
 
-    fn wrote(times: (u64, u64), value: &str, revision: ObservedRevision) -> RecordedChaosClientOperation {
-        operation(
-            "registers",
-            "c",
-            "o",
-            times,
-            ChaosClientRequest::Write(value.into()),
-            ChaosClientRequestOutcome::Done(revision),
-        )
+    fn wrote(times: (u64, u64), value: &str, revision: ObservedRevision) -> Operation {
+        operation("registers", "c", "o", times, ClientRequest::Write(value.into()), Outcome::Done(revision))
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! Checks that a hostile tenant does not harm others: their pods start in time, and no hactl process exits.
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosRunHistory, Micros};
+use super::Findings;
+use crate::run::history::{History, Micros};
 
 /// Maximum time from the first attempt to create a pod until it is Ready, in microseconds.
 const MAX_POD_STARTUP_US: Micros = 10_000_000;
 
 /// Checks the startup time of every bystander pod except the first, which starts before the attacks.
-pub fn pods_start_in_time(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result = ChaosCheckerFindings::default();
+pub fn pods_start_in_time(record: &History) -> Findings {
+    let mut result = Findings::default();
     for start in record.tenants.pod_starts.iter().skip(1) {
         // The end of the run may have cut the wait short.
         result.checked += usize::from(start.is_ready);
@@ -25,8 +25,8 @@ pub fn pods_start_in_time(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 }
 
 /// Compares each machine's process before and after the attacks.
-pub fn no_process_restarts(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result = ChaosCheckerFindings::default();
+pub fn no_process_restarts(record: &History) -> Findings {
+    let mut result = Findings::default();
     for (machine, before) in &record.tenants.processes_before {
         result.checked += 1;
         match (before, record.tenants.processes_after.get(machine).and_then(Option::as_ref)) {
@@ -44,32 +44,25 @@ pub fn no_process_restarts(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::{HostileTenantTestObservations, PodStartupLatencySample};
+    use crate::run::history::{StartupSample, TenantObservations};
 
-    fn counts(
-        judge: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
-        tenants: HostileTenantTestObservations,
-    ) -> [usize; 3] {
-        let result = judge(&ChaosRunHistory { tenants, ..ChaosRunHistory::default() });
+    fn counts(judge: fn(&History) -> Findings, tenants: TenantObservations) -> [usize; 3] {
+        let result = judge(&History { tenants, ..History::default() });
         [result.checked, result.violations.len(), result.inconclusive.len()]
     }
 
     #[test]
     fn a_slow_or_missing_start_is_found() {
         let check = |hostile_objects, starts: &[(u64, bool)]| {
-            let start = |&(seconds, is_ready): &(u64, bool)| PodStartupLatencySample {
+            let start = |&(seconds, is_ready): &(u64, bool)| StartupSample {
                 waited: seconds * 1_000_000,
                 is_ready,
-                ..PodStartupLatencySample::default()
+                ..StartupSample::default()
             };
             let pod_starts = starts.iter().map(start).collect();
             counts(
                 pods_start_in_time,
-                HostileTenantTestObservations {
-                    hostile_objects,
-                    pod_starts,
-                    ..HostileTenantTestObservations::default()
-                },
+                TenantObservations { hostile_objects, pod_starts, ..TenantObservations::default() },
             )
         };
         assert_eq!(check(1, &[(30, true), (10, true), (2, false)]), [1, 0, 0]);
@@ -84,11 +77,7 @@ mod tests {
                 [before, after].map(|process| [("node-1".to_owned(), process.map(str::to_owned))].into());
             counts(
                 no_process_restarts,
-                HostileTenantTestObservations {
-                    processes_before,
-                    processes_after,
-                    ..HostileTenantTestObservations::default()
-                },
+                TenantObservations { processes_before, processes_after, ..TenantObservations::default() },
             )
         };
         assert_eq!(check(Some("7 100"), Some("7 100")), [1, 0, 0]);

@@ -1,24 +1,21 @@
 //! Static stability: whatever happens to hactl, no container restarts, no pod is replaced, no session breaks and no
-//! connection or lookup fails. `ToleratedClientFailureCause` lists the only failures that do not count.
+//! connection or lookup fails. `ExemptionCause` lists the only failures that do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosRunHistory, Micros};
+use super::Findings;
+use crate::run::history::{History, Micros};
 use crate::run::report::format_micros;
-use crate::run::stability::record::{
-    StabilityTestRequestAttempt, StabilityTestRequestKind, StabilityTestWorkloadResults, micros,
-};
+use crate::run::stability::record::{Attempt, RequestKind, WorkloadResults, micros};
 
 /// Maximum pause between a client's attempts, in microseconds. After a longer one it may have missed an outage.
 const MAX_PAUSE_US: Micros = 10_000_000;
 
 /// Reports any disturbance of the application as a violation. The result is inconclusive if a client made fewer than
 /// half of its attempts, paused, or never succeeded.
-pub fn check_undisturbed(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let Some(record) = &record.applications else { return ChaosCheckerFindings::default() };
-    let mut result =
-        ChaosCheckerFindings { checked: record.attempts.len(), violations: changes(record), inconclusive: Vec::new() };
+pub fn check_undisturbed(record: &History) -> Findings {
+    let Some(record) = &record.applications else { return Findings::default() };
+    let mut result = Findings { checked: record.attempts.len(), violations: changes(record), inconclusive: Vec::new() };
     let baseline = record.inventories.first().filter(|first| !first.pods.is_empty() && !first.containers.is_empty());
     let last_fault = record.faults.last().map_or(record.from, |(at, _)| *at);
     if baseline.is_none() || record.inventories.last().is_none_or(|last| last.at <= last_fault) {
@@ -26,8 +23,8 @@ pub fn check_undisturbed(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     }
     result.violations.extend(failures(record));
     for machine in &record.machines {
-        for kind in StabilityTestRequestKind::ALL {
-            let attempts: Vec<&StabilityTestRequestAttempt> =
+        for kind in RequestKind::ALL {
+            let attempts: Vec<&Attempt> =
                 record.attempts.iter().filter(|one| one.machine == *machine && one.kind == kind).collect();
             let shortfall = insufficient_evidence(record, kind, &attempts);
             result.inconclusive.extend(shortfall.map(|reason| format!("{machine}: {}: {reason}", kind.description())));
@@ -37,16 +34,16 @@ pub fn check_undisturbed(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 }
 
 /// Returns the index of the latest fault that began before `at`.
-fn fault_index(record: &StabilityTestWorkloadResults, at: Micros) -> Option<usize> {
+fn fault_index(record: &WorkloadResults, at: Micros) -> Option<usize> {
     record.faults.iter().rposition(|(begun, _)| *begun <= at)
 }
 
-fn fault_name(record: &StabilityTestWorkloadResults, index: Option<usize>) -> &str {
+fn fault_name(record: &WorkloadResults, index: Option<usize>) -> &str {
     index.map_or("before any fault", |index| &record.faults[index].1)
 }
 
 /// Returns, for each fault, one finding if the API shows a changed pod and one if Docker shows a changed container.
-fn changes(record: &StabilityTestWorkloadResults) -> Vec<String> {
+fn changes(record: &WorkloadResults) -> Vec<String> {
     let mut found = Vec::new();
     for (before, after) in record.inventories.iter().zip(record.inventories.iter().skip(1)) {
         let fault = fault_name(record, fault_index(record, after.at));
@@ -68,35 +65,29 @@ fn differences(what: &str, old: &BTreeMap<String, String>, new: &BTreeMap<String
 }
 
 /// Returns one finding for each fault and kind of client with failures that are not exempt.
-fn failures(record: &StabilityTestWorkloadResults) -> Vec<String> {
-    let mut groups: BTreeMap<(Option<usize>, StabilityTestRequestKind), Vec<&StabilityTestRequestAttempt>> =
-        BTreeMap::new();
+fn failures(record: &WorkloadResults) -> Vec<String> {
+    let mut groups: BTreeMap<(Option<usize>, RequestKind), Vec<&Attempt>> = BTreeMap::new();
     for attempt in record.attempts.iter().filter(|one| one.failure.is_some() && !record.is_exempt(one)) {
         groups.entry((fault_index(record, attempt.ended), attempt.kind)).or_default().push(attempt);
     }
-    let describe =
-        |((fault, kind), attempts): ((Option<usize>, StabilityTestRequestKind), Vec<&StabilityTestRequestAttempt>)| {
-            let first = attempts.iter().min_by_key(|one| one.ended)?;
-            let machines: BTreeSet<&str> = attempts.iter().map(|one| one.machine.as_str()).collect();
-            let begun = fault.map_or(record.from, |index| record.faults[index].0);
-            Some(format!(
-                "{}: {} {} failed on {machines:?}, the first after {} with {:?}",
-                fault_name(record, fault),
-                attempts.len(),
-                kind.description(),
-                format_micros(first.ended.saturating_sub(begun)),
-                first.failure.as_ref()?
-            ))
-        };
+    let describe = |((fault, kind), attempts): ((Option<usize>, RequestKind), Vec<&Attempt>)| {
+        let first = attempts.iter().min_by_key(|one| one.ended)?;
+        let machines: BTreeSet<&str> = attempts.iter().map(|one| one.machine.as_str()).collect();
+        let begun = fault.map_or(record.from, |index| record.faults[index].0);
+        Some(format!(
+            "{}: {} {} failed on {machines:?}, the first after {} with {:?}",
+            fault_name(record, fault),
+            attempts.len(),
+            kind.description(),
+            format_micros(first.ended.saturating_sub(begun)),
+            first.failure.as_ref()?
+        ))
+    };
     groups.into_iter().filter_map(describe).collect()
 }
 
 /// Returns the reason why one client's attempts are not enough to show that nothing failed.
-fn insufficient_evidence(
-    record: &StabilityTestWorkloadResults,
-    kind: StabilityTestRequestKind,
-    attempts: &[&StabilityTestRequestAttempt],
-) -> Option<String> {
+fn insufficient_evidence(record: &WorkloadResults, kind: RequestKind, attempts: &[&Attempt]) -> Option<String> {
     let expected = record.to.saturating_sub(record.from) / micros(kind.period());
     if (attempts.len() as u64) < expected / 2 {
         return Some(format!("only {} of {expected} attempts were made", attempts.len()));
@@ -113,35 +104,24 @@ fn insufficient_evidence(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::stability::record::{
-        PodAndContainerInventory, StabilityTestRequestFailure, ToleratedClientFailureCause,
-        ToleratedClientFailureWindow,
-    };
+    use crate::run::stability::record::{ExemptionCause, ExemptionWindow, Inventory, RequestFailure};
 
     const SECOND: Micros = 1_000_000;
 
     /// Returns a history of one minute on two machines, in which a fault at 10 s disturbs nothing.
-    fn undisturbed() -> StabilityTestWorkloadResults {
+    fn undisturbed() -> WorkloadResults {
         let machines = vec!["a".to_owned(), "b".to_owned()];
         let mut attempts = Vec::new();
-        for (machine, kind) in
-            machines.iter().flat_map(|machine| StabilityTestRequestKind::ALL.map(|kind| (machine, kind)))
-        {
-            let attempt = |begun| StabilityTestRequestAttempt {
-                machine: machine.clone(),
-                kind,
-                begun,
-                ended: begun + 1000,
-                failure: None,
-            };
+        for (machine, kind) in machines.iter().flat_map(|machine| RequestKind::ALL.map(|kind| (machine, kind))) {
+            let attempt = |begun| Attempt { machine: machine.clone(), kind, begun, ended: begun + 1000, failure: None };
             attempts.extend((0..60 * SECOND).step_by(micros(kind.period()) as usize).map(attempt));
         }
-        let inventory = |at| PodAndContainerInventory {
+        let inventory = |at| Inventory {
             at,
             pods: [("pg-0".into(), "uid on a, 0 restarts".into())].into(),
             containers: [("a/pg".into(), "id, running, started 1".into())].into(),
         };
-        StabilityTestWorkloadResults {
+        WorkloadResults {
             machines,
             from: 0,
             to: 60 * SECOND,
@@ -153,11 +133,10 @@ mod tests {
     }
 
     /// Returns the numbers of violations and inconclusive findings after applying `change` to the good history.
-    fn findings(change: impl FnOnce(&mut StabilityTestWorkloadResults)) -> (usize, usize) {
+    fn findings(change: impl FnOnce(&mut WorkloadResults)) -> (usize, usize) {
         let mut applications = undisturbed();
         change(&mut applications);
-        let result =
-            check_undisturbed(&ChaosRunHistory { applications: Some(applications), ..ChaosRunHistory::default() });
+        let result = check_undisturbed(&History { applications: Some(applications), ..History::default() });
         (result.violations.len(), result.inconclusive.len())
     }
 
@@ -179,11 +158,11 @@ mod tests {
 
     #[test]
     fn one_failure_is_a_violation_unless_it_is_exempt() {
-        use StabilityTestRequestKind::{Api, Database, Ingress, Session};
-        use ToleratedClientFailureCause::{ApiServerEnds, NoMaster};
-        let lookup = || StabilityTestRequestFailure::Lookup(String::new());
-        let rejected = || StabilityTestRequestFailure::Unavailable(String::new());
-        let reset = || StabilityTestRequestFailure::Interrupted(String::new());
+        use ExemptionCause::{ApiServerEnds, NoMaster};
+        use RequestKind::{Api, Database, Ingress, Session};
+        let lookup = || RequestFailure::Lookup(String::new());
+        let rejected = || RequestFailure::Unavailable(String::new());
+        let reset = || RequestFailure::Interrupted(String::new());
         // The exemption lasts from 10 s to 30 s, and the attempt fails on machine `a`.
         for (exemption, kind, failure, second, broken) in [
             (NoMaster, Api, rejected(), 9, 1),
@@ -199,11 +178,7 @@ mod tests {
         ] {
             let case = format!("{exemption:?}, {kind:?}, {failure:?} at {second} s");
             let found = findings(|all| {
-                all.exemptions.push(ToleratedClientFailureWindow {
-                    kind: exemption,
-                    from: 10 * SECOND,
-                    to: 30 * SECOND,
-                });
+                all.exemptions.push(ExemptionWindow { kind: exemption, from: 10 * SECOND, to: 30 * SECOND });
                 let attempt = all.attempts.iter_mut().find(|one| one.kind == kind && one.begun == second * SECOND);
                 attempt.expect("an attempt").failure = Some(failure);
             });
@@ -215,9 +190,8 @@ mod tests {
     fn too_little_evidence_is_unknown() {
         let without = |dropped: fn(Micros) -> bool| {
             findings(|all| {
-                all.attempts.retain(|one| {
-                    one.machine == "a" || one.kind != StabilityTestRequestKind::Database || !dropped(one.begun)
-                })
+                all.attempts
+                    .retain(|one| one.machine == "a" || one.kind != RequestKind::Database || !dropped(one.begun))
             })
         };
         assert_eq!(without(|_| true), (0, 1));

@@ -3,17 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ChaosCheckerFindings;
-use crate::run::history::{
-    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, RecordedWatchEvent,
-};
+use super::Findings;
+use crate::run::history::{ClientRequest, History, ObservedRevision, Outcome, RecordedWatchEvent};
 
 /// The workloads whose objects the watch clients follow.
 const WATCHED_WORKLOADS: [&str; 4] = ["registers", "set", "append", "counter"];
 
 /// Checks the changes that the clients of the `followers` workload received.
-pub fn check_watches(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut result = ChaosCheckerFindings::default();
+pub fn check_watches(record: &History) -> Findings {
+    let mut result = Findings::default();
     // Every change that any client saw, as the first client saw it.
     let mut known: BTreeMap<ObservedRevision, &RecordedWatchEvent> = BTreeMap::new();
     for (name, followed) in &record.followers {
@@ -33,14 +31,11 @@ pub fn check_watches(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     }
     result.checked = known.len();
     for one in &record.operations {
-        let (ChaosClientRequestOutcome::Done(revision), true) =
-            (&one.outcome, WATCHED_WORKLOADS.contains(&one.workload))
-        else {
+        let (Outcome::Done(revision), true) = (&one.outcome, WATCHED_WORKLOADS.contains(&one.workload)) else {
             continue;
         };
-        let covered = |part: &crate::run::history::GaplessWatchHistorySegment| {
-            (part.after..part.until).contains(&revision.saturating_sub(1))
-        };
+        let covered =
+            |part: &crate::run::history::WatchSegment| (part.after..part.until).contains(&revision.saturating_sub(1));
         match known.get(revision) {
             Some(change) => {
                 if let Some(written) = written(&one.call)
@@ -74,9 +69,9 @@ pub fn check_watches(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 }
 
 /// Returns the object and value that a request writes, if the request alone determines them.
-fn written(call: &ChaosClientRequest) -> Option<(Option<&String>, Option<&String>)> {
+fn written(call: &ClientRequest) -> Option<(Option<&String>, Option<&String>)> {
     match call {
-        ChaosClientRequest::Write(value) | ChaosClientRequest::Swap(_, value) => Some((None, Some(value))),
+        ClientRequest::Write(value) | ClientRequest::Swap(_, value) => Some((None, Some(value))),
         _ => None,
     }
 }
@@ -85,7 +80,7 @@ fn written(call: &ChaosClientRequest) -> Option<(Option<&String>, Option<&String
 mod tests {
     use super::super::testing::operation;
     use super::*;
-    use crate::run::history::{ChaosWatchClientHistory, GaplessWatchHistorySegment, RecordedChaosClientOperation};
+    use crate::run::history::{Operation, WatchHistory, WatchSegment};
 
     fn change(revision: ObservedRevision, value: &str) -> RecordedWatchEvent {
         RecordedWatchEvent { revision, object: "o".into(), value: Some(value.into()) }
@@ -94,26 +89,19 @@ mod tests {
     /// A test watch segment: its start revision, its end revision and the changes received.
     type TestWatchSegment<'a> = (u64, u64, &'a [(ObservedRevision, &'a str)]);
 
-    fn check(followers: &[TestWatchSegment<'_>], operations: Vec<RecordedChaosClientOperation>, broken: usize) {
-        let mut record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
+    fn check(followers: &[TestWatchSegment<'_>], operations: Vec<Operation>, broken: usize) {
+        let mut record = History { operations, ..History::default() };
         for (number, (after, until, changes)) in followers.iter().enumerate() {
             let changes = changes.iter().map(|(revision, value)| change(*revision, value)).collect();
-            let part = GaplessWatchHistorySegment { after: *after, until: *until, changes };
-            record.followers.insert(format!("f{number}"), ChaosWatchClientHistory { parts: vec![part], moves: 0 });
+            let part = WatchSegment { after: *after, until: *until, changes };
+            record.followers.insert(format!("f{number}"), WatchHistory { parts: vec![part], moves: 0 });
         }
         let result = check_watches(&record);
         assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
     }
 
-    fn wrote(revision: ObservedRevision, value: &str) -> RecordedChaosClientOperation {
-        operation(
-            "registers",
-            "c",
-            "o",
-            (0, 1),
-            ChaosClientRequest::Write(value.into()),
-            ChaosClientRequestOutcome::Done(revision),
-        )
+    fn wrote(revision: ObservedRevision, value: &str) -> Operation {
+        operation("registers", "c", "o", (0, 1), ClientRequest::Write(value.into()), Outcome::Done(revision))
     }
 
     #[test]

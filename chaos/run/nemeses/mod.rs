@@ -17,7 +17,7 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 
 use super::context::NemesisContext;
-use super::targets::ChaosDriverFaultCapability;
+use super::targets::Capability;
 
 pub use disk::corruption::{is_quarantined, replace};
 pub use process::certificates::LIFE as CERTIFICATE_LIFE;
@@ -66,7 +66,7 @@ pub struct NemesisRegistryEntry {
     /// A one-line description of the nemesis.
     pub about: &'static str,
     /// The capabilities that the nemesis needs from the target.
-    pub needs: &'static [ChaosDriverFaultCapability],
+    pub needs: &'static [Capability],
     /// Whether no other fault may be active at the same time, because this one needs the other masters or is slow.
     pub exclusive: bool,
     /// Range of the fault's duration, in milliseconds.
@@ -78,7 +78,7 @@ pub struct NemesisRegistryEntry {
 const fn nemesis(
     name: &'static str,
     about: &'static str,
-    needs: &'static [ChaosDriverFaultCapability],
+    needs: &'static [Capability],
     duration: (u64, u64),
     make: fn() -> Box<dyn Nemesis>,
 ) -> NemesisRegistryEntry {
@@ -89,9 +89,7 @@ const fn exclusive(spec: NemesisRegistryEntry) -> NemesisRegistryEntry {
     NemesisRegistryEntry { exclusive: true, ..spec }
 }
 
-use ChaosDriverFaultCapability::{
-    Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
-};
+use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
 
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisRegistryEntry] = &[
@@ -106,7 +104,7 @@ pub const ALL: &[NemesisRegistryEntry] = &[
         Box::new(admin::transfer::LeaderTransferNemesis)
     }),
     exclusive(nemesis("blackout", "kill -9 of all masters", &[], (0, 2_000), || {
-        Box::new(process::blackout::KillAllMastersNemesis::default())
+        Box::new(process::blackout::BlackoutNemesis::default())
     })),
     nemesis("halves", "a partition into two parts", &[Partitions], (1_000, 8_000), || {
         network::partition::create(network::partition::NetworkPartitionShape::Halves)

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::chart::{self, ChartSeries, TimeAxis, TimelineBar, escape_html};
-use super::{BUCKET_US, ChaosRunReport, PerSecondRequestStats, format_micros, quantile};
-use crate::run::history::{Micros, ObservedRaftLeadershipStatus};
+use super::{BUCKET_US, Report, RequestStats, format_micros, quantile};
+use crate::run::history::{LeadershipStatus, Micros};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --text: #1d2733; --soft: #5b6876; --line: #d9dfe6; --back: #fff; --card: #f5f7f9; --good: #1a7f4b;
@@ -30,7 +30,7 @@ svg { width: 100%; height: auto; display: block; } svg text { fill: var(--text);
 summary { cursor: pointer; color: var(--soft); }";
 
 /// Renders the HTML page for a report.
-pub fn page(report: &ChaosRunReport) -> String {
+pub fn page(report: &Report) -> String {
     let title = &report.title;
     let mut page = format!(
         "<!doctype html><html lang=en><head><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
@@ -52,7 +52,7 @@ pub fn page(report: &ChaosRunReport) -> String {
     page + "</body></html>\n"
 }
 
-fn head(page: &mut String, report: &ChaosRunReport) {
+fn head(page: &mut String, report: &Report) {
     let title = &report.title;
     let figures = &report.figures;
     let broken = report.verdicts.iter().filter(|verdict| verdict.has_violations()).count();
@@ -108,13 +108,13 @@ fn head(page: &mut String, report: &ChaosRunReport) {
     page.push_str("</div>");
 }
 
-fn sorted_gaps(report: &ChaosRunReport) -> Vec<Micros> {
+fn sorted_gaps(report: &Report) -> Vec<Micros> {
     let mut gaps: Vec<Micros> = report.gaps.iter().filter_map(|gap| gap.gap).collect();
     gaps.sort_unstable();
     gaps
 }
 
-fn write_verdicts(page: &mut String, report: &ChaosRunReport) {
+fn write_verdicts(page: &mut String, report: &Report) {
     page.push_str("<h2>Checks</h2><table><tr><th></th><th>Property</th><th>Checked</th></tr>");
     for verdict in &report.verdicts {
         let (class, sign) = match verdict.checked {
@@ -140,13 +140,13 @@ fn write_verdicts(page: &mut String, report: &ChaosRunReport) {
 }
 
 /// Returns one timeline lane per master with its leadership status.
-fn leadership_lanes(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
-    let mut lanes: BTreeMap<&str, Vec<&ObservedRaftLeadershipStatus>> =
+fn leadership_lanes(report: &Report) -> Vec<(String, Vec<TimelineBar>)> {
+    let mut lanes: BTreeMap<&str, Vec<&LeadershipStatus>> =
         report.title.masters.iter().map(|name| (name.as_str(), Vec::new())).collect();
     for sample in &report.leadership {
         lanes.entry(&sample.master).or_default().push(sample);
     }
-    let bar = |sample: &ObservedRaftLeadershipStatus, to: Micros| {
+    let bar = |sample: &LeadershipStatus, to: Micros| {
         let (class, label) = match (sample.reachable, sample.leads) {
             (false, _) => ("away", "does not answer".to_owned()),
             (true, true) => ("leads", format!("leads in term {}", sample.term)),
@@ -164,7 +164,7 @@ fn leadership_lanes(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> 
         .collect()
 }
 
-fn faults(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
+fn faults(report: &Report) -> Vec<(String, Vec<TimelineBar>)> {
     let mut lanes: BTreeMap<&str, Vec<TimelineBar>> = BTreeMap::new();
     for fault in &report.faults {
         let to = fault.ended.unwrap_or(report.ended);
@@ -180,7 +180,7 @@ fn faults(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
     lanes.into_iter().map(|(name, bars)| (name.to_owned(), bars)).collect()
 }
 
-fn write_timeline(page: &mut String, report: &ChaosRunReport) {
+fn write_timeline(page: &mut String, report: &Report) {
     let scale = TimeAxis { end: report.ended };
     page.push_str(
         "<h2>What happened</h2><p class=soft>Minutes and seconds from the beginning; point at a bar to read more. \
@@ -205,7 +205,7 @@ fn write_timeline(page: &mut String, report: &ChaosRunReport) {
          <span class=key style=\"background:var(--bad)\"></span>failed <span class=key style=\"background:var(--second)\"></span>outcome \
          unknown</p>",
     );
-    let of = |value: fn(&PerSecondRequestStats) -> usize| -> Vec<f64> {
+    let of = |value: fn(&RequestStats) -> usize| -> Vec<f64> {
         report.moments.iter().map(|one| value(one) as f64).collect()
     };
     let curve = |name, class, values| ChartSeries { name, class, values };
@@ -221,7 +221,7 @@ fn write_timeline(page: &mut String, report: &ChaosRunReport) {
         "<h2>Request latency</h2><p class=soft><span class=key style=\"background:var(--leads)\"></span>half of the answers came \
          within this <span class=key style=\"background:var(--bad)\"></span>99 of 100 did</p>",
     );
-    let ms = |value: fn(&PerSecondRequestStats) -> Micros| -> Vec<f64> {
+    let ms = |value: fn(&RequestStats) -> Micros| -> Vec<f64> {
         // In tenths of a millisecond, so that the scale begins at 0.1 ms.
         let tenths = |one| if value(one) == 0 { f64::NAN } else { value(one) as f64 / 100.0 };
         report.moments.iter().map(tenths).collect()
@@ -232,7 +232,7 @@ fn write_timeline(page: &mut String, report: &ChaosRunReport) {
     page.push_str(&chart::curves(scale, BUCKET_US, 150.0, &marks, chart::logarithmic, &times));
 }
 
-fn gaps(page: &mut String, report: &ChaosRunReport) {
+fn gaps(page: &mut String, report: &Report) {
     if report.gaps.is_empty() {
         return;
     }
@@ -260,7 +260,7 @@ fn gaps(page: &mut String, report: &ChaosRunReport) {
     page.push_str("</table></details>");
 }
 
-fn details(page: &mut String, report: &ChaosRunReport) {
+fn details(page: &mut String, report: &Report) {
     let title = &report.title;
     let table = |page: &mut String, name: &str, rows: &[(String, String)]| {
         let _ = write!(page, "<h2>{name}</h2><table>");

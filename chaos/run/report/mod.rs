@@ -10,11 +10,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::checkers::{self, ChaosCheckerVerdict};
-use super::history::{
-    ChaosClientRequestOutcome, ChaosRunHistory, Micros, ObservedRaftLeadershipStatus, RecordedChaosClientOperation,
-    RecordedFault,
-};
+use super::checkers::{self, Verdict};
+use super::history::{History, LeadershipStatus, Micros, Operation, Outcome, RecordedFault};
 
 /// Time without an accepted write above which the cluster counts as unavailable, in microseconds.
 const OUTAGE_THRESHOLD_US: Micros = 500_000;
@@ -23,7 +20,7 @@ const BUCKET_US: Micros = 1_000_000;
 
 /// The scenario, target and seed of a run, shown at the top of its report.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ChaosReportHeader {
+pub struct ReportHeader {
     pub scenario: String,
     pub about: String,
     pub target: String,
@@ -39,7 +36,7 @@ pub struct ChaosReportHeader {
 
 /// Request counts and latencies during one second of a run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PerSecondRequestStats {
+pub struct RequestStats {
     pub answered: usize,
     pub refused: usize,
     pub failed: usize,
@@ -61,7 +58,7 @@ pub struct WriteUnavailabilityWindow {
 
 /// Request counts, latency and availability over a whole run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ChaosRunStatistics {
+pub struct RunStatistics {
     pub operations: usize,
     pub acknowledged_writes: usize,
     pub answered_reads: usize,
@@ -81,23 +78,23 @@ pub struct ChaosRunStatistics {
 
 /// The results of a chaos run: checker verdicts, statistics, faults and leadership.
 #[derive(Debug, Serialize)]
-pub struct ChaosRunReport {
-    pub title: ChaosReportHeader,
-    pub verdicts: Vec<ChaosCheckerVerdict>,
-    pub figures: ChaosRunStatistics,
+pub struct Report {
+    pub title: ReportHeader,
+    pub verdicts: Vec<Verdict>,
+    pub figures: RunStatistics,
     pub gaps: Vec<WriteUnavailabilityWindow>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
-    pub leadership: Vec<ObservedRaftLeadershipStatus>,
-    pub moments: Vec<PerSecondRequestStats>,
+    pub leadership: Vec<LeadershipStatus>,
+    pub moments: Vec<RequestStats>,
     pub faults_from: Micros,
     pub healed: Micros,
     pub ended: Micros,
     #[serde(skip)]
-    operations: Vec<RecordedChaosClientOperation>,
+    operations: Vec<Operation>,
     /// The rest of the recorded data: watch events, pod observations and the final state.
     #[serde(skip)]
-    record: ChaosRunHistory,
+    record: History,
 }
 
 /// Returns the quantile `part` (0 to 1) of sorted values by the nearest-rank method, or 0 if there are none.
@@ -107,7 +104,7 @@ pub fn quantile(sorted: &[Micros], part: f64) -> Micros {
 }
 
 /// Returns the end times of the acknowledged writes, sorted.
-fn write_ack_times(operations: &[RecordedChaosClientOperation]) -> Vec<Micros> {
+fn write_ack_times(operations: &[Operation]) -> Vec<Micros> {
     let mut ends: Vec<Micros> =
         operations.iter().filter(|one| one.is_acknowledged_write()).filter_map(|one| one.ended).collect();
     ends.sort_unstable();
@@ -119,24 +116,24 @@ const GAP_ATTRIBUTION_WINDOW_US: Micros = 2_000_000;
 
 /// Returns the longest gap between consecutive accepted writes that a fault at time `at` may have caused, or `None` if
 /// no later write was accepted.
-pub fn gap_at(operations: &[RecordedChaosClientOperation], at: Micros) -> Option<Micros> {
+pub fn gap_at(operations: &[Operation], at: Micros) -> Option<Micros> {
     let ends = write_ack_times(operations);
     let near = ends.windows(2).filter(|pair| pair[1] > at && pair[0] < at + GAP_ATTRIBUTION_WINDOW_US);
     near.map(|pair| pair[1] - pair[0]).max()
 }
 
-fn per_second_stats(record: &ChaosRunHistory) -> Vec<PerSecondRequestStats> {
+fn per_second_stats(record: &History) -> Vec<RequestStats> {
     let count = usize::try_from(record.ended / BUCKET_US + 1).unwrap_or(1);
-    let mut moments = vec![PerSecondRequestStats::default(); count];
+    let mut moments = vec![RequestStats::default(); count];
     let mut times: Vec<Vec<Micros>> = vec![Vec::new(); count];
     for one in &record.operations {
         let Some(ended) = one.ended else { continue };
         let at = usize::try_from(ended / BUCKET_US).unwrap_or(usize::MAX);
         let Some(moment) = moments.get_mut(at) else { continue };
         match &one.outcome {
-            ChaosClientRequestOutcome::Rejected(_) => moment.refused += 1,
-            ChaosClientRequestOutcome::Failed(_) => moment.failed += 1,
-            ChaosClientRequestOutcome::Unknown(_) => moment.unknown += 1,
+            Outcome::Rejected(_) => moment.refused += 1,
+            Outcome::Failed(_) => moment.failed += 1,
+            Outcome::Unknown(_) => moment.unknown += 1,
             _ => {
                 moment.answered += 1;
                 times[at].push(ended - one.begun);
@@ -151,7 +148,7 @@ fn per_second_stats(record: &ChaosRunHistory) -> Vec<PerSecondRequestStats> {
 }
 
 /// Returns the times at which a different master became leader.
-pub fn leader_changes(samples: &[ObservedRaftLeadershipStatus]) -> Vec<Micros> {
+pub fn leader_changes(samples: &[LeadershipStatus]) -> Vec<Micros> {
     let mut last: Option<(&str, u64)> = None;
     let mut changes = Vec::new();
     for sample in samples.iter().filter(|sample| sample.leads) {
@@ -165,11 +162,10 @@ pub fn leader_changes(samples: &[ObservedRaftLeadershipStatus]) -> Vec<Micros> {
     changes
 }
 
-fn compute_statistics(record: &ChaosRunHistory) -> ChaosRunStatistics {
+fn compute_statistics(record: &History) -> RunStatistics {
     let operations = &record.operations;
     let ends = write_ack_times(operations);
-    let count =
-        |check: &dyn Fn(&RecordedChaosClientOperation) -> bool| operations.iter().filter(|one| check(one)).count();
+    let count = |check: &dyn Fn(&Operation) -> bool| operations.iter().filter(|one| check(one)).count();
     let mut times: Vec<Micros> =
         operations.iter().filter(|one| one.outcome.is_ok()).filter_map(|one| Some(one.ended? - one.begun)).collect();
     times.sort_unstable();
@@ -180,13 +176,13 @@ fn compute_statistics(record: &ChaosRunHistory) -> ChaosRunStatistics {
     let gaps: Vec<Micros> = edges.windows(2).map(|pair| pair[1] - pair[0]).collect();
     let out: Micros = gaps.iter().filter(|gap| **gap > OUTAGE_THRESHOLD_US).sum();
     let time = (to - from).max(1) as f64;
-    ChaosRunStatistics {
+    RunStatistics {
         operations: operations.len(),
         acknowledged_writes: ends.len(),
         answered_reads: count(&|one| !one.call.is_write() && one.outcome.is_ok()),
-        refused: count(&|one| matches!(one.outcome, ChaosClientRequestOutcome::Rejected(_))),
-        failed: count(&|one| matches!(one.outcome, ChaosClientRequestOutcome::Failed(_))),
-        unknown: count(&RecordedChaosClientOperation::is_unknown),
+        refused: count(&|one| matches!(one.outcome, Outcome::Rejected(_))),
+        failed: count(&|one| matches!(one.outcome, Outcome::Failed(_))),
+        unknown: count(&Operation::is_unknown),
         writes_per_second: ends.len() as f64 / (record.ended.max(1) as f64 / 1e6),
         p50: quantile(&times, 0.5),
         p99: quantile(&times, 0.99),
@@ -207,9 +203,9 @@ pub fn format_micros(micros: Micros) -> String {
     }
 }
 
-impl ChaosRunReport {
+impl Report {
     /// Runs all checkers on the record and computes the statistics.
-    pub fn new(title: ChaosReportHeader, mut record: ChaosRunHistory) -> Self {
+    pub fn new(title: ReportHeader, mut record: History) -> Self {
         let verdicts = checkers::check_all(&record);
         let hits = record.faults.iter().filter(|fault| fault.leader);
         let gaps = hits
@@ -238,12 +234,12 @@ impl ChaosRunReport {
 
     /// Returns whether every checker passed.
     pub fn passed(&self) -> bool {
-        self.verdicts.iter().all(ChaosCheckerVerdict::passed)
+        self.verdicts.iter().all(Verdict::passed)
     }
 
     /// Returns whether any checker found a violation.
     pub fn has_violations(&self) -> bool {
-        self.verdicts.iter().any(ChaosCheckerVerdict::has_violations)
+        self.verdicts.iter().any(Verdict::has_violations)
     }
 
     /// Writes `report.json`, `report.html`, `record.json` and `history.jsonl` into `directory`.
@@ -323,38 +319,32 @@ impl ChaosRunReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::ChaosClientRequest;
+    use crate::run::history::ClientRequest;
 
-    fn write(begun: Micros, ended: Micros, outcome: ChaosClientRequestOutcome) -> RecordedChaosClientOperation {
-        RecordedChaosClientOperation {
+    fn write(begun: Micros, ended: Micros, outcome: Outcome) -> Operation {
+        Operation {
             workload: "set",
             client: "c".into(),
             on: "m".into(),
             object: "o".into(),
-            call: ChaosClientRequest::Create("x".into()),
+            call: ClientRequest::Create("x".into()),
             begun,
             ended: Some(ended),
             outcome,
         }
     }
 
-    fn record() -> ChaosRunHistory {
-        let done = || ChaosClientRequestOutcome::Done(1);
+    fn record() -> History {
+        let done = || Outcome::Done(1);
         let operations = vec![
             write(0, 1_000, done()),
             // In flight when the fault was injected; the response came later.
             write(900_000, 1_100_000, done()),
-            write(1_050_000, 1_200_000, ChaosClientRequestOutcome::Failed("no".into())),
+            write(1_050_000, 1_200_000, Outcome::Failed("no".into())),
             write(1_300_000, 2_100_000, done()),
-            write(2_200_000, 2_300_000, ChaosClientRequestOutcome::Unknown("lost".into())),
+            write(2_200_000, 2_300_000, Outcome::Unknown("lost".into())),
         ];
-        ChaosRunHistory {
-            operations,
-            faults_from: 500_000,
-            healed: 2_500_000,
-            ended: 3_000_000,
-            ..ChaosRunHistory::default()
-        }
+        History { operations, faults_from: 500_000, healed: 2_500_000, ended: 3_000_000, ..History::default() }
     }
 
     #[test]
@@ -364,9 +354,9 @@ mod tests {
         assert_eq!(gap_at(&operations, 2_150_000), None);
         // A write accepted just before the fault took effect does not hide the gap, and a later gap belongs to another
         // fault.
-        operations.push(write(1_105_000, 1_110_000, ChaosClientRequestOutcome::Done(1)));
+        operations.push(write(1_105_000, 1_110_000, Outcome::Done(1)));
         for ended in [2_600_000, 3_200_000, 9_100_000] {
-            operations.push(write(ended - 10_000, ended, ChaosClientRequestOutcome::Done(1)));
+            operations.push(write(ended - 10_000, ended, Outcome::Done(1)));
         }
         assert_eq!(gap_at(&operations, 1_100_000), Some(990_000));
     }
@@ -386,13 +376,8 @@ mod tests {
 
     #[test]
     fn changes_of_leader_are_counted_by_term() {
-        let sample = |master: &str, term| ObservedRaftLeadershipStatus {
-            at: 0,
-            master: master.into(),
-            reachable: true,
-            leads: true,
-            term,
-        };
+        let sample =
+            |master: &str, term| LeadershipStatus { at: 0, master: master.into(), reachable: true, leads: true, term };
         assert_eq!(
             leader_changes(&[
                 sample("a", 1),
@@ -409,16 +394,13 @@ mod tests {
 
     #[test]
     fn an_inconclusive_check_neither_passes_nor_is_a_violation() {
-        let crowd = (0..200).map(|number| RecordedChaosClientOperation {
+        let crowd = (0..200).map(|number| Operation {
             workload: "registers",
             object: "r".into(),
-            call: ChaosClientRequest::Write(number.to_string()),
-            ..write(0, 1_000, ChaosClientRequestOutcome::Done(number))
+            call: ClientRequest::Write(number.to_string()),
+            ..write(0, 1_000, Outcome::Done(number))
         });
-        let report = ChaosRunReport::new(
-            ChaosReportHeader::default(),
-            ChaosRunHistory { operations: crowd.collect(), ..record() },
-        );
+        let report = Report::new(ReportHeader::default(), History { operations: crowd.collect(), ..record() });
         assert!(!report.passed() && !report.has_violations());
         assert!(report.summary().contains("UNKNOWN registers are linearizable"), "{}", report.summary());
         let page = html::page(&report);
@@ -430,10 +412,7 @@ mod tests {
     #[test]
     fn all_report_files_are_written() {
         let dir = tempfile::tempdir().expect("dir");
-        let report = ChaosRunReport::new(
-            ChaosReportHeader { scenario: "s<1>".into(), ..ChaosReportHeader::default() },
-            record(),
-        );
+        let report = Report::new(ReportHeader { scenario: "s<1>".into(), ..ReportHeader::default() }, record());
         report.write(dir.path()).expect("written");
         let page = std::fs::read_to_string(dir.path().join("report.html")).expect("page");
         assert!(page.contains("s&lt;1&gt;") && !page.contains("s<1>"), "words are escaped");

@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::de::DeserializeOwned;
 
 use crate::SeededRng;
-use crate::run::clients::MasterApiClients;
+use crate::run::clients::ApiClients;
 use crate::run::context::NemesisContext;
-use crate::run::history::ChaosHistoryRecorder;
-use crate::run::targets::systemd::{MACHINES, SPARE_NODE, SystemdChaosClusterDriver};
-use crate::run::targets::{ChaosClusterDriver as _, shell_quote};
+use crate::run::history::Recorder;
+use crate::run::targets::systemd::{MACHINES, SPARE_NODE, SystemdTarget};
+use crate::run::targets::{Target as _, shell_quote};
 
 /// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ pub async fn eventually<T>(condition: &str, check: impl AsyncFn() -> Result<T>) 
 
 /// The installed cluster of a stability run. Queries go to the first machine and use the namespace `default`.
 pub struct StabilityTestCluster {
-    pub lab: Arc<SystemdChaosClusterDriver>,
+    pub lab: Arc<SystemdTarget>,
     pub context: NemesisContext,
 }
 
@@ -46,15 +46,11 @@ impl StabilityTestCluster {
     ///
     /// # Errors
     /// When a step of the installation fails, or the cluster does not become healthy.
-    pub async fn install(lab: Arc<SystemdChaosClusterDriver>, seed: u64) -> Result<Self> {
+    pub async fn install(lab: Arc<SystemdTarget>, seed: u64) -> Result<Self> {
         lab.up().await?;
-        let master_clients = MasterApiClients::open(&lab.kubeconfig(), &lab.masters()).await?;
-        let context = NemesisContext::new(
-            lab.clone(),
-            Arc::new(ChaosHistoryRecorder::default()),
-            master_clients,
-            SeededRng::new(seed),
-        );
+        let master_clients = ApiClients::open(&lab.kubeconfig(), &lab.masters()).await?;
+        let context =
+            NemesisContext::new(lab.clone(), Arc::new(Recorder::default()), master_clients, SeededRng::new(seed));
         let cluster = Self { lab, context };
         cluster.await_healthy().await?;
         Ok(cluster)

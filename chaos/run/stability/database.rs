@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 
 use super::cluster::{StabilityTestCluster, eventually};
 use super::probes;
-use super::record::{PodAndContainerInventory, StabilityTestRequestAttempt, StabilityTestRequestKind, now};
+use super::record::{Attempt, Inventory, RequestKind, now};
 use crate::run::history::Micros;
-use crate::run::targets::ChaosClusterDriver as _;
+use crate::run::targets::Target as _;
 use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
 
 /// The machine on which `database.yaml` places PostgreSQL.
@@ -28,7 +28,7 @@ const ATTEMPT_LOG: &str = "/var/log/chaos/attempts.jsonl";
 /// The running PostgreSQL workload of a stability run. Its Ingress clients stop when it is dropped.
 pub struct PostgresTestWorkload<'a> {
     cluster: &'a StabilityTestCluster,
-    ingress_attempts: Arc<Mutex<Vec<StabilityTestRequestAttempt>>>,
+    ingress_attempts: Arc<Mutex<Vec<Attempt>>>,
     _ingress_clients: JoinSet<()>,
 }
 
@@ -87,7 +87,7 @@ impl<'a> PostgresTestWorkload<'a> {
     ///
     /// # Errors
     /// When a machine's log cannot be read.
-    pub async fn attempts(&self) -> Result<Vec<StabilityTestRequestAttempt>> {
+    pub async fn attempts(&self) -> Result<Vec<Attempt>> {
         let script = format!("cat {ATTEMPT_LOG}");
         let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
         let mut attempts = self.ingress_attempts.lock().clone();
@@ -102,7 +102,7 @@ impl<'a> PostgresTestWorkload<'a> {
     ///
     /// # Errors
     /// When the API or a Docker daemon does not respond.
-    pub async fn inventory(&self) -> Result<PodAndContainerInventory> {
+    pub async fn inventory(&self) -> Result<Inventory> {
         let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
         let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
                       xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
@@ -115,14 +115,14 @@ impl<'a> PostgresTestWorkload<'a> {
                 containers.insert(format!("{machine}{name}"), state.to_owned());
             }
         }
-        Ok(PodAndContainerInventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
+        Ok(Inventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
     }
 }
 
 /// Returns the latest attempt of every client. Fails if one of them began before `since`.
-fn latest_since(attempts: &[StabilityTestRequestAttempt], since: Micros) -> Result<Vec<&StabilityTestRequestAttempt>> {
-    let clients = MACHINES.into_iter().flat_map(|machine| StabilityTestRequestKind::ALL.map(|kind| (machine, kind)));
-    let latest = |(machine, kind): (&str, StabilityTestRequestKind)| {
+fn latest_since(attempts: &[Attempt], since: Micros) -> Result<Vec<&Attempt>> {
+    let clients = MACHINES.into_iter().flat_map(|machine| RequestKind::ALL.map(|kind| (machine, kind)));
+    let latest = |(machine, kind): (&str, RequestKind)| {
         let latest = attempts.iter().rfind(|one| one.machine == machine && one.kind == kind);
         latest.filter(|one| one.begun >= since).with_context(|| format!("{machine}: no new {}", kind.description()))
     };

@@ -6,9 +6,9 @@ use anyhow::Result;
 use futures::future::try_join_all;
 
 use super::cluster::{StabilityTestCluster, eventually};
-use super::record::{ToleratedClientFailureCause, ToleratedClientFailureWindow, now};
+use super::record::{ExemptionCause, ExemptionWindow, now};
 use super::upgrade::UpgradeTestStep;
-use crate::run::targets::ChaosClusterDriver as _;
+use crate::run::targets::Target as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
 
 /// Script that kills hactl with SIGKILL and waits until the process is gone.
@@ -18,7 +18,7 @@ const NO_RESTART_FILE: &str = "/run/systemd/system/hactl.service.d/no-restart.co
 
 /// One disruption of hactl in a stability scenario, during which the machines stay up.
 #[derive(Clone, Copy, Debug)]
-pub enum StabilityTestDisruption {
+pub enum Disruption {
     /// Runs `systemctl restart hactl` on a machine.
     Restart(&'static str),
     /// Kills hactl with SIGKILL, after which systemd restarts it.
@@ -34,7 +34,7 @@ pub enum StabilityTestDisruption {
     Upgrade(UpgradeTestStep),
 }
 
-impl StabilityTestDisruption {
+impl Disruption {
     /// Returns the name under which the disruption appears in the report.
     pub fn name(self) -> &'static str {
         match self {
@@ -61,21 +61,21 @@ impl StabilityTestDisruption {
 }
 
 /// Performs disruptions, and records which client failures each one makes unavoidable.
-pub struct StabilityTestDisruptionRunner<'a> {
+pub struct DisruptionRunner<'a> {
     pub cluster: &'a StabilityTestCluster,
-    pub exemptions: Vec<ToleratedClientFailureWindow>,
+    pub exemptions: Vec<ExemptionWindow>,
 }
 
-impl StabilityTestDisruptionRunner<'_> {
+impl DisruptionRunner<'_> {
     /// Performs the disruption and waits until the cluster is healthy again.
     ///
     /// # Errors
     /// When a command fails or the cluster does not recover.
-    pub async fn perform(&mut self, disruption: StabilityTestDisruption) -> Result<()> {
+    pub async fn perform(&mut self, disruption: Disruption) -> Result<()> {
         match disruption {
-            StabilityTestDisruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
-            StabilityTestDisruption::Kill(machine) => self.end_process(machine, KILL).await?,
-            StabilityTestDisruption::Crash(machine, outage) => {
+            Disruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
+            Disruption::Kill(machine) => self.end_process(machine, KILL).await?,
+            Disruption::Crash(machine, outage) => {
                 let stop = format!(
                     "printf '[Service]\\nRestart=no\\n' | install -D -m 644 /dev/stdin {NO_RESTART_FILE} && \
                      systemctl daemon-reload && {KILL}"
@@ -83,12 +83,12 @@ impl StabilityTestDisruptionRunner<'_> {
                 let start = format!("rm {NO_RESTART_FILE} && systemctl daemon-reload && systemctl start hactl");
                 self.outage(&[machine], outage, &stop, &start).await?;
             }
-            StabilityTestDisruption::Stop(machines, outage) => {
+            Disruption::Stop(machines, outage) => {
                 self.outage(machines, outage, "systemctl stop hactl", "systemctl start hactl").await?;
             }
-            StabilityTestDisruption::Restore => self.restore().await?,
-            StabilityTestDisruption::Upgrade(step) => {
-                let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
+            Disruption::Restore => self.restore().await?,
+            Disruption::Upgrade(step) => {
+                let ends = self.open(ExemptionCause::ApiServerEnds);
                 step.perform(self.cluster).await?;
                 self.exemptions[ends].to = now();
             }
@@ -97,13 +97,13 @@ impl StabilityTestDisruptionRunner<'_> {
     }
 
     /// Begins an exemption, which lasts until the caller sets its end. Returns its index.
-    fn open(&mut self, kind: ToleratedClientFailureCause) -> usize {
-        self.exemptions.push(ToleratedClientFailureWindow { kind, from: now(), to: u64::MAX });
+    fn open(&mut self, kind: ExemptionCause) -> usize {
+        self.exemptions.push(ExemptionWindow { kind, from: now(), to: u64::MAX });
         self.exemptions.len() - 1
     }
 
     async fn end_process(&mut self, machine: &str, script: &str) -> Result<()> {
-        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
+        let ends = self.open(ExemptionCause::ApiServerEnds);
         self.cluster.lab.shell(machine, script).await?;
         self.exemptions[ends].to = now();
         Ok(())
@@ -111,8 +111,8 @@ impl StabilityTestDisruptionRunner<'_> {
 
     async fn outage(&mut self, machines: &[&str], outage: Duration, stop: &str, start: &str) -> Result<()> {
         let lab = &self.cluster.lab;
-        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ToleratedClientFailureCause::NoMaster));
-        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
+        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ExemptionCause::NoMaster));
+        let ends = self.open(ExemptionCause::ApiServerEnds);
         try_join_all(machines.iter().map(|machine| lab.shell(machine, stop))).await?;
         self.exemptions[ends].to = now();
         tokio::time::sleep(outage).await;
@@ -134,7 +134,7 @@ impl StabilityTestDisruptionRunner<'_> {
         let restore = format!(
             "hactl cluster snapshot restore /root/all.snapshot --recovery-key-file {RECOVERY_KEY} --yes --start"
         );
-        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
+        let ends = self.open(ExemptionCause::ApiServerEnds);
         for (machine, command) in
             [(first, restore.as_str())].into_iter().chain(others.map(|m| (m, "hactl cluster replace")))
         {

@@ -18,18 +18,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use tokio_util::sync::CancellationToken;
 
-use super::history::{ChaosHistoryRecorder, ConfiguredWorkloadsAndNemeses, RecordedFault};
-use super::report::{ChaosReportHeader, ChaosRunReport};
-use super::targets::systemd::{MACHINES, SystemdChaosClusterDriver};
+use super::history::{RecordedFault, Recorder, RunConfig};
+use super::report::{Report, ReportHeader};
+use super::targets::systemd::{MACHINES, SystemdTarget};
 use super::{CONVERGENCE_TIMEOUT, FAULT_FREE_PERIOD, observe, take_record};
 use cluster::StabilityTestCluster;
 use database::{DATABASE_MACHINE, PostgresTestWorkload};
-use disruptions::{StabilityTestDisruption, StabilityTestDisruptionRunner};
-use power_off::{PowerOffTestTimeLimits, VICTIM};
-use record::{StabilityTestWorkloadResults, now};
+use disruptions::{Disruption, DisruptionRunner};
+use power_off::{TimeLimits, VICTIM};
+use record::{WorkloadResults, now};
 use upgrade::UpgradeTestStep;
 
-pub use probes::ChaosDatabaseClientArgs;
+pub use probes::ProbeArgs;
 
 /// The name of the workload that all stability scenarios run.
 pub const WORKLOAD: &str = "database";
@@ -54,8 +54,8 @@ pub struct StabilityTestScenario {
     pub name: &'static str,
     /// A one-line description of the scenario.
     pub about: &'static str,
-    disruptions: fn() -> Vec<StabilityTestDisruption>,
-    power_off: Option<PowerOffTestTimeLimits>,
+    disruptions: fn() -> Vec<Disruption>,
+    power_off: Option<TimeLimits>,
 }
 
 /// The stability scenarios.
@@ -64,46 +64,45 @@ pub const SCENARIOS: &[StabilityTestScenario] = &[
         name: "stability",
         about: "hactl is restarted, killed, stopped for minutes and restored under a database; then a machine loses power",
         disruptions: || every_disruption([240, 120, 60].map(Duration::from_secs)),
-        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
+        power_off: Some(TimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
     },
     StabilityTestScenario {
         name: "stability-short",
         about: "the same with outages of 20 s",
         disruptions: || every_disruption([SHORT_OUTAGE; 3]),
-        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
+        power_off: Some(TimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
     StabilityTestScenario {
         name: "silent-node",
         about: "hactl on the database's machine is killed and stays down for 30 s",
-        disruptions: || vec![StabilityTestDisruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
+        disruptions: || vec![Disruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
         power_off: None,
     },
     StabilityTestScenario {
         name: "power-off",
         about: "a machine loses power, and its pods must run elsewhere within 15 s",
         disruptions: Vec::new,
-        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
+        power_off: Some(TimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
     StabilityTestScenario {
         name: UPGRADE,
         about: "on the target systemd: `hactl cluster upgrade` under a database, with five failures and one success",
-        disruptions: || UpgradeTestStep::ALL.map(StabilityTestDisruption::Upgrade).to_vec(),
+        disruptions: || UpgradeTestStep::ALL.map(Disruption::Upgrade).to_vec(),
         power_off: None,
     },
 ];
 
 /// Returns every kind of disruption. The durations are those of the outages of one node, of the quorum and of all
 /// masters.
-fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<StabilityTestDisruption> {
+fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<Disruption> {
     let outages = [
-        StabilityTestDisruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
-        StabilityTestDisruption::Stop(&[DATABASE_MACHINE], node),
-        StabilityTestDisruption::Stop(&["m1", "m3"], quorum),
-        StabilityTestDisruption::Stop(&MACHINES, all),
-        StabilityTestDisruption::Restore,
+        Disruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
+        Disruption::Stop(&[DATABASE_MACHINE], node),
+        Disruption::Stop(&["m1", "m3"], quorum),
+        Disruption::Stop(&MACHINES, all),
+        Disruption::Restore,
     ];
-    [&MACHINES.map(StabilityTestDisruption::Restart)[..], &MACHINES.map(StabilityTestDisruption::Kill), &outages]
-        .concat()
+    [&MACHINES.map(Disruption::Restart)[..], &MACHINES.map(Disruption::Kill), &outages].concat()
 }
 
 impl StabilityTestScenario {
@@ -113,21 +112,16 @@ impl StabilityTestScenario {
     /// Fails if the cluster or the workload does not start. Later errors are findings in the report.
     pub(super) async fn perform(
         &self,
-        lab: Arc<SystemdChaosClusterDriver>,
+        lab: Arc<SystemdTarget>,
         seed: u64,
         upgrade_to: Option<&Path>,
         stop: CancellationToken,
-    ) -> Result<ChaosRunReport> {
+    ) -> Result<Report> {
         let run = stop.run_until_cancelled(self.run(lab, seed, upgrade_to));
         run.await.unwrap_or_else(|| Err(anyhow!("interrupted")))
     }
 
-    async fn run(
-        &self,
-        lab: Arc<SystemdChaosClusterDriver>,
-        seed: u64,
-        upgrade_to: Option<&Path>,
-    ) -> Result<ChaosRunReport> {
+    async fn run(&self, lab: Arc<SystemdTarget>, seed: u64, upgrade_to: Option<&Path>) -> Result<Report> {
         let cluster = StabilityTestCluster::install(lab, seed).await?;
         let history = &cluster.context.history;
         log(history, "three masters and three nodes are installed");
@@ -135,12 +129,12 @@ impl StabilityTestScenario {
             upgrade::prepare(&cluster, upgrade_to).await?;
         }
         let workload = PostgresTestWorkload::start(&cluster).await?;
-        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(StabilityTestDisruption::name).collect();
+        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(Disruption::name).collect();
         faults.extend(self.power_off.map(|_| POWER_OFF));
         faults.dedup();
         history.record_intent(
             history.now(),
-            ConfiguredWorkloadsAndNemeses { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true },
+            RunConfig { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true },
         );
 
         let mut result = self.disrupt(&cluster, workload).await;
@@ -160,7 +154,7 @@ impl StabilityTestScenario {
             }
         }
         history.record().ended = history.now();
-        let title = ChaosReportHeader {
+        let title = ReportHeader {
             scenario: self.name.to_owned(),
             about: self.about.to_owned(),
             target: "systemd".to_owned(),
@@ -171,7 +165,7 @@ impl StabilityTestScenario {
             workloads: vec![(WORKLOAD.to_owned(), WORKLOAD_ABOUT.to_owned())],
             repeat: format!("chaos run --scenario {} --target systemd", self.name),
         };
-        Ok(ChaosRunReport::new(title, take_record(history)))
+        Ok(Report::new(title, take_record(history)))
     }
 
     /// Performs the disruptions. The workload's results are recorded even if one of them fails.
@@ -179,8 +173,8 @@ impl StabilityTestScenario {
         let history = &cluster.context.history;
         let inventories = vec![workload.inventory().await?];
         let machines = MACHINES.map(str::to_owned).to_vec();
-        let mut record = StabilityTestWorkloadResults { machines, from: now(), inventories, ..Default::default() };
-        let mut disruptor = StabilityTestDisruptionRunner { cluster, exemptions: Vec::new() };
+        let mut record = WorkloadResults { machines, from: now(), inventories, ..Default::default() };
+        let mut disruptor = DisruptionRunner { cluster, exemptions: Vec::new() };
         let all = async {
             for disruption in (self.disruptions)() {
                 record.faults.push((now(), disruption.description()));
@@ -205,7 +199,7 @@ impl StabilityTestScenario {
 
 /// Runs `action` and records it in the history as a fault.
 async fn fault(
-    history: &ChaosHistoryRecorder,
+    history: &Recorder,
     name: &'static str,
     what: String,
     action: impl Future<Output = Result<()>>,
@@ -225,6 +219,6 @@ async fn fault(
     Ok(())
 }
 
-fn log(history: &ChaosHistoryRecorder, what: &str) {
+fn log(history: &Recorder, what: &str) {
     eprintln!("{:>8.1} s  {what}", history.now() as f64 / 1e6);
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::cluster::{StabilityTestCluster, eventually};
-use super::record::{ContainerStartEvent, PowerOffTestObservations, PowerOffTestPodRole, micros, now};
+use super::record::{ContainerStartEvent, PodRole, PowerOffObservations, micros, now};
 use crate::run::history::Micros;
-use crate::run::targets::ChaosClusterDriver as _;
+use crate::run::targets::Target as _;
 use crate::run::targets::systemd::MACHINES;
 
 /// The machine that is powered off. It has neither the database nor the kubeconfig's master.
@@ -18,14 +18,14 @@ const WAITING_POD: &str = "waiting-0";
 
 /// The time limits of the test that powers a machine off.
 #[derive(Clone, Copy, Debug)]
-pub struct PowerOffTestTimeLimits {
+pub struct TimeLimits {
     /// How long a pod may take to run elsewhere.
     pub limit: Duration,
     /// How long the default StatefulSet pod is left waiting after the others have moved.
     pub wait: Duration,
 }
 
-impl PowerOffTestTimeLimits {
+impl TimeLimits {
     /// Powers the machine off, runs the command that hactl advises, and powers it on again. Observations are recorded
     /// even after an error.
     ///
@@ -34,7 +34,7 @@ impl PowerOffTestTimeLimits {
     pub async fn perform(self, cluster: &StabilityTestCluster) -> Result<()> {
         place_stateful_pods(cluster).await?;
         let since = now();
-        let mut record = PowerOffTestObservations {
+        let mut record = PowerOffObservations {
             machine: VICTIM.into(),
             powered_off: since,
             limit: micros(self.limit),
@@ -51,7 +51,7 @@ impl PowerOffTestTimeLimits {
         result
     }
 
-    async fn fail_over(self, cluster: &StabilityTestCluster, record: &mut PowerOffTestObservations) -> Result<()> {
+    async fn fail_over(self, cluster: &StabilityTestCluster, record: &mut PowerOffObservations) -> Result<()> {
         eventually("the stateless pod and the at-most-once pod run elsewhere", async || {
             let mut ready = cluster.ready_pods().await?;
             ready.retain(|_, node| node != VICTIM);
@@ -115,7 +115,7 @@ fn taint_command(printed: &str) -> Option<String> {
 
 /// Powers the machine on, waits until it has removed its old containers, and records all container starts in the
 /// meantime.
-async fn rejoin(cluster: &StabilityTestCluster, record: &mut PowerOffTestObservations) -> Result<()> {
+async fn rejoin(cluster: &StabilityTestCluster, record: &mut PowerOffObservations) -> Result<()> {
     cluster.lab.heal(VICTIM, lab::Fault::PowerOff).await?;
     eventually(&format!("{VICTIM} has removed the containers of the pods that moved"), async || {
         let script = r#"docker ps --all --format '{{.Label "hactl.io/container"}}'"#;
@@ -134,7 +134,7 @@ async fn collect_starts(
     cluster: &StabilityTestCluster,
     machines: &[&str],
     since: Micros,
-    record: &mut PowerOffTestObservations,
+    record: &mut PowerOffObservations,
 ) -> Result<()> {
     let script = format!(
         r#"docker events --since {}.{:06} --until "$(date +%s.%N)" --filter type=container --filter event=start \
@@ -156,11 +156,11 @@ async fn collect_starts(
 }
 
 /// Returns the role of a container, by its name in the manifests.
-fn role(container: &str) -> Option<PowerOffTestPodRole> {
+fn role(container: &str) -> Option<PodRole> {
     match container {
-        "web" => Some(PowerOffTestPodRole::Stateless),
-        "fenced" => Some(PowerOffTestPodRole::AtMostOnce),
-        "waiting" => Some(PowerOffTestPodRole::DefaultStateful),
+        "web" => Some(PodRole::Stateless),
+        "fenced" => Some(PodRole::AtMostOnce),
+        "waiting" => Some(PodRole::DefaultStateful),
         _ => None,
     }
 }

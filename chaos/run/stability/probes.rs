@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::MissedTickBehavior;
 
-use super::record::{StabilityTestRequestAttempt, StabilityTestRequestFailure, StabilityTestRequestKind, now};
+use super::record::{Attempt, RequestFailure, RequestKind, now};
 
 /// An attempt fails if it takes longer. A restarting hactl may drain requests for 10 s before its successor starts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -21,11 +21,11 @@ const DATABASE_SERVICE: &str = "pg:5432";
 const API_NAME: &str = "kubernetes.default";
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
-type ProbeAttemptResult<T = ()> = Result<T, StabilityTestRequestFailure>;
+type ProbeAttemptResult<T = ()> = Result<T, RequestFailure>;
 
 /// Arguments of `chaos probe`, which runs the database workload's clients in a pod on every machine.
 #[derive(Debug, clap::Args)]
-pub struct ChaosDatabaseClientArgs {
+pub struct ProbeArgs {
     /// The machine that the pod runs on
     #[arg(long, env = "NODE_NAME")]
     machine: String,
@@ -34,7 +34,7 @@ pub struct ChaosDatabaseClientArgs {
     log: PathBuf,
 }
 
-impl ChaosDatabaseClientArgs {
+impl ProbeArgs {
     /// Runs until the process is killed.
     ///
     /// # Errors
@@ -44,11 +44,11 @@ impl ChaosDatabaseClientArgs {
         let mut log = log.with_context(|| format!("cannot open {}", self.log.display()))?;
         let mut attempts = stream::select_all([
             session(&self.machine).boxed(),
-            repeat(&self.machine, StabilityTestRequestKind::Database, || async {
+            repeat(&self.machine, RequestKind::Database, || async {
                 PostgresSession::connect().await?.query_and_close().await
             })
             .boxed(),
-            repeat(&self.machine, StabilityTestRequestKind::Api, request_api).boxed(),
+            repeat(&self.machine, RequestKind::Api, request_api).boxed(),
         ]);
         while let Some(attempt) = attempts.next().await {
             let line = serde_json::to_string(&attempt)? + "\n";
@@ -59,11 +59,11 @@ impl ChaosDatabaseClientArgs {
 }
 
 /// Returns an endless stream of requests to the Ingress at `address`.
-pub fn ingress(machine: &str, address: SocketAddr) -> impl Stream<Item = StabilityTestRequestAttempt> {
-    repeat(machine, StabilityTestRequestKind::Ingress, move || request_ingress(address))
+pub fn ingress(machine: &str, address: SocketAddr) -> impl Stream<Item = Attempt> {
+    repeat(machine, RequestKind::Ingress, move || request_ingress(address))
 }
 
-fn interval(kind: StabilityTestRequestKind) -> tokio::time::Interval {
+fn interval(kind: RequestKind) -> tokio::time::Interval {
     let mut interval = tokio::time::interval(kind.period());
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
@@ -72,30 +72,26 @@ fn interval(kind: StabilityTestRequestKind) -> tokio::time::Interval {
 /// Starts attempts at the kind's rate, however long each takes, and yields them in the order in which they began.
 fn repeat<F: Future<Output = ProbeAttemptResult>>(
     machine: &str,
-    kind: StabilityTestRequestKind,
+    kind: RequestKind,
     action: impl Fn() -> F,
-) -> impl Stream<Item = StabilityTestRequestAttempt> {
+) -> impl Stream<Item = Attempt> {
     let mut interval = interval(kind);
     let ticks = stream::poll_fn(move |context| interval.poll_tick(context).map(Some));
     ticks.map(move |_| attempt(machine, kind, action())).buffered(MAX_CONCURRENT_ATTEMPTS)
 }
 
-async fn attempt(
-    machine: &str,
-    kind: StabilityTestRequestKind,
-    action: impl Future<Output = ProbeAttemptResult>,
-) -> StabilityTestRequestAttempt {
+async fn attempt(machine: &str, kind: RequestKind, action: impl Future<Output = ProbeAttemptResult>) -> Attempt {
     let begun = now();
     let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, action).await {
         Ok(outcome) => outcome.err(),
-        Err(_) => Some(StabilityTestRequestFailure::Unavailable(format!("no response within {ATTEMPT_TIMEOUT:?}"))),
+        Err(_) => Some(RequestFailure::Unavailable(format!("no response within {ATTEMPT_TIMEOUT:?}"))),
     };
-    StabilityTestRequestAttempt { machine: machine.to_owned(), kind, begun, ended: now(), failure }
+    Attempt { machine: machine.to_owned(), kind, begun, ended: now(), failure }
 }
 
 /// Returns a stream of queries in one PostgreSQL session. A new session is opened only after a failure.
-fn session(machine: &str) -> impl Stream<Item = StabilityTestRequestAttempt> {
-    stream::unfold((interval(StabilityTestRequestKind::Session), None), move |(mut interval, mut open)| async move {
+fn session(machine: &str) -> impl Stream<Item = Attempt> {
+    stream::unfold((interval(RequestKind::Session), None), move |(mut interval, mut open)| async move {
         interval.tick().await;
         let query = async {
             let mut session = match open.take() {
@@ -106,7 +102,7 @@ fn session(machine: &str) -> impl Stream<Item = StabilityTestRequestAttempt> {
             open = Some(session);
             Ok(())
         };
-        let attempt = attempt(machine, StabilityTestRequestKind::Session, query).await;
+        let attempt = attempt(machine, RequestKind::Session, query).await;
         Some((attempt, (interval, open)))
     })
 }
@@ -114,16 +110,16 @@ fn session(machine: &str) -> impl Stream<Item = StabilityTestRequestAttempt> {
 /// Resolves through the C library, as applications do. The pod's `dnsConfig` allows one try.
 async fn lookup(name: &str) -> ProbeAttemptResult<SocketAddr> {
     let mut addresses =
-        tokio::net::lookup_host(name).await.map_err(|error| StabilityTestRequestFailure::Lookup(error.to_string()))?;
-    addresses.next().ok_or_else(|| StabilityTestRequestFailure::Lookup(format!("{name} has no address")))
+        tokio::net::lookup_host(name).await.map_err(|error| RequestFailure::Lookup(error.to_string()))?;
+    addresses.next().ok_or_else(|| RequestFailure::Lookup(format!("{name} has no address")))
 }
 
 async fn connect(address: SocketAddr) -> ProbeAttemptResult<TcpStream> {
-    TcpStream::connect(address).await.map_err(|error| StabilityTestRequestFailure::Unavailable(error.to_string()))
+    TcpStream::connect(address).await.map_err(|error| RequestFailure::Unavailable(error.to_string()))
 }
 
-fn interrupted(error: std::io::Error) -> StabilityTestRequestFailure {
-    StabilityTestRequestFailure::Interrupted(error.to_string())
+fn interrupted(error: std::io::Error) -> RequestFailure {
+    RequestFailure::Interrupted(error.to_string())
 }
 
 async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
@@ -133,7 +129,7 @@ async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await.map_err(interrupted)?;
     match String::from_utf8_lossy(&response).lines().next() {
         Some(status) if status.starts_with("HTTP/1.1 200") => Ok(()),
-        Some(status) => Err(StabilityTestRequestFailure::Unavailable(status.to_owned())),
+        Some(status) => Err(RequestFailure::Unavailable(status.to_owned())),
         None => Err(interrupted(ErrorKind::UnexpectedEof.into())),
     }
 }
@@ -141,7 +137,7 @@ async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
 /// Sends one request to the Kubernetes API. Any HTTP response is a success: a master without a quorum was reached even
 /// if it returns 503.
 async fn request_api() -> ProbeAttemptResult {
-    let unavailable = |error: &dyn std::fmt::Display| StabilityTestRequestFailure::Unavailable(error.to_string());
+    let unavailable = |error: &dyn std::fmt::Display| RequestFailure::Unavailable(error.to_string());
     let address = lookup(&format!("{API_NAME}:443")).await?;
     let mut config = kube::Config::incluster().map_err(|error| unavailable(&error))?;
     config.cluster_url = format!("https://{address}").parse().map_err(|error| unavailable(&error))?;
@@ -157,11 +153,7 @@ async fn request_api() -> ProbeAttemptResult {
         matches!(cause.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut)
     });
     let message = error.root_cause().to_string();
-    Err(if never_connected {
-        StabilityTestRequestFailure::Unavailable(message)
-    } else {
-        StabilityTestRequestFailure::Interrupted(message)
-    })
+    Err(if never_connected { RequestFailure::Unavailable(message) } else { RequestFailure::Interrupted(message) })
 }
 
 /// A session in version 3 of PostgreSQL's protocol, with `trust` authentication.
@@ -200,9 +192,7 @@ impl PostgresSession {
             match tag {
                 b'Z' => return Ok(()),
                 b'E' => {
-                    return Err(StabilityTestRequestFailure::Unavailable(
-                        String::from_utf8_lossy(&body).replace('\0', " "),
-                    ));
+                    return Err(RequestFailure::Unavailable(String::from_utf8_lossy(&body).replace('\0', " ")));
                 }
                 _ => {}
             }

@@ -22,7 +22,7 @@ pub fn micros(duration: Duration) -> Micros {
 
 /// The kind of request that a client of the database workload repeats, on or through every machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum StabilityTestRequestKind {
+pub enum RequestKind {
     /// A query in the one PostgreSQL session that a pod keeps open.
     Session,
     /// A lookup of PostgreSQL's Service, a new connection and a query, from a pod.
@@ -33,7 +33,7 @@ pub enum StabilityTestRequestKind {
     Ingress,
 }
 
-impl StabilityTestRequestKind {
+impl RequestKind {
     /// All kinds of client probe.
     pub const ALL: [Self; 4] = [Self::Session, Self::Database, Self::Api, Self::Ingress];
 
@@ -55,7 +55,7 @@ impl StabilityTestRequestKind {
 
 /// The reason why a request of the database workload failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StabilityTestRequestFailure {
+pub enum RequestFailure {
     /// The name did not resolve.
     Lookup(String),
     /// The connection was refused, the time limit passed, or the response was an error.
@@ -66,17 +66,17 @@ pub enum StabilityTestRequestFailure {
 
 /// One request of a client of the database workload, with its times and its failure, if any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StabilityTestRequestAttempt {
+pub struct Attempt {
     pub machine: String,
-    pub kind: StabilityTestRequestKind,
+    pub kind: RequestKind,
     pub begun: Micros,
     pub ended: Micros,
-    pub failure: Option<StabilityTestRequestFailure>,
+    pub failure: Option<RequestFailure>,
 }
 
 /// A condition under which certain client failures are unavoidable and therefore allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub enum ToleratedClientFailureCause {
+pub enum ExemptionCause {
     /// A process that serves the API ends, so established connections to the API may be interrupted.
     ApiServerEnds,
     /// No master runs, so connections to the API may fail. Its name must still resolve.
@@ -85,28 +85,28 @@ pub enum ToleratedClientFailureCause {
 
 /// A period in which certain client failures do not count as violations.
 #[derive(Clone, Debug, Serialize)]
-pub struct ToleratedClientFailureWindow {
-    pub kind: ToleratedClientFailureCause,
+pub struct ExemptionWindow {
+    pub kind: ExemptionCause,
     pub from: Micros,
     pub to: Micros,
 }
 
-impl ToleratedClientFailureWindow {
+impl ExemptionWindow {
     /// Whether the attempt overlaps the period and failed in a way that is allowed in it.
-    pub fn covers(&self, attempt: &StabilityTestRequestAttempt) -> bool {
-        use StabilityTestRequestFailure::{Interrupted, Unavailable};
-        use ToleratedClientFailureCause::{ApiServerEnds, NoMaster};
+    pub fn covers(&self, attempt: &Attempt) -> bool {
+        use ExemptionCause::{ApiServerEnds, NoMaster};
+        use RequestFailure::{Interrupted, Unavailable};
         let Some(failure) = &attempt.failure else { return false };
         let is_unavoidable =
             matches!((&self.kind, failure), (ApiServerEnds | NoMaster, Interrupted(_)) | (NoMaster, Unavailable(_)));
-        let is_allowed = attempt.kind == StabilityTestRequestKind::Api && is_unavoidable;
+        let is_allowed = attempt.kind == RequestKind::Api && is_unavoidable;
         is_allowed && attempt.begun <= self.to && self.from <= attempt.ended
     }
 }
 
 /// The workload's pods and containers at one moment. A restart or a replacement changes an entry.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PodAndContainerInventory {
+pub struct Inventory {
     pub at: Micros,
     /// For each pod name, its uid, node, restart count and deletion state according to the API.
     pub pods: BTreeMap<String, String>,
@@ -116,30 +116,30 @@ pub struct PodAndContainerInventory {
 
 /// The workload's results while hactl was restarted, killed, stopped and restored.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct StabilityTestWorkloadResults {
+pub struct WorkloadResults {
     pub machines: Vec<String>,
     /// Start of the period that is checked.
     pub from: Micros,
     pub to: Micros,
     /// When each fault began, and its description, in order.
     pub faults: Vec<(Micros, String)>,
-    pub exemptions: Vec<ToleratedClientFailureWindow>,
+    pub exemptions: Vec<ExemptionWindow>,
     /// The attempts that began in the period; those of one client are in order.
-    pub attempts: Vec<StabilityTestRequestAttempt>,
+    pub attempts: Vec<Attempt>,
     /// One inventory from before the first fault and one from after each fault.
-    pub inventories: Vec<PodAndContainerInventory>,
+    pub inventories: Vec<Inventory>,
 }
 
-impl StabilityTestWorkloadResults {
+impl WorkloadResults {
     /// Whether a failed attempt is covered by an exemption.
-    pub fn is_exempt(&self, attempt: &StabilityTestRequestAttempt) -> bool {
+    pub fn is_exempt(&self, attempt: &Attempt) -> bool {
         self.exemptions.iter().any(|exemption| exemption.covers(attempt))
     }
 
     /// Returns one line of counts for each kind of client.
     pub fn summary(&self) -> Vec<String> {
-        let line = |kind: StabilityTestRequestKind| {
-            let (good, bad): (Vec<&StabilityTestRequestAttempt>, Vec<&StabilityTestRequestAttempt>) =
+        let line = |kind: RequestKind| {
+            let (good, bad): (Vec<&Attempt>, Vec<&Attempt>) =
                 self.attempts.iter().filter(|one| one.kind == kind).partition(|one| one.failure.is_none());
             let exempt = bad.iter().filter(|one| self.is_exempt(one)).count();
             let slowest = good.iter().map(|one| one.ended.saturating_sub(one.begun)).max().unwrap_or_default();
@@ -151,13 +151,13 @@ impl StabilityTestWorkloadResults {
                 format_micros(slowest)
             )
         };
-        StabilityTestRequestKind::ALL.map(line).to_vec()
+        RequestKind::ALL.map(line).to_vec()
     }
 }
 
 /// The three kinds of pod on the machine that is powered off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum PowerOffTestPodRole {
+pub enum PodRole {
     /// A Deployment's pod.
     Stateless,
     /// A StatefulSet's pod with `hactl.io/at-most-once: "true"`.
@@ -166,7 +166,7 @@ pub enum PowerOffTestPodRole {
     DefaultStateful,
 }
 
-impl PowerOffTestPodRole {
+impl PodRole {
     /// All pod roles.
     pub const ALL: [Self; 3] = [Self::Stateless, Self::AtMostOnce, Self::DefaultStateful];
 
@@ -185,12 +185,12 @@ impl PowerOffTestPodRole {
 pub struct ContainerStartEvent {
     pub at: Micros,
     pub machine: String,
-    pub role: PowerOffTestPodRole,
+    pub role: PodRole,
 }
 
 /// The observations after a machine with one pod of each role was powered off.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PowerOffTestObservations {
+pub struct PowerOffObservations {
     pub machine: String,
     pub powered_off: Micros,
     /// How long a pod may take to run elsewhere.
@@ -201,14 +201,14 @@ pub struct PowerOffTestObservations {
     pub starts: Vec<ContainerStartEvent>,
 }
 
-impl PowerOffTestObservations {
+impl PowerOffObservations {
     /// Returns the time from which the pod is allowed to run elsewhere.
-    pub fn free_to_move(&self, role: PowerOffTestPodRole) -> Option<Micros> {
-        if role == PowerOffTestPodRole::DefaultStateful { self.released } else { Some(self.powered_off) }
+    pub fn free_to_move(&self, role: PodRole) -> Option<Micros> {
+        if role == PodRole::DefaultStateful { self.released } else { Some(self.powered_off) }
     }
 
     /// Returns the time at which the pod first started on another machine.
-    pub fn moved(&self, role: PowerOffTestPodRole) -> Option<Micros> {
+    pub fn moved(&self, role: PodRole) -> Option<Micros> {
         self.starts
             .iter()
             .filter(|start| start.role == role && start.machine != self.machine)
@@ -218,10 +218,9 @@ impl PowerOffTestObservations {
 
     /// Returns one line with the measured time for each pod that moved.
     pub fn summary(&self) -> Vec<String> {
-        let line = |role: PowerOffTestPodRole| {
+        let line = |role: PodRole| {
             let took = self.moved(role)?.checked_sub(self.free_to_move(role)?)?;
-            let cause =
-                if role == PowerOffTestPodRole::DefaultStateful { "the printed command" } else { "the power-off" };
+            let cause = if role == PodRole::DefaultStateful { "the printed command" } else { "the power-off" };
             Some(format!(
                 "{} ran elsewhere {} after {cause} (limit {})",
                 role.description(),
@@ -229,6 +228,6 @@ impl PowerOffTestObservations {
                 format_micros(self.limit)
             ))
         };
-        PowerOffTestPodRole::ALL.into_iter().filter_map(line).collect()
+        PodRole::ALL.into_iter().filter_map(line).collect()
     }
 }

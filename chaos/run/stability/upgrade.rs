@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdout, Command};
 
 use super::cluster::{SPARE_TAINT, StabilityTestCluster, eventually};
 use crate::run::targets::systemd::{MACHINES, SPARE_NODE};
-use crate::run::targets::{ChaosClusterDriver as _, shell_quote};
+use crate::run::targets::{Target as _, shell_quote};
 
 /// Time for which `hactl cluster upgrade` may print nothing.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(240);

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use tokio::process::Command;
 
-use super::{ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl};
+use super::{Capability, ProcessSignal, Target, TargetMachine, run, run_hactl};
 
 /// The master services and their API ports, as in docker-compose.yml.
 const MASTERS: [(&str, u16); 3] = [("master-1", 16443), ("master-2", 17443), ("master-3", 18443)];
@@ -16,13 +16,13 @@ const DATA_DIR: &str = "/var/lib/hactl";
 const NODE_DATA_DIR: &str = "/var/lib/hactl-compose";
 
 /// Chaos target for a cluster that runs under Docker Compose.
-pub struct DockerComposeClusterDriver {
+pub struct ComposeTarget {
     program: PathBuf,
     file: PathBuf,
     kubeconfig: tempfile::TempDir,
 }
 
-impl DockerComposeClusterDriver {
+impl ComposeTarget {
     /// Creates the target for the services of a Compose file.
     pub fn new(program: PathBuf, file: PathBuf) -> Result<Self> {
         let file = std::path::absolute(file)?;
@@ -60,13 +60,13 @@ fn signal_args(service: &str, signal: ProcessSignal) -> Vec<&str> {
 }
 
 #[async_trait]
-impl ChaosClusterDriver for DockerComposeClusterDriver {
+impl Target for ComposeTarget {
     fn name(&self) -> &'static str {
         "compose"
     }
 
-    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
-        vec![ChaosDriverFaultCapability::Nodes]
+    fn capabilities(&self) -> Vec<Capability> {
+        vec![Capability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {
@@ -80,8 +80,8 @@ impl ChaosClusterDriver for DockerComposeClusterDriver {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<ChaosTargetMachine> {
-        let machine = |(name, port): (&str, u16)| ChaosTargetMachine {
+    fn masters(&self) -> Vec<TargetMachine> {
+        let machine = |(name, port): (&str, u16)| TargetMachine {
             name: name.to_owned(),
             api: format!("https://127.0.0.1:{port}"),
             peer: format!("127.0.0.1:{}", port + 1),
@@ -90,8 +90,8 @@ impl ChaosClusterDriver for DockerComposeClusterDriver {
         MASTERS.map(machine).to_vec()
     }
 
-    fn nodes(&self) -> Vec<ChaosTargetMachine> {
-        let node = |name: &str| ChaosTargetMachine {
+    fn nodes(&self) -> Vec<TargetMachine> {
+        let node = |name: &str| TargetMachine {
             name: name.into(),
             api: String::new(),
             peer: String::new(),

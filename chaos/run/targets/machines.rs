@@ -11,8 +11,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::{
-    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal,
-    blocking, restore_arguments, run, run_hactl,
+    Capability, ClusterSpec, ProcessSignal, Target, TargetMachine, blocking, restore_arguments, run, run_hactl,
 };
 
 /// Size of a master's small file system, in MiB.
@@ -27,13 +26,13 @@ pub struct LabDriver {
     dir: PathBuf,
     /// Whether the directory belongs to the user, and is never removed.
     keep_dir: bool,
-    spec: ChaosTargetClusterSpec,
+    spec: ClusterSpec,
     lab: OnceLock<Arc<Lab>>,
 }
 
 impl LabDriver {
     /// Creates the target `lab` without starting it. Fails if `dir` exists.
-    pub fn namespaces(program: PathBuf, dir: PathBuf, spec: ChaosTargetClusterSpec) -> Result<Self> {
+    pub fn namespaces(program: PathBuf, dir: PathBuf, spec: ClusterSpec) -> Result<Self> {
         ensure!(!dir.exists(), "{} exists; the target lab creates a cluster of its own", dir.display());
         let dir = std::path::absolute(dir)?;
         Ok(Self { backend: Backend::Namespaces, program, dir, keep_dir: false, spec, lab: OnceLock::new() })
@@ -41,7 +40,7 @@ impl LabDriver {
 
     /// Creates the target `local` without starting it. Fails if `dir` holds a cluster and the scenario needs special
     /// features.
-    pub fn processes(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: ChaosTargetClusterSpec) -> Result<Self> {
+    pub fn processes(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: ClusterSpec) -> Result<Self> {
         let dir = std::path::absolute(dir)?;
         if dir.join("local.json").exists() && (spec.shim || spec.small_disks || spec.private_docker) {
             bail!("the cluster in {} was made without what this scenario needs; leave --dir out", dir.display());
@@ -63,13 +62,13 @@ impl LabDriver {
     }
 
     /// Returns the machines that `local.json` lists, or `None` if there is no local cluster.
-    fn local_machines(&self, role: Role) -> Option<Vec<ChaosTargetMachine>> {
+    fn local_machines(&self, role: Role) -> Option<Vec<TargetMachine>> {
         let layout: Value = serde_json::from_slice(&std::fs::read(self.dir.join("local.json")).ok()?).ok()?;
         let describe = |entry: &Value| {
             let endpoint = |scheme: &str, port: &str| {
                 if role.is_master() { format!("{scheme}127.0.0.1:{}", entry[port]) } else { String::new() }
             };
-            Some(ChaosTargetMachine {
+            Some(TargetMachine {
                 name: entry["name"].as_str()?.to_owned(),
                 api: endpoint("https://", "api"),
                 peer: endpoint("", "peer"),
@@ -117,12 +116,12 @@ impl LabDriver {
         Ok(topology)
     }
 
-    fn with_role(&self, role: Role) -> Vec<ChaosTargetMachine> {
+    fn with_role(&self, role: Role) -> Vec<TargetMachine> {
         if self.is_local() {
             return self.local_machines(role).unwrap_or_default();
         }
         let machines = Topology::separate(self.spec.masters, self.spec.nodes).machines;
-        machines.iter().filter(|spec| spec.role == role).map(ChaosTargetMachine::from).collect()
+        machines.iter().filter(|spec| spec.role == role).map(TargetMachine::from).collect()
     }
 
     async fn join(&self, machine: &str, via: &str) -> Result<()> {
@@ -151,15 +150,13 @@ fn wipe_dir(dir: &Path) -> Result<()> {
 }
 
 #[async_trait]
-impl ChaosClusterDriver for LabDriver {
+impl Target for LabDriver {
     fn name(&self) -> &'static str {
         if self.is_local() { "local" } else { "lab" }
     }
 
-    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
-        use ChaosDriverFaultCapability::{
-            Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
-        };
+    fn capabilities(&self) -> Vec<Capability> {
+        use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
         let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes];
         if !self.is_local() {
             all.extend([Partitions, Relay]);
@@ -194,11 +191,11 @@ impl ChaosClusterDriver for LabDriver {
         blocking(lab.clone(), move |lab| lab.stop(keep)).await
     }
 
-    fn masters(&self) -> Vec<ChaosTargetMachine> {
+    fn masters(&self) -> Vec<TargetMachine> {
         self.with_role(Role::Master)
     }
 
-    fn nodes(&self) -> Vec<ChaosTargetMachine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         self.with_role(Role::Node)
     }
 

@@ -26,7 +26,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A kind of manipulation that a chaos target supports and that a nemesis may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ChaosDriverFaultCapability {
+pub enum Capability {
     /// Each machine has its own address and nftables, so it can be partitioned.
     Partitions,
     /// A delaying relay can be put between two machines.
@@ -49,7 +49,7 @@ pub enum ChaosDriverFaultCapability {
     Nodes,
 }
 
-impl ChaosDriverFaultCapability {
+impl Capability {
     /// Returns a description of the capability, for error messages.
     pub fn description(self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl ChaosDriverFaultCapability {
 
 /// The name and addresses of one machine of a chaos target.
 #[derive(Clone, Debug)]
-pub struct ChaosTargetMachine {
+pub struct TargetMachine {
     pub name: String,
     /// URL of the Kubernetes API. Empty if the machine is not a master.
     pub api: String,
@@ -79,7 +79,7 @@ pub struct ChaosTargetMachine {
     pub address: String,
 }
 
-impl From<&lab::Spec> for ChaosTargetMachine {
+impl From<&lab::Spec> for TargetMachine {
     fn from(spec: &lab::Spec) -> Self {
         let address = spec.address.to_string();
         let if_master = |text| if spec.role.is_master() { text } else { String::new() };
@@ -91,7 +91,7 @@ impl From<&lab::Spec> for ChaosTargetMachine {
 
 /// The size, settings and optional features of the cluster that a target creates for a scenario.
 #[derive(Clone, Debug, Default)]
-pub struct ChaosTargetClusterSpec {
+pub struct ClusterSpec {
     pub masters: usize,
     pub nodes: usize,
     /// Settings for every machine, as flag names without dashes and their values.
@@ -103,10 +103,10 @@ pub struct ChaosTargetClusterSpec {
 
 /// A cluster that chaos tests run against, with administrative access to its machines.
 #[async_trait]
-pub trait ChaosClusterDriver: Send + Sync {
+pub trait Target: Send + Sync {
     fn name(&self) -> &'static str;
 
-    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability>;
+    fn capabilities(&self) -> Vec<Capability>;
 
     /// Creates the cluster, or verifies that it exists.
     async fn up(&self) -> Result<()>;
@@ -114,9 +114,9 @@ pub trait ChaosClusterDriver: Send + Sync {
     /// Removes everything that `up` created. With `keep`, the data is left in place.
     async fn down(&self, keep: bool) -> Result<()>;
 
-    fn masters(&self) -> Vec<ChaosTargetMachine>;
+    fn masters(&self) -> Vec<TargetMachine>;
 
-    fn nodes(&self) -> Vec<ChaosTargetMachine>;
+    fn nodes(&self) -> Vec<TargetMachine>;
 
     /// Returns a machine of the target's lab.
     fn machine(&self, _name: &str) -> Result<Arc<Machine>> {
@@ -186,7 +186,7 @@ pub trait ChaosClusterDriver: Send + Sync {
 
 /// Command-line arguments that select and configure the chaos target.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ChaosTargetArgs {
+pub struct TargetArgs {
     /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with
     /// systemd and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
     #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
@@ -212,7 +212,7 @@ pub struct ChaosTargetArgs {
     pub settings: Vec<String>,
 }
 
-impl ChaosTargetArgs {
+impl TargetArgs {
     /// Moves the process into the lab's network, if the target has one. Call it while the process has only one thread.
     ///
     /// # Errors
@@ -250,29 +250,27 @@ impl ChaosTargetArgs {
     ///
     /// # Errors
     /// When the program is missing, a setting is malformed or the directory exists.
-    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdChaosClusterDriver> {
-        systemd::SystemdChaosClusterDriver::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
+    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdTarget> {
+        systemd::SystemdTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
     }
 
     /// Creates the selected target. Nothing is started yet.
     ///
     /// # Errors
     /// Fails if an argument, program or privilege that the target needs is missing.
-    pub fn create(&self, mut spec: ChaosTargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosClusterDriver>> {
+    pub fn create(&self, mut spec: ClusterSpec, seed: u64) -> Result<Arc<dyn Target>> {
         spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
             "local" => Arc::new(machines::LabDriver::processes(self.program()?, dir(), self.dir.is_some(), spec)?),
             "lab" => Arc::new(machines::LabDriver::namespaces(self.program()?, dir(), spec)?),
             "systemd" => Arc::new(self.create_systemd(seed)?),
-            "compose" => {
-                Arc::new(compose::DockerComposeClusterDriver::new(self.program()?, self.compose_file.clone())?)
-            }
+            "compose" => Arc::new(compose::ComposeTarget::new(self.program()?, self.compose_file.clone())?),
             _ => {
                 // Report missing arguments before looking for the binary.
                 let hosts = self.hosts.as_ref().context("the target ssh needs --hosts FILE")?;
                 let kubeconfig = self.kubeconfig.clone().context("the target ssh needs --kubeconfig FILE")?;
-                Arc::new(ssh::SshChaosClusterDriver::new(self.program()?, hosts, kubeconfig)?)
+                Arc::new(ssh::SshTarget::new(self.program()?, hosts, kubeconfig)?)
             }
         })
     }
@@ -317,8 +315,8 @@ fn restore_arguments(
     file: &Path,
     key: &Path,
     data_dir: &str,
-    machine: &ChaosTargetMachine,
-    spec: &ChaosTargetClusterSpec,
+    machine: &TargetMachine,
+    spec: &ClusterSpec,
 ) -> Vec<String> {
     let mut arguments: Vec<String> = ["cluster", "snapshot", "restore"].map(str::to_owned).to_vec();
     arguments.push(file.display().to_string());

@@ -9,9 +9,7 @@ use async_trait::async_trait;
 use tokio::process::Command;
 
 use super::hosts::{self, SshHost};
-use super::{
-    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl, shell_quote,
-};
+use super::{Capability, ProcessSignal, Target, TargetMachine, run, run_hactl, shell_quote};
 
 const API_PORT: u16 = 6443;
 const PEER_PORT: u16 = 6444;
@@ -20,13 +18,13 @@ const PROGRAM: &str = "/usr/local/bin/hactl";
 const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=10";
 
 /// Chaos target for an existing cluster whose hosts are reached over SSH.
-pub struct SshChaosClusterDriver {
+pub struct SshTarget {
     program: PathBuf,
     hosts: Vec<SshHost>,
     kubeconfig: PathBuf,
 }
 
-impl SshChaosClusterDriver {
+impl SshTarget {
     /// Creates the target from a hosts file. Fails if the file cannot be read or parsed.
     pub fn new(program: PathBuf, hosts: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(hosts).with_context(|| format!("cannot read {}", hosts.display()))?;
@@ -38,10 +36,10 @@ impl SshChaosClusterDriver {
         self.hosts.iter().find(|host| host.name == machine).with_context(|| format!("there is no host {machine}"))
     }
 
-    fn machine(host: &SshHost) -> ChaosTargetMachine {
+    fn machine(host: &SshHost) -> TargetMachine {
         let port = |port: u16| if host.master { format!("{}:{port}", host.address) } else { String::new() };
         let api = if host.master { format!("https://{}", port(API_PORT)) } else { String::new() };
-        ChaosTargetMachine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
+        TargetMachine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
     }
 }
 
@@ -56,15 +54,15 @@ fn command(host: &SshHost, script: &str) -> Vec<String> {
 }
 
 #[async_trait]
-impl ChaosClusterDriver for SshChaosClusterDriver {
+impl Target for SshTarget {
     fn name(&self) -> &'static str {
         "ssh"
     }
 
-    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
-        let mut capabilities = vec![ChaosDriverFaultCapability::Partitions, ChaosDriverFaultCapability::Files];
+    fn capabilities(&self) -> Vec<Capability> {
+        let mut capabilities = vec![Capability::Partitions, Capability::Files];
         if self.hosts.iter().any(|host| !host.master) {
-            capabilities.push(ChaosDriverFaultCapability::Nodes);
+            capabilities.push(Capability::Nodes);
         }
         capabilities
     }
@@ -82,11 +80,11 @@ impl ChaosClusterDriver for SshChaosClusterDriver {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<ChaosTargetMachine> {
+    fn masters(&self) -> Vec<TargetMachine> {
         self.hosts.iter().filter(|host| host.master).map(Self::machine).collect()
     }
 
-    fn nodes(&self) -> Vec<ChaosTargetMachine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         self.hosts.iter().filter(|host| !host.master).map(Self::machine).collect()
     }
 

@@ -10,10 +10,7 @@ use futures::future::try_join_all;
 use lab::{Backend, Lab, Machine, Role, Spec, Topology};
 use tokio::process::Command;
 
-use super::{
-    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, blocking, run, run_hactl,
-    shell_quote,
-};
+use super::{Capability, ProcessSignal, Target, TargetMachine, blocking, run, run_hactl, shell_quote};
 
 /// The machines' names, which are also their names as masters and as nodes.
 pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
@@ -40,14 +37,14 @@ fn spec(name: &str, number: u8, role: Role) -> Spec {
 }
 
 /// Chaos target of three Debian machines on this host, on which systemd runs hactl.
-pub struct SystemdChaosClusterDriver {
+pub struct SystemdTarget {
     program: PathBuf,
     dir: PathBuf,
     topology: Topology,
     lab: OnceLock<Arc<Lab>>,
 }
 
-impl SystemdChaosClusterDriver {
+impl SystemdTarget {
     /// Creates the target without starting it.
     ///
     /// # Errors
@@ -130,13 +127,13 @@ fn provide_files(lab: &Lab) -> Result<()> {
 }
 
 #[async_trait]
-impl ChaosClusterDriver for SystemdChaosClusterDriver {
+impl Target for SystemdTarget {
     fn name(&self) -> &'static str {
         "systemd"
     }
 
-    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
-        vec![ChaosDriverFaultCapability::Partitions, ChaosDriverFaultCapability::Nodes]
+    fn capabilities(&self) -> Vec<Capability> {
+        vec![Capability::Partitions, Capability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {
@@ -164,11 +161,11 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
         self.lab()?.machine(name)
     }
 
-    fn masters(&self) -> Vec<ChaosTargetMachine> {
-        self.topology.machines.iter().map(ChaosTargetMachine::from).collect()
+    fn masters(&self) -> Vec<TargetMachine> {
+        self.topology.machines.iter().map(TargetMachine::from).collect()
     }
 
-    fn nodes(&self) -> Vec<ChaosTargetMachine> {
+    fn nodes(&self) -> Vec<TargetMachine> {
         self.masters()
     }
 

@@ -5,18 +5,18 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{config_map, create, generation, read_all};
-use crate::run::clients::ChaosWorkloadClient;
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
+use crate::run::clients::WorkloadClient;
+use crate::run::history::{ClientRequest, Outcome};
 
 const KEY: &str = "count";
 
 /// Reads and increments the current counter until stopped.
-pub async fn run(client: &mut ChaosWorkloadClient) {
+pub async fn run(client: &mut WorkloadClient) {
     while !client.is_stopped() {
         let name = format!("counter-{}", generation(client));
         let path = client.path("configmaps", &name);
         let (outcome, _) = client.read(&name, path.clone(), count).await;
-        if let ChaosClientRequestOutcome::Value(count, _) = outcome {
+        if let Outcome::Value(count, _) = outcome {
             let more = i64::try_from(client.random.between(1, 10)).unwrap_or(1);
             let request = match count {
                 None => create(client, "configmaps", config_map(client, &name, KEY, &more.to_string())),
@@ -28,7 +28,7 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
                     (Method::PATCH, path, Some(json!([test, set])))
                 }
             };
-            client.write(&name, ChaosClientRequest::Add(more), request).await;
+            client.write(&name, ClientRequest::Add(more), request).await;
         }
         client.pause(20, 100).await;
     }
@@ -39,7 +39,7 @@ fn count(object: &Value) -> Option<String> {
 }
 
 /// Reads every counter one last time.
-pub async fn finish(client: &mut ChaosWorkloadClient) {
+pub async fn finish(client: &mut WorkloadClient) {
     read_all(client, |client, name| {
         Box::pin(async move { client.read(name, client.path("configmaps", name), count).await.0 })
     })

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use super::LABEL;
 use super::controllers::apply;
 use crate::controllers::TEMPLATE_LABEL;
-use crate::run::clients::ChaosWorkloadClient;
-use crate::run::history::ChaosClientRequest;
+use crate::run::clients::WorkloadClient;
+use crate::run::history::ClientRequest;
 
 const MAX_REPLICAS: u64 = 4;
 
 /// Scales and rolls out the client's Deployment until stopped.
-pub async fn run(client: &mut ChaosWorkloadClient) {
+pub async fn run(client: &mut WorkloadClient) {
     let name = format!("web-{}", client.number);
     let mut template = 1;
     while !client.is_stopped() {
@@ -20,14 +20,14 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
         if client.random.between(0, 3) == 0 {
             template += 1;
         }
-        let call = ChaosClientRequest::Scale(u32::try_from(replicas).unwrap_or(1), template);
+        let call = ClientRequest::Scale(u32::try_from(replicas).unwrap_or(1), template);
         let object = deployment(client, &name, replicas, template);
         apply(client, "deployments", &name, call, object).await;
         client.pause(1_500, 6_000).await;
     }
 }
 
-fn deployment(client: &ChaosWorkloadClient, name: &str, replicas: u64, template: u64) -> Value {
+fn deployment(client: &WorkloadClient, name: &str, replicas: u64, template: u64) -> Value {
     let labels = json!({ "app": name, LABEL: client.workload });
     let mut of_pods = labels.clone();
     of_pods[TEMPLATE_LABEL] = json!(template.to_string());

@@ -11,14 +11,14 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::core::WatchEvent;
 
 use super::LABEL;
-use crate::run::clients::{ChaosWorkloadClient, revision};
-use crate::run::history::{ChaosHistoryRecorder, GaplessWatchHistorySegment, ObservedRevision, RecordedWatchEvent};
+use crate::run::clients::{WorkloadClient, revision};
+use crate::run::history::{ObservedRevision, RecordedWatchEvent, Recorder, WatchSegment};
 
 /// Range of the time for which a client watches one master, in milliseconds.
 const STAY_MS: (u64, u64) = (4_000, 15_000);
 
 /// Watches the workloads' ConfigMaps and records every change until stopped.
-pub async fn run(client: &mut ChaosWorkloadClient) {
+pub async fn run(client: &mut WorkloadClient) {
     let mut position = None;
     while !client.is_stopped() {
         if position.is_none() {
@@ -32,23 +32,23 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
     }
 }
 
-fn moved(client: &ChaosWorkloadClient) {
+fn moved(client: &WorkloadClient) {
     client.history.record().followers.entry(client.name.clone()).or_default().moves += 1;
 }
 
 /// Starts a new watch segment at the revision of a fresh list, and returns that revision.
-async fn begin(client: &ChaosWorkloadClient) -> Option<ObservedRevision> {
+async fn begin(client: &WorkloadClient) -> Option<ObservedRevision> {
     let path = format!("{}?labelSelector={LABEL}&limit=1", client.path("configmaps", ""));
     let list = client.master_client().get(&path).await.ok()?;
     let after = revision(&list);
     let mut record = client.history.record();
     let followed = record.followers.entry(client.name.clone()).or_default();
-    followed.parts.push(GaplessWatchHistorySegment { after, until: after, changes: Vec::new() });
+    followed.parts.push(WatchSegment { after, until: after, changes: Vec::new() });
     Some(after)
 }
 
 /// Watches one master for a while. Returns the revision to resume from, or `None` if it has been compacted (410 Gone).
-async fn follow(client: &mut ChaosWorkloadClient, mut position: ObservedRevision) -> Option<ObservedRevision> {
+async fn follow(client: &mut WorkloadClient, mut position: ObservedRevision) -> Option<ObservedRevision> {
     let stay = Duration::from_millis(client.random.between(STAY_MS.0, STAY_MS.1));
     let path = format!(
         "{}?watch=1&allowWatchBookmarks=true&labelSelector={LABEL}&resourceVersion={position}",
@@ -108,18 +108,13 @@ fn parse_event(event: WatchEvent<ConfigMap>) -> Result<(Option<RecordedWatchEven
 ///
 /// # Errors
 /// Fails after `within` and names a client that is behind.
-pub async fn wait_for_watchers(
-    history: &ChaosHistoryRecorder,
-    revision: ObservedRevision,
-    within: Duration,
-) -> Result<()> {
+pub async fn wait_for_watchers(history: &Recorder, revision: ObservedRevision, within: Duration) -> Result<()> {
     let since = Instant::now();
     loop {
         let behind = {
             let record = history.record();
-            let position = |followed: &crate::run::history::ChaosWatchClientHistory| {
-                followed.parts.last().map_or(0, |part| part.until)
-            };
+            let position =
+                |followed: &crate::run::history::WatchHistory| followed.parts.last().map_or(0, |part| part.until);
             let behind = record.followers.iter().find(|(_, followed)| position(followed) < revision);
             behind.map(|(name, followed)| (name.clone(), position(followed)))
         };

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::run::clients::{ApiRequestError, ChaosWorkloadClient};
-use crate::run::history::PodStartupLatencySample;
+use crate::run::clients::{ApiRequestError, WorkloadClient};
+use crate::run::history::StartupSample;
 use crate::run::observe::is_ready;
 
 /// The name of the tenant's workload.
@@ -31,7 +31,7 @@ type AttackGeneratorFn = fn(u64) -> Vec<Value>;
 const ATTACKS: &[AttackGeneratorFn] =
     &[doubling_variables, extreme_objects, large_policy, large_template, extreme_objects, large_volumes, image_path];
 
-fn namespace(client: &ChaosWorkloadClient) -> String {
+fn namespace(client: &WorkloadClient) -> String {
     format!("{}-hostile", client.namespace)
 }
 
@@ -131,7 +131,7 @@ fn collection(namespace: &str, object: &Value) -> Option<String> {
 }
 
 /// Creates the tenant's namespace, rights and quota.
-async fn set_up(client: &ChaosWorkloadClient) -> Result<(), ApiRequestError> {
+async fn set_up(client: &WorkloadClient) -> Result<(), ApiRequestError> {
     let name = namespace(client);
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
@@ -147,7 +147,7 @@ async fn set_up(client: &ChaosWorkloadClient) -> Result<(), ApiRequestError> {
 }
 
 /// Attacks until the run stops.
-pub async fn attack(client: &mut ChaosWorkloadClient) {
+pub async fn attack(client: &mut WorkloadClient) {
     if let Err(error) = set_up(client).await {
         return client.history.record_violation(format!("cannot set up the hostile tenant: {error}"));
     }
@@ -180,7 +180,7 @@ pub async fn attack(client: &mut ChaosWorkloadClient) {
 }
 
 /// Deletes the tenant's namespace, which must finish whatever it holds.
-pub async fn clean_up(client: &mut ChaosWorkloadClient) {
+pub async fn clean_up(client: &mut WorkloadClient) {
     let path = format!("/api/v1/namespaces/{}", namespace(client));
     let since = Instant::now();
     while !matches!(
@@ -198,7 +198,7 @@ pub async fn clean_up(client: &mut ChaosWorkloadClient) {
 }
 
 /// Starts one pod after another in the run's own namespace, and records how long each takes to become Ready.
-pub async fn start_pods(client: &mut ChaosWorkloadClient) {
+pub async fn start_pods(client: &mut WorkloadClient) {
     while !client.is_stopped() {
         let name = format!("bystander-{}", client.unique());
         let path = client.path("pods", &name);
@@ -223,7 +223,7 @@ pub async fn start_pods(client: &mut ChaosWorkloadClient) {
             () = client.stop.cancelled() => false,
         };
         let waited = client.history.now() - begun;
-        client.history.record().tenants.pod_starts.push(PodStartupLatencySample { name, begun, waited, is_ready });
+        client.history.record().tenants.pod_starts.push(StartupSample { name, begun, waited, is_ready });
         // A pod that stays is harmless.
         let _ = client.master_client().request(Method::DELETE, &path, None).await;
         client.switch_master();

@@ -22,16 +22,16 @@ use anyhow::{Result, bail};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::clients::ChaosWorkloadClient;
-use super::history::ChaosClientRequestOutcome;
+use super::clients::WorkloadClient;
+use super::history::Outcome;
 
 pub use followers::wait_for_watchers;
 pub use hostile::HOSTILE_TENANT;
 
-type WorkloadFn = for<'a> fn(&'a mut ChaosWorkloadClient) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+type WorkloadFn = for<'a> fn(&'a mut WorkloadClient) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// A kind of API client that runs during a chaos test on a real cluster.
-pub struct ChaosApiClientWorkload {
+pub struct Workload {
     /// The name by which the workload is selected and reported.
     pub name: &'static str,
     /// A one-line description of the workload.
@@ -47,8 +47,8 @@ pub struct ChaosApiClientWorkload {
 }
 
 /// All workloads that scenarios can use.
-pub const ALL: &[ChaosApiClientWorkload] = &[
-    ChaosApiClientWorkload {
+pub const ALL: &[Workload] = &[
+    Workload {
         name: "registers",
         about: "ConfigMaps read, replaced by resourceVersion and without, created and deleted",
         clients: 5,
@@ -56,7 +56,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(registers::run(client)),
         finish: |client| Box::pin(registers::finish(client)),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "set",
         about: "one new ConfigMap after the other, and lists of all of them",
         clients: 3,
@@ -64,7 +64,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(set::run(client)),
         finish: |client| Box::pin(set::finish(client)),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "append",
         about: "numbers appended to lists, each by a replace that names the resourceVersion it read",
         clients: 3,
@@ -72,7 +72,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(append::run(client)),
         finish: |client| Box::pin(append::finish(client)),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "counter",
         about: "counters raised by JSON patches that test the value before",
         clients: 3,
@@ -80,7 +80,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(counter::run(client)),
         finish: |client| Box::pin(counter::finish(client)),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "leases",
         about: "Lease objects acquired and released as locks",
         clients: 4,
@@ -88,7 +88,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(leases::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "followers",
         about: "a watch per master over all that the others write, resumed elsewhere when it breaks and now and then",
         clients: 3,
@@ -96,7 +96,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(followers::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "services",
         about: "Services that compete for a few node ports, created and deleted",
         clients: 3,
@@ -104,7 +104,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(services::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "deployments",
         about: "Deployments scaled and rolled",
         clients: 2,
@@ -112,7 +112,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(deployments::run(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "statefulsets",
         about: "an OrderedReady and a Parallel StatefulSet, scaled and rolled out",
         clients: 2,
@@ -120,7 +120,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(controllers::stateful_sets(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "daemonsets",
         about: "a DaemonSet that is rolled out repeatedly",
         clients: 1,
@@ -128,7 +128,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(controllers::daemon_sets(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "jobs",
         about: "one Job after another, with and without indexes",
         clients: 1,
@@ -136,7 +136,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(controllers::jobs(client)),
         finish: |_| Box::pin(async {}),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: HOSTILE_TENANT,
         about: "a user with the role edit in one namespace creates oversized and extreme objects",
         clients: 1,
@@ -144,7 +144,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         run: |client| Box::pin(hostile::attack(client)),
         finish: |client| Box::pin(hostile::clean_up(client)),
     },
-    ChaosApiClientWorkload {
+    Workload {
         name: "bystander",
         about: "one pod after another is started in another namespace, and timed",
         clients: 1,
@@ -155,7 +155,7 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
 ];
 
 /// Returns the workload with the given name. Fails if there is none.
-pub fn find(name: &str) -> Result<&'static ChaosApiClientWorkload> {
+pub fn find(name: &str) -> Result<&'static Workload> {
     match ALL.iter().find(|workload| workload.name == name) {
         Some(found) => Ok(found),
         None => bail!("there is no workload `{name}`; `chaos list` shows them"),
@@ -172,12 +172,12 @@ const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the number of the current generation of objects. A restore starts a new one, because it may roll the old
 /// objects back.
-fn generation(client: &ChaosWorkloadClient) -> u64 {
+fn generation(client: &WorkloadClient) -> u64 {
     let restores = client.history.restores() as u64;
     restores * 1_000_000 + client.history.now() / u64::try_from(GENERATION_DURATION.as_micros()).unwrap_or(1)
 }
 
-fn config_map(client: &ChaosWorkloadClient, name: &str, key: &str, value: &str) -> Value {
+fn config_map(client: &WorkloadClient, name: &str, key: &str, value: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": { "name": name, "namespace": client.namespace, "labels": { LABEL: client.workload } },
@@ -186,13 +186,13 @@ fn config_map(client: &ChaosWorkloadClient, name: &str, key: &str, value: &str) 
 }
 
 /// Returns the request that creates an object of the given resource.
-fn create(client: &ChaosWorkloadClient, resource: &str, object: Value) -> (Method, String, Option<Value>) {
+fn create(client: &WorkloadClient, resource: &str, object: Value) -> (Method, String, Option<Value>) {
     (Method::POST, client.path(resource, ""), Some(object))
 }
 
 /// Returns the request that replaces an object: unconditionally, or only at the `resourceVersion` of `of`.
 fn replace(
-    client: &ChaosWorkloadClient,
+    client: &WorkloadClient,
     resource: &str,
     name: &str,
     mut object: Value,
@@ -205,7 +205,7 @@ fn replace(
 }
 
 /// Returns the names of the objects that the workload has used so far.
-fn objects(client: &ChaosWorkloadClient) -> Vec<String> {
+fn objects(client: &WorkloadClient) -> Vec<String> {
     let record = client.history.record();
     let lost = record.restores.last().map_or(0, |restore| restore.lost);
     let read_anyway = |begun| client.workload == "set" || begun >= lost;
@@ -217,20 +217,14 @@ fn objects(client: &ChaosWorkloadClient) -> Vec<String> {
 }
 
 /// A function that reads one object of a workload.
-type ReadObjectFn = for<'a> fn(
-    &'a mut ChaosWorkloadClient,
-    &'a str,
-) -> Pin<Box<dyn Future<Output = ChaosClientRequestOutcome> + Send + 'a>>;
+type ReadObjectFn = for<'a> fn(&'a mut WorkloadClient, &'a str) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'a>>;
 
 /// Reads every object of the workload once more, with retries. Records a violation and stops at the first that cannot
 /// be read.
-async fn read_all(client: &mut ChaosWorkloadClient, read: ReadObjectFn) {
+async fn read_all(client: &mut WorkloadClient, read: ReadObjectFn) {
     for name in objects(client) {
         let since = std::time::Instant::now();
-        while matches!(
-            read(client, &name).await,
-            ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Unknown(_)
-        ) {
+        while matches!(read(client, &name).await, Outcome::Failed(_) | Outcome::Unknown(_)) {
             if since.elapsed() > FINAL_READ_TIMEOUT {
                 let within = FINAL_READ_TIMEOUT.as_secs();
                 client

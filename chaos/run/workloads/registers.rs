@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use super::{config_map, create, generation, read_all, replace};
 use crate::probes::{self, Observation, Probe};
-use crate::run::clients::{ApiRequestError, ChaosWorkloadClient, revision};
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
+use crate::run::clients::{ApiRequestError, WorkloadClient, revision};
+use crate::run::history::{ClientRequest, Outcome};
 
 /// Number of registers in use at a time.
 const REGISTERS: u64 = 4;
@@ -23,7 +23,7 @@ fn value(object: &Value) -> Option<String> {
 }
 
 /// Reads and writes random registers until stopped.
-pub async fn run(client: &mut ChaosWorkloadClient) {
+pub async fn run(client: &mut WorkloadClient) {
     // The object that this client last read, by register name.
     let mut last_read: BTreeMap<String, Value> = BTreeMap::new();
     if client.number < client.masters() {
@@ -37,7 +37,7 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
         let object = config_map(client, &name, KEY, &new);
         match last_read.get(&name).cloned() {
             Some(Value::Null) if dice < 50 => {
-                client.write(&name, ChaosClientRequest::Create(new), create(client, "configmaps", object)).await;
+                client.write(&name, ClientRequest::Create(new), create(client, "configmaps", object)).await;
                 last_read.remove(&name);
             }
             Some(current_object) if !current_object.is_null() && dice < 10 => {
@@ -47,7 +47,7 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
             Some(current_object) if !current_object.is_null() && dice < 40 => {
                 let before = value(&current_object).unwrap_or_default();
                 let request = replace(client, "configmaps", &name, object, Some(&current_object));
-                client.write(&name, ChaosClientRequest::Swap(before, new), request).await;
+                client.write(&name, ClientRequest::Swap(before, new), request).await;
                 // Sometimes reuse the now stale version, which must be rejected.
                 if dice < 35 {
                     last_read.remove(&name);
@@ -55,17 +55,17 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
             }
             Some(current_object) if !current_object.is_null() && dice < 50 && number.is_multiple_of(2) => {
                 client
-                    .write(&name, ChaosClientRequest::Write(new), replace(client, "configmaps", &name, object, None))
+                    .write(&name, ClientRequest::Write(new), replace(client, "configmaps", &name, object, None))
                     .await;
             }
             Some(current_object) if !current_object.is_null() && dice < 50 => {
                 let request = (Method::DELETE, client.path("configmaps", &name), None);
-                client.write(&name, ChaosClientRequest::Delete, request).await;
+                client.write(&name, ClientRequest::Delete, request).await;
                 last_read.remove(&name);
             }
             _ => {
                 let (outcome, object) = client.read(&name, client.path("configmaps", &name), value).await;
-                if matches!(outcome, ChaosClientRequestOutcome::Value(..)) {
+                if matches!(outcome, Outcome::Value(..)) {
                     last_read.insert(name.clone(), object);
                 }
             }
@@ -78,18 +78,18 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
     }
 }
 
-async fn swap_by_patch(client: &mut ChaosWorkloadClient, name: &str, from: String, to: String) {
+async fn swap_by_patch(client: &mut WorkloadClient, name: &str, from: String, to: String) {
     let request = (Method::PATCH, client.path("configmaps", name), Some(probes::swap_patch(KEY, &from, &to)));
     let interpret = |response: &Result<Value, ApiRequestError>| match response {
-        Ok(object) => ChaosClientRequestOutcome::Done(revision(object)),
-        Err(ApiRequestError::Rejected(409, message)) => ChaosClientRequestOutcome::Failed(message.clone()),
+        Ok(object) => Outcome::Done(revision(object)),
+        Err(ApiRequestError::Rejected(409, message)) => Outcome::Failed(message.clone()),
         Err(error) => error.clone().outcome(),
     };
-    client.call_with(name, ChaosClientRequest::Swap(from, to), request, interpret).await;
+    client.call_with(name, ClientRequest::Swap(from, to), request, interpret).await;
 }
 
 /// Sends one probe to all masters at once. The outcome of one that is abandoned stays unknown.
-async fn probe_every_master(client: &mut ChaosWorkloadClient, name: &str) {
+async fn probe_every_master(client: &mut WorkloadClient, name: &str) {
     let probe = Probe::random(&mut client.random);
     let mut requests = Vec::new();
     for master in 0..client.masters() {
@@ -98,8 +98,8 @@ async fn probe_every_master(client: &mut ChaosWorkloadClient, name: &str) {
     join_all(requests).await;
 }
 
-async fn send_probe(mut client: ChaosWorkloadClient, probe: Probe, name: &str) {
-    let call = if probe.reveals_value() { ChaosClientRequest::Read } else { ChaosClientRequest::Exists };
+async fn send_probe(mut client: WorkloadClient, probe: Probe, name: &str) {
+    let call = if probe.reveals_value() { ClientRequest::Read } else { ClientRequest::Exists };
     let request = probe.request(&client.path("configmaps", ""), name);
     let interpret = |response: &Result<Value, ApiRequestError>| {
         let response = match response {
@@ -108,18 +108,16 @@ async fn send_probe(mut client: ChaosWorkloadClient, probe: Probe, name: &str) {
             Err(error) => return error.clone().outcome(),
         };
         match probe.observe(response) {
-            Observation::Absent => ChaosClientRequestOutcome::Value(None, 0),
-            Observation::Present(object) => {
-                ChaosClientRequestOutcome::Value(Some(value(object).unwrap_or_default()), revision(object))
-            }
-            Observation::Nothing => ChaosClientRequestOutcome::Failed(format!("{probe:?}: {response:?}")),
+            Observation::Absent => Outcome::Value(None, 0),
+            Observation::Present(object) => Outcome::Value(Some(value(object).unwrap_or_default()), revision(object)),
+            Observation::Nothing => Outcome::Failed(format!("{probe:?}: {response:?}")),
         }
     };
     client.call_with(name, call, request, interpret).await;
 }
 
 /// Reads every register one last time.
-pub async fn finish(client: &mut ChaosWorkloadClient) {
+pub async fn finish(client: &mut WorkloadClient) {
     read_all(client, |client, name| {
         Box::pin(async move { client.read(name, client.path("configmaps", name), value).await.0 })
     })

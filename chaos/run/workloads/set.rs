@@ -4,15 +4,15 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{LABEL, config_map, create, generation, read_all};
-use crate::run::clients::{ChaosWorkloadClient, revision};
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
+use crate::run::clients::{WorkloadClient, revision};
+use crate::run::history::{ClientRequest, Outcome};
 
 /// Number of creations between two list requests.
 const LIST_EVERY: u64 = 30;
 const SET: &str = "hactl.local/set";
 
 /// Adds elements to the current set, and lists it periodically, until stopped.
-pub async fn run(client: &mut ChaosWorkloadClient) {
+pub async fn run(client: &mut WorkloadClient) {
     let mut created = 0;
     while !client.is_stopped() {
         created += 1;
@@ -23,25 +23,25 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
         let name = format!("{set}-{}", client.unique());
         let mut object = config_map(client, &name, "value", &created.to_string());
         object["metadata"]["labels"][SET] = json!(set);
-        client.write(&set, ChaosClientRequest::Create(name), create(client, "configmaps", object)).await;
+        client.write(&set, ClientRequest::Create(name), create(client, "configmaps", object)).await;
         client.pause(5, 25).await;
     }
 }
 
-async fn list(client: &mut ChaosWorkloadClient, set: &str) -> ChaosClientRequestOutcome {
+async fn list(client: &mut WorkloadClient, set: &str) -> Outcome {
     let path = format!("{}?labelSelector={LABEL}%3D{},{SET}%3D{set}", client.path("configmaps", ""), client.workload);
-    client.call(set, ChaosClientRequest::List, (Method::GET, path, None), names).await.0
+    client.call(set, ClientRequest::List, (Method::GET, path, None), names).await.0
 }
 
-fn names(list: &Value) -> ChaosClientRequestOutcome {
+fn names(list: &Value) -> Outcome {
     let items = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut names: Vec<String> =
         items.iter().filter_map(|item| item["metadata"]["name"].as_str()).map(str::to_owned).collect();
     names.sort_unstable();
-    ChaosClientRequestOutcome::Names(names, revision(list))
+    Outcome::Names(names, revision(list))
 }
 
 /// Lists every set one last time.
-pub async fn finish(client: &mut ChaosWorkloadClient) {
+pub async fn finish(client: &mut WorkloadClient) {
     read_all(client, |client, set| Box::pin(list(client, set))).await;
 }

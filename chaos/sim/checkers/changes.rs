@@ -19,13 +19,13 @@ const JOB_INVARIANT: &str = "a Job completes exactly its completions";
 
 /// Checks each state change against the invariants on allocations, ReplicaSet pods, Jobs and the store quota.
 #[derive(Default)]
-pub struct StateChangeInvariantChecker {
+pub struct ChangeChecker {
     /// The revision up to which changes have been checked.
     position: Revision,
     allocations: BTreeMap<String, Key>,
-    replica_sets: BTreeMap<String, ReplicaSetInvariantState>,
+    replica_sets: BTreeMap<String, ReplicaSetState>,
     /// The Jobs whose creation was seen, by uid.
-    jobs: BTreeMap<String, JobInvariantState>,
+    jobs: BTreeMap<String, JobState>,
     /// The quota of the last state that was checked, in bytes.
     quota: u64,
     bytes: u64,
@@ -33,7 +33,7 @@ pub struct StateChangeInvariantChecker {
 
 /// The recent desired replica counts and the active pods of one ReplicaSet.
 #[derive(Default)]
-struct ReplicaSetInvariantState {
+struct ReplicaSetState {
     /// The recent desired replica counts, each with the time at which it was set.
     desired: VecDeque<(Duration, usize)>,
     pods: BTreeSet<Key>,
@@ -41,7 +41,7 @@ struct ReplicaSetInvariantState {
 
 /// The desired and the observed completions of one Job.
 #[derive(Default)]
-struct JobInvariantState {
+struct JobState {
     completions: usize,
     succeeded: usize,
     /// Number of pods that succeeded while they were terminating. They may have been counted as failed and replaced.
@@ -53,7 +53,7 @@ fn is_active(pod: &Record) -> bool {
     pod.header.deletion_ms == 0 && !finished
 }
 
-impl StateChangeInvariantChecker {
+impl ChangeChecker {
     /// Checks the changes in a state that have not been checked yet. Returns the name and description of each
     /// violation.
     pub fn check_new_changes(&mut self, state: &State, now: Duration) -> Vec<(&'static str, String)> {
@@ -116,7 +116,7 @@ impl StateChangeInvariantChecker {
         let object = record::parse(new).expect("readable");
         if event.old.is_none() {
             let completions = json::size(&object, "spec.completions");
-            self.jobs.insert(new.header.uid.clone(), JobInvariantState { completions, ..JobInvariantState::default() });
+            self.jobs.insert(new.header.uid.clone(), JobState { completions, ..JobState::default() });
         }
         let job = self.jobs.get(&new.header.uid)?;
         let reported = json::size(&object, "status.succeeded");
@@ -219,7 +219,7 @@ mod tests {
 
     /// Applies one change per second and asserts which invariants are violated.
     fn check(changes: &[TestChange<'_>], broken: &[&str]) {
-        let mut all = StateChangeInvariantChecker::default();
+        let mut all = ChangeChecker::default();
         let mut found = Vec::new();
         for (at, (resource, name, old, new)) in changes.iter().enumerate() {
             let key = Key::new("", *resource, "default", *name);
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_store_over_its_quota_does_not_grow() {
-        let mut all = StateChangeInvariantChecker::default();
+        let mut all = ChangeChecker::default();
         for (quota, bytes, is_broken) in [
             (0, 9 << 20, false),
             (1 << 20, 9 << 20, false),

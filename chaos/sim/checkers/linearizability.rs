@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory};
+use super::{LinearizabilityHistoryOperation, RegisterOperation, RegisterResult, SimulationHistory};
 
 /// Maximum number of configurations that the search tries before it gives up.
 const MAX_SEARCH_STEPS: usize = 20_000_000;
@@ -34,9 +34,9 @@ pub fn histories_are_linearizable(record: &SimulationHistory) -> Vec<String> {
     let mut histories: BTreeMap<&str, Vec<&LinearizabilityHistoryOperation>> = BTreeMap::new();
     for one in &record.operations {
         // A write with an unknown outcome that no watcher ever saw had no effect.
-        let vanished = one.response == SimRegisterOperationResult::Unknown
+        let vanished = one.response == RegisterResult::Unknown
             && one.call.written_value().is_some_and(|value| !written.contains(value));
-        if !vanished && one.call != SimRegisterOperation::List {
+        if !vanished && one.call != RegisterOperation::List {
             histories.entry(&one.name).or_default().push(one);
         }
     }
@@ -114,11 +114,10 @@ impl<'a> LinearizabilityValueInterner<'a> {
         let mut values = HashMap::new();
         for one in history {
             let asked = match (&one.call, &one.response) {
-                (SimRegisterOperation::Swap(from, _), _) => Some(from.as_str()),
+                (RegisterOperation::Swap(from, _), _) => Some(from.as_str()),
                 (
-                    SimRegisterOperation::Read,
-                    SimRegisterOperationResult::Value(Some(value), _)
-                    | SimRegisterOperationResult::ValueWithoutRevision(Some(value)),
+                    RegisterOperation::Read,
+                    RegisterResult::Value(Some(value), _) | RegisterResult::ValueWithoutRevision(Some(value)),
                 ) => Some(value.as_str()),
                 _ => None,
             };
@@ -137,41 +136,39 @@ impl<'a> LinearizabilityValueInterner<'a> {
     /// Returns the effect of an operation, or `None` if it says nothing about the register.
     fn effect(&self, one: &LinearizabilityHistoryOperation) -> Option<LinearizabilityRegisterEffect> {
         let rejected = match &one.response {
-            SimRegisterOperationResult::Failed | SimRegisterOperationResult::Listed(..) => return None,
-            SimRegisterOperationResult::Rejected(_) | SimRegisterOperationResult::RejectedWithoutRevision => true,
-            SimRegisterOperationResult::Done(_)
-            | SimRegisterOperationResult::DoneWithoutRevision
-            | SimRegisterOperationResult::Value(..)
-            | SimRegisterOperationResult::ValueWithoutRevision(_)
-            | SimRegisterOperationResult::Unknown => false,
+            RegisterResult::Failed | RegisterResult::Listed(..) => return None,
+            RegisterResult::Rejected(_) | RegisterResult::RejectedWithoutRevision => true,
+            RegisterResult::Done(_)
+            | RegisterResult::DoneWithoutRevision
+            | RegisterResult::Value(..)
+            | RegisterResult::ValueWithoutRevision(_)
+            | RegisterResult::Unknown => false,
         };
         Some(match (&one.call, rejected) {
-            (SimRegisterOperation::Read, _) => match &one.response {
-                SimRegisterOperationResult::Value(value, _)
-                | SimRegisterOperationResult::ValueWithoutRevision(value) => {
+            (RegisterOperation::Read, _) => match &one.response {
+                RegisterResult::Value(value, _) | RegisterResult::ValueWithoutRevision(value) => {
                     LinearizabilityRegisterEffect::Read(value.as_deref().map_or(ABSENT, |value| self.number(value)))
                 }
                 _ => return None,
             },
-            (SimRegisterOperation::Exists, _) => match &one.response {
-                SimRegisterOperationResult::Value(value, _)
-                | SimRegisterOperationResult::ValueWithoutRevision(value) => match value {
+            (RegisterOperation::Exists, _) => match &one.response {
+                RegisterResult::Value(value, _) | RegisterResult::ValueWithoutRevision(value) => match value {
                     Some(_) => LinearizabilityRegisterEffect::NoCreate,
                     None => LinearizabilityRegisterEffect::NoDelete,
                 },
                 _ => return None,
             },
-            (SimRegisterOperation::List, _) => return None,
-            (SimRegisterOperation::Write(value), false) => LinearizabilityRegisterEffect::Write(self.number(value)),
-            (SimRegisterOperation::Write(_), true) => LinearizabilityRegisterEffect::Never,
-            (SimRegisterOperation::Create(value), false) => LinearizabilityRegisterEffect::Create(self.number(value)),
-            (SimRegisterOperation::Create(_), true) => LinearizabilityRegisterEffect::NoCreate,
-            (SimRegisterOperation::Swap(from, to), false) => {
+            (RegisterOperation::List, _) => return None,
+            (RegisterOperation::Write(value), false) => LinearizabilityRegisterEffect::Write(self.number(value)),
+            (RegisterOperation::Write(_), true) => LinearizabilityRegisterEffect::Never,
+            (RegisterOperation::Create(value), false) => LinearizabilityRegisterEffect::Create(self.number(value)),
+            (RegisterOperation::Create(_), true) => LinearizabilityRegisterEffect::NoCreate,
+            (RegisterOperation::Swap(from, to), false) => {
                 LinearizabilityRegisterEffect::Swap(self.number(from), self.number(to))
             }
-            (SimRegisterOperation::Swap(from, _), true) => LinearizabilityRegisterEffect::NoSwap(self.number(from)),
-            (SimRegisterOperation::Delete, false) => LinearizabilityRegisterEffect::Delete,
-            (SimRegisterOperation::Delete, true) => LinearizabilityRegisterEffect::NoDelete,
+            (RegisterOperation::Swap(from, _), true) => LinearizabilityRegisterEffect::NoSwap(self.number(from)),
+            (RegisterOperation::Delete, false) => LinearizabilityRegisterEffect::Delete,
+            (RegisterOperation::Delete, true) => LinearizabilityRegisterEffect::NoDelete,
         })
     }
 }
@@ -337,7 +334,7 @@ pub fn check_linearizable(history: &[&LinearizabilityHistoryOperation]) -> Linea
     let mut times: Vec<(u64, bool, usize)> = Vec::new();
     for (call, one) in history.iter().enumerate().filter(|(call, _)| effects[*call].is_some()) {
         times.push((one.begun, false, call));
-        if one.response != SimRegisterOperationResult::Unknown {
+        if one.response != RegisterResult::Unknown {
             times.push((one.ended.unwrap_or(u64::MAX), true, call));
         }
     }
@@ -354,7 +351,7 @@ pub fn check_linearizable(history: &[&LinearizabilityHistoryOperation]) -> Linea
                 Some(none) if none.is_empty() => return LinearizabilityResult::NotLinearizable,
                 Some(after) => all = after,
             }
-        } else if history[call].response == SimRegisterOperationResult::Unknown {
+        } else if history[call].response == RegisterResult::Unknown {
             search.begin_unknown(effect);
         } else {
             let Some(slot) = search.begin(effect) else { return LinearizabilityResult::Unknown };
@@ -370,7 +367,7 @@ mod tests {
     use super::*;
 
     /// Asserts the result for operations given as `(begun, ended, request, response)`.
-    fn check(history: &[(u64, u64, SimRegisterOperation, SimRegisterOperationResult)], good: bool) {
+    fn check(history: &[(u64, u64, RegisterOperation, RegisterResult)], good: bool) {
         let operations: Vec<LinearizabilityHistoryOperation> = history
             .iter()
             .map(|(begun, ended, call, response)| LinearizabilityHistoryOperation {
@@ -387,62 +384,50 @@ mod tests {
         assert_eq!(check_linearizable(&all), expected, "{history:?}");
     }
 
-    fn write(value: &str) -> SimRegisterOperation {
-        SimRegisterOperation::Write(value.into())
+    fn write(value: &str) -> RegisterOperation {
+        RegisterOperation::Write(value.into())
     }
 
-    fn swap(from: &str, to: &str) -> SimRegisterOperation {
-        SimRegisterOperation::Swap(from.into(), to.into())
+    fn swap(from: &str, to: &str) -> RegisterOperation {
+        RegisterOperation::Swap(from.into(), to.into())
     }
 
-    fn read(value: &str) -> SimRegisterOperationResult {
-        SimRegisterOperationResult::Value(if value.is_empty() { None } else { Some(value.into()) }, 0)
+    fn read(value: &str) -> RegisterResult {
+        RegisterResult::Value(if value.is_empty() { None } else { Some(value.into()) }, 0)
     }
 
     #[test]
     fn good_histories_pass() {
         check(&[], true);
-        check(
-            &[(0, 1, write("a"), SimRegisterOperationResult::Done(0)), (2, 3, SimRegisterOperation::Read, read("a"))],
-            true,
-        );
+        check(&[(0, 1, write("a"), RegisterResult::Done(0)), (2, 3, RegisterOperation::Read, read("a"))], true);
         // Concurrent operations may be ordered either way.
-        check(
-            &[(0, 3, write("a"), SimRegisterOperationResult::Done(0)), (1, 2, SimRegisterOperation::Read, read(""))],
-            true,
-        );
-        check(
-            &[(0, 3, write("a"), SimRegisterOperationResult::Done(0)), (1, 2, SimRegisterOperation::Read, read("a"))],
-            true,
-        );
+        check(&[(0, 3, write("a"), RegisterResult::Done(0)), (1, 2, RegisterOperation::Read, read(""))], true);
+        check(&[(0, 3, write("a"), RegisterResult::Done(0)), (1, 2, RegisterOperation::Read, read("a"))], true);
         // An unknown write may be seen late or never.
         check(
             &[
-                (0, 1, write("a"), SimRegisterOperationResult::Unknown),
-                (2, 3, SimRegisterOperation::Read, read("")),
-                (4, 5, SimRegisterOperation::Read, read("a")),
+                (0, 1, write("a"), RegisterResult::Unknown),
+                (2, 3, RegisterOperation::Read, read("")),
+                (4, 5, RegisterOperation::Read, read("a")),
             ],
             true,
         );
-        check(
-            &[(0, 1, write("a"), SimRegisterOperationResult::Unknown), (2, 3, SimRegisterOperation::Read, read(""))],
-            true,
-        );
+        check(&[(0, 1, write("a"), RegisterResult::Unknown), (2, 3, RegisterOperation::Read, read(""))], true);
         check(
             &[
-                (0, 1, SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::Done(0)),
-                (2, 3, SimRegisterOperation::Create("b".into()), SimRegisterOperationResult::Rejected(0)),
+                (0, 1, RegisterOperation::Create("a".into()), RegisterResult::Done(0)),
+                (2, 3, RegisterOperation::Create("b".into()), RegisterResult::Rejected(0)),
             ],
             true,
         );
         check(
             &[
-                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
-                (2, 5, swap("a", "b"), SimRegisterOperationResult::Done(0)),
-                (3, 4, swap("a", "c"), SimRegisterOperationResult::Rejected(0)),
-                (6, 7, SimRegisterOperation::Delete, SimRegisterOperationResult::Done(0)),
-                (8, 9, SimRegisterOperation::Delete, SimRegisterOperationResult::Rejected(0)),
-                (10, 11, SimRegisterOperation::Read, read("")),
+                (0, 1, write("a"), RegisterResult::Done(0)),
+                (2, 5, swap("a", "b"), RegisterResult::Done(0)),
+                (3, 4, swap("a", "c"), RegisterResult::Rejected(0)),
+                (6, 7, RegisterOperation::Delete, RegisterResult::Done(0)),
+                (8, 9, RegisterOperation::Delete, RegisterResult::Rejected(0)),
+                (10, 11, RegisterOperation::Read, read("")),
             ],
             true,
         );
@@ -451,83 +436,77 @@ mod tests {
     #[test]
     fn known_bad_histories_fail() {
         // A stale read.
-        check(
-            &[(0, 1, write("a"), SimRegisterOperationResult::Done(0)), (2, 3, SimRegisterOperation::Read, read(""))],
-            false,
-        );
+        check(&[(0, 1, write("a"), RegisterResult::Done(0)), (2, 3, RegisterOperation::Read, read(""))], false);
         // A lost write.
         check(
             &[
-                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
-                (2, 3, write("b"), SimRegisterOperationResult::Done(0)),
-                (4, 5, SimRegisterOperation::Read, read("a")),
+                (0, 1, write("a"), RegisterResult::Done(0)),
+                (2, 3, write("b"), RegisterResult::Done(0)),
+                (4, 5, RegisterOperation::Read, read("a")),
             ],
             false,
         );
         // Two readers see two orders.
         check(
             &[
-                (0, 9, write("a"), SimRegisterOperationResult::Done(0)),
-                (0, 9, write("b"), SimRegisterOperationResult::Done(0)),
-                (1, 2, SimRegisterOperation::Read, read("a")),
-                (3, 4, SimRegisterOperation::Read, read("b")),
-                (5, 6, SimRegisterOperation::Read, read("a")),
+                (0, 9, write("a"), RegisterResult::Done(0)),
+                (0, 9, write("b"), RegisterResult::Done(0)),
+                (1, 2, RegisterOperation::Read, read("a")),
+                (3, 4, RegisterOperation::Read, read("b")),
+                (5, 6, RegisterOperation::Read, read("a")),
             ],
             false,
         );
         // Two swaps of one value.
         check(
             &[
-                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
-                (2, 5, swap("a", "b"), SimRegisterOperationResult::Done(0)),
-                (3, 4, swap("a", "c"), SimRegisterOperationResult::Done(0)),
+                (0, 1, write("a"), RegisterResult::Done(0)),
+                (2, 5, swap("a", "b"), RegisterResult::Done(0)),
+                (3, 4, swap("a", "c"), RegisterResult::Done(0)),
             ],
             false,
         );
         // A value that was never written, and a deleted one that returns.
-        check(&[(0, 1, SimRegisterOperation::Read, read("x"))], false);
+        check(&[(0, 1, RegisterOperation::Read, read("x"))], false);
         check(
             &[
-                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
-                (2, 3, SimRegisterOperation::Delete, SimRegisterOperationResult::Done(0)),
-                (4, 5, SimRegisterOperation::Read, read("a")),
+                (0, 1, write("a"), RegisterResult::Done(0)),
+                (2, 3, RegisterOperation::Delete, RegisterResult::Done(0)),
+                (4, 5, RegisterOperation::Read, read("a")),
             ],
             false,
         );
         // A create that was rejected although the register did not exist.
-        check(&[(0, 1, SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::Rejected(0))], false);
+        check(&[(0, 1, RegisterOperation::Create("a".into()), RegisterResult::Rejected(0))], false);
         // An unknown write takes effect after its beginning, not before.
-        check(
-            &[(0, 1, SimRegisterOperation::Read, read("a")), (2, 3, write("a"), SimRegisterOperationResult::Unknown)],
-            false,
-        );
+        check(&[(0, 1, RegisterOperation::Read, read("a")), (2, 3, write("a"), RegisterResult::Unknown)], false);
     }
 
     /// Checks linearizability by trying every order.
     fn some_order_explains(history: &[LinearizabilityHistoryOperation]) -> bool {
         fn go(left: &[&LinearizabilityHistoryOperation], current_value: Option<&str>) -> bool {
-            if left.iter().all(|one| one.response == SimRegisterOperationResult::Unknown) {
+            if left.iter().all(|one| one.response == RegisterResult::Unknown) {
                 return true;
             }
             (0..left.len()).any(|at| {
                 let one = left[at];
                 // Operations that ended before this one began must come first.
-                let is_next = left.iter().all(|other| {
-                    other.response == SimRegisterOperationResult::Unknown || other.ended >= Some(one.begun)
-                });
+                let is_next = left
+                    .iter()
+                    .all(|other| other.response == RegisterResult::Unknown || other.ended >= Some(one.begun));
                 let (is_done, after) = match &one.call {
-                    SimRegisterOperation::Read | SimRegisterOperation::Exists | SimRegisterOperation::List => {
+                    RegisterOperation::Read | RegisterOperation::Exists | RegisterOperation::List => {
                         (true, current_value)
                     }
-                    SimRegisterOperation::Write(value) => (true, Some(value.as_str())),
-                    SimRegisterOperation::Create(value) => (current_value.is_none(), Some(value.as_str())),
-                    SimRegisterOperation::Swap(from, to) => (current_value == Some(from), Some(to.as_str())),
-                    SimRegisterOperation::Delete => (current_value.is_some(), None),
+                    RegisterOperation::Write(value) => (true, Some(value.as_str())),
+                    RegisterOperation::Create(value) => (current_value.is_none(), Some(value.as_str())),
+                    RegisterOperation::Swap(from, to) => (current_value == Some(from), Some(to.as_str())),
+                    RegisterOperation::Delete => (current_value.is_some(), None),
                 };
                 let is_right = match &one.response {
-                    SimRegisterOperationResult::Value(value, _) => value.as_deref() == current_value,
-                    SimRegisterOperationResult::Done(_) => is_done,
-                    SimRegisterOperationResult::Rejected(_) => !is_done,
+                    RegisterResult::Value(value, _) => value.as_deref() == current_value,
+                    RegisterResult::Done(_) => is_done,
+                    RegisterResult::Rejected(_) => !is_done,
                     _ => true,
                 };
                 let rest: Vec<&LinearizabilityHistoryOperation> =
@@ -551,24 +530,22 @@ mod tests {
                 let value = some(&["a", "b", "c"]);
                 let other = some(&["a", "b", "c"]);
                 let call = match some(&["read", "read", "write", "create", "swap", "delete"]).as_str() {
-                    "read" => SimRegisterOperation::Read,
-                    "write" => SimRegisterOperation::Write(value.clone()),
-                    "create" => SimRegisterOperation::Create(value.clone()),
-                    "swap" => SimRegisterOperation::Swap(other, value.clone()),
-                    _ => SimRegisterOperation::Delete,
+                    "read" => RegisterOperation::Read,
+                    "write" => RegisterOperation::Write(value.clone()),
+                    "create" => RegisterOperation::Create(value.clone()),
+                    "swap" => RegisterOperation::Swap(other, value.clone()),
+                    _ => RegisterOperation::Delete,
                 };
                 let response = match (&call, some(&["done", "done", "refused", "unknown"]).as_str()) {
-                    (SimRegisterOperation::Read, "refused") => SimRegisterOperationResult::Value(None, 0),
-                    (SimRegisterOperation::Read, _) => SimRegisterOperationResult::Value(Some(value), 0),
-                    (SimRegisterOperation::Write(_), "done" | "refused") | (_, "done") => {
-                        SimRegisterOperationResult::Done(0)
-                    }
-                    (_, "refused") => SimRegisterOperationResult::Rejected(0),
-                    _ => SimRegisterOperationResult::Unknown,
+                    (RegisterOperation::Read, "refused") => RegisterResult::Value(None, 0),
+                    (RegisterOperation::Read, _) => RegisterResult::Value(Some(value), 0),
+                    (RegisterOperation::Write(_), "done" | "refused") | (_, "done") => RegisterResult::Done(0),
+                    (_, "refused") => RegisterResult::Rejected(0),
+                    _ => RegisterResult::Unknown,
                 };
                 drawn.push((call, response));
             }
-            let operation = |(call, response): (SimRegisterOperation, SimRegisterOperationResult)| {
+            let operation = |(call, response): (RegisterOperation, RegisterResult)| {
                 let begun = random.between(0, 12);
                 let ended = Some(begun + random.between(0, 6));
                 LinearizabilityHistoryOperation { client: "c".into(), name: "r".into(), call, begun, ended, response }
@@ -590,7 +567,7 @@ mod tests {
     #[test]
     fn a_long_history_with_many_unknown_operations_is_decided() {
         let mut operations = Vec::new();
-        let mut one = |begun: u64, ended: u64, call: SimRegisterOperation, response: SimRegisterOperationResult| {
+        let mut one = |begun: u64, ended: u64, call: RegisterOperation, response: RegisterResult| {
             let client = "c".into();
             let name = "r".into();
             operations.push(LinearizabilityHistoryOperation {
@@ -605,17 +582,17 @@ mod tests {
         for round in 0..100 {
             let at = round * 100;
             for client in 0..5 {
-                one(at, at + 50, write(&format!("{round}-{client}")), SimRegisterOperationResult::Done(0));
+                one(at, at + 50, write(&format!("{round}-{client}")), RegisterResult::Done(0));
                 one(
                     at,
                     at + 50,
                     swap(&format!("{round}-{client}"), &format!("lost-{round}-{client}")),
-                    SimRegisterOperationResult::Unknown,
+                    RegisterResult::Unknown,
                 );
             }
-            one(at + 10, at + 60, SimRegisterOperation::Delete, SimRegisterOperationResult::Unknown);
-            one(at + 70, at + 80, SimRegisterOperation::Read, read(&format!("{round}-{}", round % 5)));
-            one(at + 90, at + 95, SimRegisterOperation::Create("no".into()), SimRegisterOperationResult::Rejected(0));
+            one(at + 10, at + 60, RegisterOperation::Delete, RegisterResult::Unknown);
+            one(at + 70, at + 80, RegisterOperation::Read, read(&format!("{round}-{}", round % 5)));
+            one(at + 90, at + 95, RegisterOperation::Create("no".into()), RegisterResult::Rejected(0));
         }
         let check =
             |operations: &[LinearizabilityHistoryOperation]| check_linearizable(&operations.iter().collect::<Vec<_>>());
@@ -625,7 +602,7 @@ mod tests {
         let stale = LinearizabilityHistoryOperation {
             client,
             name,
-            call: SimRegisterOperation::Read,
+            call: RegisterOperation::Read,
             begun: 20_000,
             ended: Some(20_001),
             response: read("1-1"),
@@ -643,7 +620,7 @@ mod tests {
                 call: write("a"),
                 begun: 0,
                 ended: Some(1),
-                response: SimRegisterOperationResult::Done(0),
+                response: RegisterResult::Done(0),
             })
             .collect();
         let verdict = check_linearizable(&crowd.iter().collect::<Vec<_>>());

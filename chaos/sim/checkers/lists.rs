@@ -4,19 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory, is_listed,
-};
+use super::{LinearizabilityHistoryOperation, RegisterOperation, RegisterResult, SimulationHistory, is_listed};
 
 /// The version of each key that one list response showed, as the number of changes that the key had had.
-struct KeyVersionsInListResponse<'a> {
+struct ListedVersions<'a> {
     operation: &'a LinearizabilityHistoryOperation,
     versions: BTreeMap<&'a str, usize>,
 }
 
 /// Checks all list responses in a simulation, and describes each violation.
 pub fn lists_are_linearizable(record: &SimulationHistory) -> Vec<String> {
-    let lists = record.operations.iter().filter(|one| one.call == SimRegisterOperation::List);
+    let lists = record.operations.iter().filter(|one| one.call == RegisterOperation::List);
     let scopes: BTreeSet<&str> = lists.map(|one| one.name.as_str()).collect();
     scopes.into_iter().flat_map(|scope| check_scope(record, scope)).collect()
 }
@@ -38,9 +36,9 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
         }
     }
     let mut found = Vec::new();
-    let mut cuts: Vec<KeyVersionsInListResponse<'_>> = Vec::new();
+    let mut cuts: Vec<ListedVersions<'_>> = Vec::new();
     for one in record.operations.iter().filter(|one| one.name == scope) {
-        let SimRegisterOperationResult::Listed(listed, _) = &one.response else { continue };
+        let RegisterResult::Listed(listed, _) = &one.response else { continue };
         let mut versions = BTreeMap::new();
         for (name, value) in listed {
             match places.get(value.as_str()) {
@@ -48,7 +46,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
                 None => found.push(format!("{one:?} lists {value}, which nobody ever saw written")),
             }
         }
-        cuts.push(KeyVersionsInListResponse { operation: one, versions });
+        cuts.push(ListedVersions { operation: one, versions });
     }
     for pair in 0..cuts.len() {
         // The cuts are in order of their start. Compare each with the next few, which overlap or follow it.
@@ -59,7 +57,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
     // A write that had ended before a list began is in it, or was overwritten.
     let mut written: Vec<(u64, &str, usize)> = Vec::new();
     for one in record.operations.iter().filter(|one| is_listed(scope, &one.name)) {
-        if let (SimRegisterOperationResult::Done(_), Some(ended), Some(value)) =
+        if let (RegisterResult::Done(_), Some(ended), Some(value)) =
             (&one.response, one.ended, one.call.written_value())
             && let Some(version) = places.get(value)
         {
@@ -96,7 +94,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
 const COMPARISON_WINDOW: usize = 16;
 
 /// Describes a violation if two cuts are not ordered, or if their order contradicts real time.
-fn disagree(one: &KeyVersionsInListResponse<'_>, other: &KeyVersionsInListResponse<'_>) -> Option<String> {
+fn disagree(one: &ListedVersions<'_>, other: &ListedVersions<'_>) -> Option<String> {
     let both = || one.versions.iter().filter_map(|(name, version)| Some((version, other.versions.get(name)?)));
     let is_before = both().any(|(a, b)| a < b);
     let is_after = both().any(|(a, b)| a > b);

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::trace::SimulationTrace;
 use super::workloads::registers;
-use changes::StateChangeInvariantChecker;
+use changes::ChangeChecker;
 
 /// Maximum number of violations that are reported in full. The rest are only counted.
 const MAX_REPORTED_VIOLATIONS: usize = 20;
@@ -52,7 +52,7 @@ pub struct SimWatchEvent {
 
 /// A request that a simulated client makes on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SimRegisterOperation {
+pub enum RegisterOperation {
     Read,
     /// Reads only whether the register exists. The value in the response means nothing.
     Exists,
@@ -66,7 +66,7 @@ pub enum SimRegisterOperation {
     List,
 }
 
-impl SimRegisterOperation {
+impl RegisterOperation {
     /// Returns the value that the request writes. No other request writes the same value.
     pub fn written_value(&self) -> Option<&str> {
         match self {
@@ -78,7 +78,7 @@ impl SimRegisterOperation {
 
 /// The response to a simulated client's request on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SimRegisterOperationResult {
+pub enum RegisterResult {
     Value(Option<String>, Revision),
     /// The read returned this value, at an unknown revision.
     ValueWithoutRevision(Option<String>),
@@ -104,10 +104,10 @@ pub struct LinearizabilityHistoryOperation {
     /// Name of the object, or the scope of a list. It is `TOPIC/NAME`, or just the name for objects written directly to
     /// the store.
     pub name: String,
-    pub call: SimRegisterOperation,
+    pub call: RegisterOperation,
     pub begun: u64,
     pub ended: Option<u64>,
-    pub response: SimRegisterOperationResult,
+    pub response: RegisterResult,
 }
 
 /// Returns the topic of an object or watcher, which is the prefix of its name. A watcher sees the changes of one topic.
@@ -136,7 +136,7 @@ pub struct SimulationHistory {
     leaders: BTreeMap<u64, u64>,
     /// The term, revision and state hash at each log index.
     states: BTreeMap<u64, (u64, Revision, u128)>,
-    changes: StateChangeInvariantChecker,
+    changes: ChangeChecker,
     events: BTreeMap<Revision, SimWatchEvent>,
     followers: BTreeMap<String, SimWatcherProgress>,
     operations: Vec<LinearizabilityHistoryOperation>,
@@ -228,7 +228,7 @@ impl SimulationChecker {
     }
 
     /// Records the start of a client operation and returns its index, which is passed to `end`.
-    pub fn begin(&self, client: &str, name: &str, call: SimRegisterOperation) -> usize {
+    pub fn begin(&self, client: &str, name: &str, call: RegisterOperation) -> usize {
         let mut record = self.record();
         let begun = record.logical_time;
         record.logical_time += 1;
@@ -240,13 +240,13 @@ impl SimulationChecker {
             call,
             begun,
             ended: None,
-            response: SimRegisterOperationResult::Unknown,
+            response: RegisterResult::Unknown,
         });
         record.operations.len() - 1
     }
 
     /// Records the response to the operation with the given index.
-    pub fn end(&self, operation: usize, response: SimRegisterOperationResult) {
+    pub fn end(&self, operation: usize, response: RegisterResult) {
         let mut record = self.record();
         let ended = record.logical_time;
         record.logical_time += 1;
@@ -261,10 +261,8 @@ impl SimulationChecker {
     /// Returns the number of operations that were acknowledged or rejected, and the number with an unknown outcome.
     pub fn operation_counts(&self) -> (u64, u64) {
         let record = self.record();
-        let unknown =
-            record.operations.iter().filter(|one| one.response == SimRegisterOperationResult::Unknown).count() as u64;
-        let failed =
-            record.operations.iter().filter(|one| one.response == SimRegisterOperationResult::Failed).count() as u64;
+        let unknown = record.operations.iter().filter(|one| one.response == RegisterResult::Unknown).count() as u64;
+        let failed = record.operations.iter().filter(|one| one.response == RegisterResult::Failed).count() as u64;
         (record.operations.len() as u64 - unknown - failed, unknown)
     }
 

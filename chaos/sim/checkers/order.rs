@@ -4,23 +4,21 @@ use std::collections::BTreeMap;
 
 use state::Revision;
 
-use super::{
-    LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory, is_listed,
-};
+use super::{LinearizabilityHistoryOperation, RegisterOperation, RegisterResult, SimulationHistory, is_listed};
 
 impl LinearizabilityHistoryOperation {
     /// Returns the revision in the response, if it has one.
     fn revision(&self) -> Option<Revision> {
         match self.response {
-            SimRegisterOperationResult::Value(_, revision)
-            | SimRegisterOperationResult::Listed(_, revision)
-            | SimRegisterOperationResult::Done(revision)
-            | SimRegisterOperationResult::Rejected(revision) => Some(revision),
-            SimRegisterOperationResult::ValueWithoutRevision(_)
-            | SimRegisterOperationResult::DoneWithoutRevision
-            | SimRegisterOperationResult::RejectedWithoutRevision
-            | SimRegisterOperationResult::Failed
-            | SimRegisterOperationResult::Unknown => None,
+            RegisterResult::Value(_, revision)
+            | RegisterResult::Listed(_, revision)
+            | RegisterResult::Done(revision)
+            | RegisterResult::Rejected(revision) => Some(revision),
+            RegisterResult::ValueWithoutRevision(_)
+            | RegisterResult::DoneWithoutRevision
+            | RegisterResult::RejectedWithoutRevision
+            | RegisterResult::Failed
+            | RegisterResult::Unknown => None,
         }
     }
 }
@@ -28,7 +26,7 @@ impl LinearizabilityHistoryOperation {
 /// Checks that every acknowledged write appears in the watch history at its revision.
 pub fn check_acknowledged_writes(record: &SimulationHistory) -> Vec<String> {
     let done = record.operations.iter().filter_map(|one| match one.response {
-        SimRegisterOperationResult::Done(revision) => Some((one, revision)),
+        RegisterResult::Done(revision) => Some((one, revision)),
         _ => None,
     });
     done.filter(|(one, revision)| {
@@ -45,12 +43,10 @@ pub fn check_acknowledged_writes(record: &SimulationHistory) -> Vec<String> {
 pub fn check_failed_writes(record: &SimulationHistory) -> Vec<String> {
     let written: BTreeMap<&str, Revision> =
         record.events.values().filter_map(|seen| Some((seen.value.as_deref()?, seen.revision))).collect();
-    let did_nothing = |response: &SimRegisterOperationResult| {
+    let did_nothing = |response: &RegisterResult| {
         matches!(
             response,
-            SimRegisterOperationResult::Failed
-                | SimRegisterOperationResult::Rejected(_)
-                | SimRegisterOperationResult::RejectedWithoutRevision
+            RegisterResult::Failed | RegisterResult::Rejected(_) | RegisterResult::RejectedWithoutRevision
         )
     };
     let failed = record.operations.iter().filter(|one| did_nothing(&one.response));
@@ -76,31 +72,31 @@ pub fn check_no_duplicate_writes(record: &SimulationHistory) -> Vec<String> {
 
 /// Checks strict serializability over all keys: an operation that begins after another has ended sees a later revision.
 pub fn check_real_time_order(record: &SimulationHistory) -> Vec<String> {
-    enum SimOperationStartOrEnd<'a> {
+    enum Boundary<'a> {
         Begin(usize),
         End(&'a LinearizabilityHistoryOperation),
     }
-    let mut moments: BTreeMap<u64, SimOperationStartOrEnd<'_>> = BTreeMap::new();
+    let mut moments: BTreeMap<u64, Boundary<'_>> = BTreeMap::new();
     for (at, one) in record.operations.iter().enumerate() {
-        moments.insert(one.begun, SimOperationStartOrEnd::Begin(at));
+        moments.insert(one.begun, Boundary::Begin(at));
         if let (Some(ended), Some(_)) = (one.ended, one.revision()) {
-            moments.insert(ended, SimOperationStartOrEnd::End(one));
+            moments.insert(ended, Boundary::End(one));
         }
     }
     let mut found = Vec::new();
     let mut latest: (Revision, Option<&LinearizabilityHistoryOperation>) = (0, None);
     for moment in moments.values() {
         match moment {
-            SimOperationStartOrEnd::End(one) => {
+            Boundary::End(one) => {
                 let revision = one.revision().unwrap_or_default();
                 if revision > latest.0 {
                     latest = (revision, Some(one));
                 }
             }
-            SimOperationStartOrEnd::Begin(at) => {
+            Boundary::Begin(at) => {
                 let one = &record.operations[*at];
                 let late = match one.response {
-                    SimRegisterOperationResult::Done(revision) => revision <= latest.0,
+                    RegisterResult::Done(revision) => revision <= latest.0,
                     _ => one.revision().is_some_and(|revision| revision < latest.0),
                 };
                 if late {
@@ -128,7 +124,7 @@ pub fn check_responses(record: &SimulationHistory) -> Vec<String> {
     let mut found = Vec::new();
     for one in &record.operations {
         let Some(revision) = one.revision() else { continue };
-        if let SimRegisterOperationResult::Listed(listed, _) = &one.response {
+        if let RegisterResult::Listed(listed, _) = &one.response {
             let shown = histories.iter().filter(|(name, _)| is_listed(&one.name, name));
             let actual = shown.filter_map(|(name, history)| Some((*name, value_at(history, revision)?)));
             if !listed.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(actual) {
@@ -138,13 +134,11 @@ pub fn check_responses(record: &SimulationHistory) -> Vec<String> {
         }
         let actual = histories.get(one.name.as_str()).and_then(|history| value_at(history, revision));
         let is_true = match (&one.call, &one.response) {
-            (_, SimRegisterOperationResult::Value(value, _)) => value.as_deref() == actual,
-            (SimRegisterOperation::Create(_), SimRegisterOperationResult::Rejected(_)) => actual.is_some(),
-            (SimRegisterOperation::Swap(expected, _), SimRegisterOperationResult::Rejected(_)) => {
-                actual != Some(expected.as_str())
-            }
-            (SimRegisterOperation::Delete, SimRegisterOperationResult::Rejected(_)) => actual.is_none(),
-            (_, SimRegisterOperationResult::Rejected(_)) => false,
+            (_, RegisterResult::Value(value, _)) => value.as_deref() == actual,
+            (RegisterOperation::Create(_), RegisterResult::Rejected(_)) => actual.is_some(),
+            (RegisterOperation::Swap(expected, _), RegisterResult::Rejected(_)) => actual != Some(expected.as_str()),
+            (RegisterOperation::Delete, RegisterResult::Rejected(_)) => actual.is_none(),
+            (_, RegisterResult::Rejected(_)) => false,
             _ => true,
         };
         if !is_true {

@@ -5,11 +5,7 @@ fn seen(revision: Revision, name: &str, value: Option<&str>) -> SimWatchEvent {
 }
 
 /// Asserts which invariant, if any, is violated by sequential operations together with a watch history.
-fn check(
-    calls: &[(&str, SimRegisterOperation, SimRegisterOperationResult)],
-    events: &[SimWatchEvent],
-    broken: Option<&str>,
-) {
+fn check(calls: &[(&str, RegisterOperation, RegisterResult)], events: &[SimWatchEvent], broken: Option<&str>) {
     let mut record = SimulationHistory::default();
     for (name, call, response) in calls {
         let begun = record.logical_time;
@@ -34,101 +30,77 @@ fn check(
 
 #[test]
 fn each_checker_detects_its_violation() {
-    let write = |value: &str| SimRegisterOperation::Write(value.to_owned());
+    let write = |value: &str| RegisterOperation::Write(value.to_owned());
     let a = [seen(1, "r", Some("a"))];
-    check(&[("r", write("a"), SimRegisterOperationResult::Done(1))], &a, None);
-    check(&[("r", write("a"), SimRegisterOperationResult::Done(1))], &[], Some("what was acknowledged stays"));
+    check(&[("r", write("a"), RegisterResult::Done(1))], &a, None);
+    check(&[("r", write("a"), RegisterResult::Done(1))], &[], Some("what was acknowledged stays"));
     check(
-        &[("r", write("a"), SimRegisterOperationResult::Done(1))],
+        &[("r", write("a"), RegisterResult::Done(1))],
         &[seen(1, "r", Some("b"))],
         Some("what was acknowledged stays"),
     );
-    check(&[("r", write("a"), SimRegisterOperationResult::Failed)], &a, Some("what certainly failed did nothing"));
-    check(&[("r", write("a"), SimRegisterOperationResult::Unknown)], &a, None);
+    check(&[("r", write("a"), RegisterResult::Failed)], &a, Some("what certainly failed did nothing"));
+    check(&[("r", write("a"), RegisterResult::Unknown)], &a, None);
     check(
-        &[("r", write("a"), SimRegisterOperationResult::Done(1))],
+        &[("r", write("a"), RegisterResult::Done(1))],
         &[seen(1, "r", Some("a")), seen(2, "r", Some("a"))],
         Some("nothing happens twice"),
     );
     check(
-        &[
-            ("r", write("a"), SimRegisterOperationResult::Done(2)),
-            ("s", write("b"), SimRegisterOperationResult::Done(1)),
-        ],
+        &[("r", write("a"), RegisterResult::Done(2)), ("s", write("b"), RegisterResult::Done(1))],
         &[seen(1, "s", Some("b")), seen(2, "r", Some("a"))],
         Some("revisions follow the order of calls"),
     );
     check(
-        &[
-            ("r", write("a"), SimRegisterOperationResult::Done(1)),
-            ("r", SimRegisterOperation::Read, SimRegisterOperationResult::Value(None, 0)),
-        ],
+        &[("r", write("a"), RegisterResult::Done(1)), ("r", RegisterOperation::Read, RegisterResult::Value(None, 0))],
         &a,
         Some("revisions follow the order of calls"),
     );
     check(
-        &[
-            ("r", write("a"), SimRegisterOperationResult::Done(1)),
-            ("r", SimRegisterOperation::Read, SimRegisterOperationResult::Value(None, 1)),
-        ],
+        &[("r", write("a"), RegisterResult::Done(1)), ("r", RegisterOperation::Read, RegisterResult::Value(None, 1))],
         &a,
         Some("an answer is true at its revision"),
     );
     check(
-        &[
-            ("r", write("a"), SimRegisterOperationResult::Done(1)),
-            ("r", SimRegisterOperation::Read, SimRegisterOperationResult::Value(None, 1)),
-        ],
+        &[("r", write("a"), RegisterResult::Done(1)), ("r", RegisterOperation::Read, RegisterResult::Value(None, 1))],
         &a,
         Some("histories are linearizable"),
     );
     let pair = |a: &str, b: &str| vec![("r1".to_owned(), a.to_owned()), ("r2".to_owned(), b.to_owned())];
     let both = [seen(1, "r1", Some("a")), seen(2, "r2", Some("b")), seen(3, "r1", Some("c")), seen(4, "r2", Some("d"))];
-    let all =
-        |a, b, revision| ("", SimRegisterOperation::List, SimRegisterOperationResult::Listed(pair(a, b), revision));
+    let all = |a, b, revision| ("", RegisterOperation::List, RegisterResult::Listed(pair(a, b), revision));
     check(&[all("a", "b", 2), all("c", "b", 3), all("c", "d", 4)], &both, None);
     check(&[all("a", "d", 4)], &both, Some("an answer is true at its revision"));
     check(&[all("c", "b", 3), all("a", "b", 2)], &both, Some("lists are linearizable"));
     check(&[all("c", "b", 3), all("a", "d", 4)], &both, Some("lists are linearizable"));
-    check(
-        &[("r1", write("c"), SimRegisterOperationResult::Done(3)), all("a", "b", 3)],
-        &both,
-        Some("lists are linearizable"),
-    );
+    check(&[("r1", write("c"), RegisterResult::Done(3)), all("a", "b", 3)], &both, Some("lists are linearizable"));
     // Responses as the API gives them: without a revision, only the linearizability search can check them.
     let linear = Some("histories are linearizable");
     let k = [seen(1, "configmaps/k1", Some("a")), seen(2, "configmaps/k1", None)];
     let on = |call, response| ("configmaps/k1", call, response);
-    let create = || on(SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::Done(1));
-    let rejected = || on(SimRegisterOperation::Create("b".into()), SimRegisterOperationResult::RejectedWithoutRevision);
+    let create = || on(RegisterOperation::Create("a".into()), RegisterResult::Done(1));
+    let rejected = || on(RegisterOperation::Create("b".into()), RegisterResult::RejectedWithoutRevision);
     let saw = |value: Option<&str>| {
-        on(SimRegisterOperation::Read, SimRegisterOperationResult::ValueWithoutRevision(value.map(str::to_owned)))
+        on(RegisterOperation::Read, RegisterResult::ValueWithoutRevision(value.map(str::to_owned)))
     };
-    let gone = || on(SimRegisterOperation::Delete, SimRegisterOperationResult::DoneWithoutRevision);
+    let gone = || on(RegisterOperation::Delete, RegisterResult::DoneWithoutRevision);
     let list = |rows: &[&str], revision| {
         let rows = rows.iter().map(|value| ("configmaps/k1".to_owned(), (*value).to_owned())).collect();
-        ("configmaps/", SimRegisterOperation::List, SimRegisterOperationResult::Listed(rows, revision))
+        ("configmaps/", RegisterOperation::List, RegisterResult::Listed(rows, revision))
     };
     check(&[create(), rejected(), saw(Some("a")), list(&["a"], 1), gone(), saw(None), list(&[], 2)], &k, None);
     check(&[create(), gone(), rejected()], &k, linear);
     check(&[create(), gone(), saw(Some("a"))], &k, linear);
     check(&[create(), saw(None), gone()], &k, linear);
     check(&[create(), gone(), gone()], &k, linear);
+    check(&[create(), on(RegisterOperation::Delete, RegisterResult::RejectedWithoutRevision)], &k[..1], linear);
     check(
-        &[create(), on(SimRegisterOperation::Delete, SimRegisterOperationResult::RejectedWithoutRevision)],
+        &[create(), on(RegisterOperation::Swap("a".into(), "b".into()), RegisterResult::RejectedWithoutRevision)],
         &k[..1],
         linear,
     );
     check(
-        &[
-            create(),
-            on(SimRegisterOperation::Swap("a".into(), "b".into()), SimRegisterOperationResult::RejectedWithoutRevision),
-        ],
-        &k[..1],
-        linear,
-    );
-    check(
-        &[on(SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::RejectedWithoutRevision)],
+        &[on(RegisterOperation::Create("a".into()), RegisterResult::RejectedWithoutRevision)],
         &k[..1],
         Some("what certainly failed did nothing"),
     );

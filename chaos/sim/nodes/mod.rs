@@ -83,13 +83,13 @@ impl SimNodeMachine {
 }
 
 /// The host that a simulated kubelet sees: its machine and its connectivity to other nodes.
-struct SimKubeletHostMachine {
+struct SimHost {
     world: Arc<SimCluster>,
     node: u64,
     machine: Arc<SimNodeMachine>,
 }
 
-impl SimKubeletHostMachine {
+impl SimHost {
     /// Whether a sandbox runs at one of the target's addresses, on a node that this one reaches in both directions.
     fn reaches(&self, target: &pb::PingTarget) -> bool {
         let SimCluster { net, nodes, .. } = &*self.world;
@@ -101,7 +101,7 @@ impl SimKubeletHostMachine {
 }
 
 #[async_trait]
-impl KubeletHostInterface for SimKubeletHostMachine {
+impl KubeletHostInterface for SimHost {
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
         let mut results = Vec::from_iter(targets.iter().map(failure));
@@ -145,7 +145,7 @@ impl KubeletHostInterface for SimKubeletHostMachine {
 }
 
 struct SimKubeletProcess {
-    uplink: Arc<SimKubeletMasterConnection>,
+    uplink: Arc<SimConnector>,
     restart: KubeletPlannedRestartNotifier,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
@@ -271,7 +271,7 @@ impl SimCluster {
             ..Config::default()
         };
         let restart = config.restart.clone();
-        let uplink = Arc::new(SimKubeletMasterConnection {
+        let uplink = Arc::new(SimConnector {
             world: self.clone(),
             node: id,
             shutdown: shutdown.clone(),
@@ -281,7 +281,7 @@ impl SimCluster {
         let ways = KubeletDependencies {
             services: ContainerRuntimeServices::new(node.runtime.clone()),
             uplink: uplink.clone(),
-            host: Arc::new(SimKubeletHostMachine { world: self.clone(), node: id, machine: node.machine.clone() }),
+            host: Arc::new(SimHost { world: self.clone(), node: id, machine: node.machine.clone() }),
             guard: node.guard.clone(),
             options: kubelet::Options::default(),
         };
@@ -409,7 +409,7 @@ fn has_ended(pod: &state::Record) -> bool {
 }
 
 /// A kubelet's connection to the masters over the simulated network.
-struct SimKubeletMasterConnection {
+struct SimConnector {
     world: Arc<SimCluster>,
     node: u64,
     shutdown: CancellationToken,
@@ -422,7 +422,7 @@ fn closed() -> Status {
 }
 
 #[async_trait]
-impl MasterConnector for SimKubeletMasterConnection {
+impl MasterConnector for SimConnector {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,

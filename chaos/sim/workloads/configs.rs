@@ -16,7 +16,7 @@ use state::Revision;
 
 use crate::SeededRng;
 use crate::probes::{self, Observation, Probe};
-use crate::sim::checkers::{SimRegisterOperation, SimRegisterOperationResult, SimWatchEvent};
+use crate::sim::checkers::{RegisterOperation, RegisterResult, SimWatchEvent};
 use crate::sim::cluster::{SimCluster, SimMasterProcess};
 
 /// The resource that this workload writes.
@@ -64,7 +64,7 @@ fn items(list: &Value) -> Vec<(String, String)> {
 pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     let follower = follow(cluster.clone(), random.fork());
     let clients = (1..=CLIENTS).map(|number| {
-        let client = SimConfigMapClient {
+        let client = ConfigMapClient {
             world: cluster.clone(),
             name: format!("k{number}"),
             random: random.fork(),
@@ -76,7 +76,7 @@ pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     tokio::join!(follower, join_all(clients.collect::<Vec<_>>()));
 }
 
-struct SimConfigMapClient {
+struct ConfigMapClient {
     world: Arc<SimCluster>,
     name: String,
     random: SeededRng,
@@ -85,7 +85,7 @@ struct SimConfigMapClient {
     write_count: u64,
 }
 
-impl SimConfigMapClient {
+impl ConfigMapClient {
     async fn run(mut self) {
         while !self.world.stop_workloads.is_cancelled() {
             let config = format!("k{}", self.random.between(1, CONFIGS + 1));
@@ -103,25 +103,25 @@ impl SimConfigMapClient {
         let one = format!("{COLLECTION_PATH}/{config}");
         let known = self.known.get(config).cloned();
         let (call, method, path, body) = match (self.random.between(0, 100), known) {
-            (0..15, _) => (SimRegisterOperation::List, Method::GET, COLLECTION_PATH, None),
+            (0..15, _) => (RegisterOperation::List, Method::GET, COLLECTION_PATH, None),
             (15..25, Some((before, _))) => {
                 let patch = probes::swap_patch("v", &before, &fresh);
-                (SimRegisterOperation::Swap(before, fresh), Method::PATCH, one.as_str(), Some(patch))
+                (RegisterOperation::Swap(before, fresh), Method::PATCH, one.as_str(), Some(patch))
             }
             (25..45, Some((before, revision))) => {
                 let body = object(config, &fresh, Some(revision));
-                (SimRegisterOperation::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
+                (RegisterOperation::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
             }
             (45..65, _) => (
-                SimRegisterOperation::Create(fresh.clone()),
+                RegisterOperation::Create(fresh.clone()),
                 Method::POST,
                 COLLECTION_PATH,
                 Some(object(config, &fresh, None)),
             ),
-            (65..80, _) => (SimRegisterOperation::Delete, Method::DELETE, one.as_str(), None),
-            _ => (SimRegisterOperation::Read, Method::GET, one.as_str(), None),
+            (65..80, _) => (RegisterOperation::Delete, Method::DELETE, one.as_str(), None),
+            _ => (RegisterOperation::Read, Method::GET, one.as_str(), None),
         };
-        let name = if call == SimRegisterOperation::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
+        let name = if call == RegisterOperation::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
         let number = self.world.checker.begin(&self.name, &name, call.clone());
         let (status, response_body) = tokio::select! {
             biased;
@@ -133,20 +133,20 @@ impl SimConfigMapClient {
             self.world.record_over_quota();
         }
         let response = match (method, status) {
-            (Method::PATCH, 422) => SimRegisterOperationResult::RejectedWithoutRevision,
-            (Method::PATCH, 409) => SimRegisterOperationResult::Failed,
+            (Method::PATCH, 422) => RegisterResult::RejectedWithoutRevision,
+            (Method::PATCH, 409) => RegisterResult::Failed,
             _ => classify_response(&call, status, &response_body),
         };
         match &response {
-            SimRegisterOperationResult::Done(_) | SimRegisterOperationResult::ValueWithoutRevision(Some(_)) => {
+            RegisterResult::Done(_) | RegisterResult::ValueWithoutRevision(Some(_)) => {
                 self.known.insert(config.to_owned(), (value(&response_body), revision(&response_body)));
             }
-            SimRegisterOperationResult::ValueWithoutRevision(None)
-            | SimRegisterOperationResult::DoneWithoutRevision => drop(self.known.remove(config)),
+            RegisterResult::ValueWithoutRevision(None) | RegisterResult::DoneWithoutRevision => {
+                drop(self.known.remove(config))
+            }
             _ => {}
         }
-        let has_written =
-            matches!(response, SimRegisterOperationResult::Done(_) | SimRegisterOperationResult::DoneWithoutRevision);
+        let has_written = matches!(response, RegisterResult::Done(_) | RegisterResult::DoneWithoutRevision);
         self.world.checker.end(number, response);
 
         if has_written {
@@ -161,7 +161,7 @@ impl SimConfigMapClient {
     }
 
     async fn probe(&self, probe: Probe, process: &SimMasterProcess, config: &str) {
-        let call = if probe.reveals_value() { SimRegisterOperation::Read } else { SimRegisterOperation::Exists };
+        let call = if probe.reveals_value() { RegisterOperation::Read } else { RegisterOperation::Exists };
         let number = self.world.checker.begin(&self.name, &format!("{SCOPE}{config}"), call);
 
         let (method, path, body) = probe.request(COLLECTION_PATH, config);
@@ -174,9 +174,9 @@ impl SimConfigMapClient {
 
         let response = if matches!(status, 200 | 201) { Ok(&body) } else { Err(status) };
         let result = match probe.observe(response) {
-            Observation::Absent => SimRegisterOperationResult::ValueWithoutRevision(None),
-            Observation::Present(object) => SimRegisterOperationResult::ValueWithoutRevision(Some(value(object))),
-            Observation::Nothing => SimRegisterOperationResult::Failed,
+            Observation::Absent => RegisterResult::ValueWithoutRevision(None),
+            Observation::Present(object) => RegisterResult::ValueWithoutRevision(Some(value(object))),
+            Observation::Nothing => RegisterResult::Failed,
         };
         self.world.checker.end(number, result);
     }
@@ -195,23 +195,23 @@ fn object(name: &str, value: &str, revision: Option<Revision>) -> Value {
 /// Classifies an API response for the history. A 4xx rejection means that nothing was done, and some also show that a
 /// precondition failed. A server without a leader, capacity or space reports that it did nothing: 503 or 429 with a
 /// retry delay, or 507. Anything else, or no response, is an unknown outcome.
-fn classify_response(call: &SimRegisterOperation, status: u16, body: &Value) -> SimRegisterOperationResult {
+fn classify_response(call: &RegisterOperation, status: u16, body: &Value) -> RegisterResult {
     let retry_after = body.pointer("/details/retryAfterSeconds").is_some();
     match (call, status) {
-        (SimRegisterOperation::Read, 200) => SimRegisterOperationResult::ValueWithoutRevision(Some(value(body))),
-        (SimRegisterOperation::Read, 404) => SimRegisterOperationResult::ValueWithoutRevision(None),
-        (SimRegisterOperation::List, 200) => SimRegisterOperationResult::Listed(items(body), revision(body)),
-        (SimRegisterOperation::Create(_), 201) | (SimRegisterOperation::Swap(..), 200) => {
-            SimRegisterOperationResult::Done(revision(body))
+        (RegisterOperation::Read, 200) => RegisterResult::ValueWithoutRevision(Some(value(body))),
+        (RegisterOperation::Read, 404) => RegisterResult::ValueWithoutRevision(None),
+        (RegisterOperation::List, 200) => RegisterResult::Listed(items(body), revision(body)),
+        (RegisterOperation::Create(_), 201) | (RegisterOperation::Swap(..), 200) => {
+            RegisterResult::Done(revision(body))
         }
-        (SimRegisterOperation::Delete, 200) => SimRegisterOperationResult::DoneWithoutRevision,
-        (SimRegisterOperation::Create(_), 409)
-        | (SimRegisterOperation::Swap(..), 404 | 409)
-        | (SimRegisterOperation::Delete, 404) => SimRegisterOperationResult::RejectedWithoutRevision,
+        (RegisterOperation::Delete, 200) => RegisterResult::DoneWithoutRevision,
+        (RegisterOperation::Create(_), 409)
+        | (RegisterOperation::Swap(..), 404 | 409)
+        | (RegisterOperation::Delete, 404) => RegisterResult::RejectedWithoutRevision,
         // The namespace is missing or terminating, or concurrent writes kept changing the object.
-        (_, 403 | 404 | 409 | 507) => SimRegisterOperationResult::Failed,
-        (_, 429 | 503) if retry_after => SimRegisterOperationResult::Failed,
-        _ => SimRegisterOperationResult::Unknown,
+        (_, 403 | 404 | 409 | 507) => RegisterResult::Failed,
+        (_, 429 | 503) if retry_after => RegisterResult::Failed,
+        _ => RegisterResult::Unknown,
     }
 }
 
@@ -295,38 +295,33 @@ mod tests {
 
     #[test]
     fn responses_are_classified_as_succeeded_failed_or_unknown() {
-        let create = SimRegisterOperation::Create("b".into());
-        let swap = SimRegisterOperation::Swap("a".into(), "b".into());
+        let create = RegisterOperation::Create("b".into());
+        let swap = RegisterOperation::Swap("a".into(), "b".into());
         let object = json!({"metadata": {"name": "k1", "resourceVersion": "7"}, "data": {"v": "b"}});
         let list = json!({"metadata": {"resourceVersion": "9"}, "items": [object, {"metadata": {"name": "kube"}}]});
         let retry_after = json!({"details": {"retryAfterSeconds": 1}});
         let all = vec![("configmaps/k1".to_owned(), "b".to_owned())];
         for (call, status, body, expected) in [
-            (&create, 201, &object, SimRegisterOperationResult::Done(7)),
-            (&swap, 200, &object, SimRegisterOperationResult::Done(7)),
-            (&SimRegisterOperation::Delete, 200, &Value::Null, SimRegisterOperationResult::DoneWithoutRevision),
-            (
-                &SimRegisterOperation::Read,
-                200,
-                &object,
-                SimRegisterOperationResult::ValueWithoutRevision(Some("b".into())),
-            ),
-            (&SimRegisterOperation::Read, 404, &Value::Null, SimRegisterOperationResult::ValueWithoutRevision(None)),
-            (&SimRegisterOperation::List, 200, &list, SimRegisterOperationResult::Listed(all, 9)),
-            (&create, 409, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
-            (&swap, 409, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
-            (&swap, 404, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
-            (&SimRegisterOperation::Delete, 404, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
-            (&SimRegisterOperation::Delete, 409, &Value::Null, SimRegisterOperationResult::Failed),
-            (&create, 404, &Value::Null, SimRegisterOperationResult::Failed),
-            (&create, 403, &Value::Null, SimRegisterOperationResult::Failed),
-            (&create, 507, &Value::Null, SimRegisterOperationResult::Failed),
-            (&create, 429, &retry_after, SimRegisterOperationResult::Failed),
-            (&swap, 503, &retry_after, SimRegisterOperationResult::Failed),
-            (&swap, 503, &Value::Null, SimRegisterOperationResult::Unknown),
-            (&swap, 504, &retry_after, SimRegisterOperationResult::Unknown),
-            (&swap, 500, &Value::Null, SimRegisterOperationResult::Unknown),
-            (&create, 0, &Value::Null, SimRegisterOperationResult::Unknown),
+            (&create, 201, &object, RegisterResult::Done(7)),
+            (&swap, 200, &object, RegisterResult::Done(7)),
+            (&RegisterOperation::Delete, 200, &Value::Null, RegisterResult::DoneWithoutRevision),
+            (&RegisterOperation::Read, 200, &object, RegisterResult::ValueWithoutRevision(Some("b".into()))),
+            (&RegisterOperation::Read, 404, &Value::Null, RegisterResult::ValueWithoutRevision(None)),
+            (&RegisterOperation::List, 200, &list, RegisterResult::Listed(all, 9)),
+            (&create, 409, &Value::Null, RegisterResult::RejectedWithoutRevision),
+            (&swap, 409, &Value::Null, RegisterResult::RejectedWithoutRevision),
+            (&swap, 404, &Value::Null, RegisterResult::RejectedWithoutRevision),
+            (&RegisterOperation::Delete, 404, &Value::Null, RegisterResult::RejectedWithoutRevision),
+            (&RegisterOperation::Delete, 409, &Value::Null, RegisterResult::Failed),
+            (&create, 404, &Value::Null, RegisterResult::Failed),
+            (&create, 403, &Value::Null, RegisterResult::Failed),
+            (&create, 507, &Value::Null, RegisterResult::Failed),
+            (&create, 429, &retry_after, RegisterResult::Failed),
+            (&swap, 503, &retry_after, RegisterResult::Failed),
+            (&swap, 503, &Value::Null, RegisterResult::Unknown),
+            (&swap, 504, &retry_after, RegisterResult::Unknown),
+            (&swap, 500, &Value::Null, RegisterResult::Unknown),
+            (&create, 0, &Value::Null, RegisterResult::Unknown),
         ] {
             assert_eq!(classify_response(call, status, body), expected, "{call:?} {status}");
         }

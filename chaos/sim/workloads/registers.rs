@@ -9,7 +9,7 @@ use state::{Command, Precondition, Revision, StateMachineCommandOutcome, StateMa
 
 use super::{key, put, value};
 use crate::SeededRng;
-use crate::sim::checkers::{SimRegisterOperation, SimRegisterOperationResult};
+use crate::sim::checkers::{RegisterOperation, RegisterResult};
 use crate::sim::cluster::{SimCluster, SimMasterProcess};
 use crate::sim::observe::{GROUP, RESOURCE};
 
@@ -26,7 +26,7 @@ pub fn is_register(name: &str) -> bool {
 /// Runs the register clients until the workloads are stopped.
 pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     let clients = (1..=CLIENTS).map(|number| {
-        let client = SimLinearizabilityTestClient {
+        let client = RegisterClient {
             world: cluster.clone(),
             name: format!("c{number}"),
             random: random.fork(),
@@ -38,7 +38,7 @@ pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     join_all(clients).await;
 }
 
-struct SimLinearizabilityTestClient {
+struct RegisterClient {
     world: Arc<SimCluster>,
     name: String,
     random: SeededRng,
@@ -47,7 +47,7 @@ struct SimLinearizabilityTestClient {
     write_count: u64,
 }
 
-impl SimLinearizabilityTestClient {
+impl RegisterClient {
     async fn run(mut self) {
         while !self.world.stop_workloads.is_cancelled() {
             let register = format!("r{}", self.random.between(1, REGISTERS + 1));
@@ -70,7 +70,7 @@ impl SimLinearizabilityTestClient {
             8..35 => return self.read(process, register).await,
             35..60 => {
                 let value = self.next_value();
-                (SimRegisterOperation::Write(value.clone()), put(register, &value))
+                (RegisterOperation::Write(value.clone()), put(register, &value))
             }
             60..85 => {
                 let Some((known, revision)) = self.known.get(register).cloned() else {
@@ -78,15 +78,15 @@ impl SimLinearizabilityTestClient {
                 };
                 let value = self.next_value();
                 let preconditions = vec![Precondition::revision(key(register), revision)];
-                (SimRegisterOperation::Swap(known, value.clone()), Command { preconditions, ..put(register, &value) })
+                (RegisterOperation::Swap(known, value.clone()), Command { preconditions, ..put(register, &value) })
             }
             85..93 => {
                 let value = self.next_value();
                 let preconditions = vec![Precondition::absent(key(register))];
-                (SimRegisterOperation::Create(value.clone()), Command { preconditions, ..put(register, &value) })
+                (RegisterOperation::Create(value.clone()), Command { preconditions, ..put(register, &value) })
             }
             _ => (
-                SimRegisterOperation::Delete,
+                RegisterOperation::Delete,
                 Command { ops: vec![StoreTransactionOp::delete(key(register))], ..Command::default() },
             ),
         };
@@ -97,37 +97,35 @@ impl SimLinearizabilityTestClient {
             outcome = process.replica.propose(command) => outcome,
         };
         let response = classify_outcome(&call, outcome);
-        if let (Some(value), SimRegisterOperationResult::Done(revision)) = (call.written_value(), &response) {
+        if let (Some(value), RegisterResult::Done(revision)) = (call.written_value(), &response) {
             self.known.insert(register.to_owned(), (value.to_owned(), *revision));
         }
         self.world.checker.end(number, response);
     }
 
     async fn list(&mut self, process: &SimMasterProcess) {
-        let number = self.world.checker.begin(&self.name, "", SimRegisterOperation::List);
+        let number = self.world.checker.begin(&self.name, "", RegisterOperation::List);
         let state = tokio::select! {
             biased;
             () = process.shutdown.cancelled() => None,
             state = process.replica.read() => state.ok(),
         };
-        let Some(state) = state else { return self.world.checker.end(number, SimRegisterOperationResult::Failed) };
+        let Some(state) = state else { return self.world.checker.end(number, RegisterResult::Failed) };
         let things = state.list(GROUP, RESOURCE, None).filter(|(key, _)| is_register(&key.name));
         let all = things.map(|(key, record)| (key.name.clone(), value(record))).collect();
-        self.world.checker.end(number, SimRegisterOperationResult::Listed(all, state.revision()));
+        self.world.checker.end(number, RegisterResult::Listed(all, state.revision()));
     }
 
     async fn read(&mut self, process: &SimMasterProcess, register: &str) {
-        let number = self.world.checker.begin(&self.name, register, SimRegisterOperation::Read);
+        let number = self.world.checker.begin(&self.name, register, RegisterOperation::Read);
         let state = tokio::select! {
             biased;
             () = process.shutdown.cancelled() => None,
             state = process.replica.read() => state.ok(),
         };
-        let Some(state) = state else { return self.world.checker.end(number, SimRegisterOperationResult::Failed) };
+        let Some(state) = state else { return self.world.checker.end(number, RegisterResult::Failed) };
         let stored = state.get(&key(register)).map(|record| (value(record), record.revision));
-        self.world
-            .checker
-            .end(number, SimRegisterOperationResult::Value(stored.clone().map(|(value, _)| value), state.revision()));
+        self.world.checker.end(number, RegisterResult::Value(stored.clone().map(|(value, _)| value), state.revision()));
         match stored {
             Some(stored) => self.known.insert(register.to_owned(), stored),
             None => self.known.remove(register),
@@ -136,20 +134,20 @@ impl SimLinearizabilityTestClient {
 }
 
 fn classify_outcome(
-    call: &SimRegisterOperation,
+    call: &RegisterOperation,
     outcome: Result<StateMachineCommandOutcome, replica::Error>,
-) -> SimRegisterOperationResult {
+) -> RegisterResult {
     match outcome {
         Ok(StateMachineCommandOutcome { rejection: Some(StateMachineRejection::StoreFull(_)), .. }) => {
-            SimRegisterOperationResult::Failed
+            RegisterResult::Failed
         }
-        Ok(outcome) if outcome.rejection.is_some() => SimRegisterOperationResult::Rejected(outcome.revision),
+        Ok(outcome) if outcome.rejection.is_some() => RegisterResult::Rejected(outcome.revision),
         // Nothing was there to delete.
-        Ok(outcome) if *call == SimRegisterOperation::Delete && outcome.revisions.first() == Some(&0) => {
-            SimRegisterOperationResult::Rejected(outcome.revision)
+        Ok(outcome) if *call == RegisterOperation::Delete && outcome.revisions.first() == Some(&0) => {
+            RegisterResult::Rejected(outcome.revision)
         }
-        Ok(outcome) => SimRegisterOperationResult::Done(outcome.revisions.first().copied().unwrap_or_default()),
-        Err(replica::Error::Unknown(_)) => SimRegisterOperationResult::Unknown,
-        Err(_) => SimRegisterOperationResult::Failed,
+        Ok(outcome) => RegisterResult::Done(outcome.revisions.first().copied().unwrap_or_default()),
+        Err(replica::Error::Unknown(_)) => RegisterResult::Unknown,
+        Err(_) => RegisterResult::Failed,
     }
 }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use crate::run::context::NemesisContext;
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::relay::MARK;
-use crate::run::targets::{ChaosTargetMachine, shell_quote};
+use crate::run::targets::{TargetMachine, shell_quote};
 
 const TABLE: &str = "hactl_chaos_delay";
 /// Range of the one-way delay, in milliseconds.
@@ -31,7 +31,7 @@ fn flag(data_dir: &str) -> String {
 }
 
 /// Returns the script that starts a machine's relays to the other machines, and the script that removes them.
-fn scripts(chaos: &str, data_dir: &str, others: &[ChaosTargetMachine], ms: u64) -> (String, String) {
+fn scripts(chaos: &str, data_dir: &str, others: &[TargetMachine], ms: u64) -> (String, String) {
     let flag = flag(data_dir);
     let mut act = format!("touch {flag}; ");
     let mut redirects = String::new();
@@ -67,7 +67,7 @@ impl Nemesis for NetworkDelayNemesis {
         let chaos = std::env::current_exe()?.display().to_string();
         let masters = context.masters();
         for master in &masters {
-            let others: Vec<ChaosTargetMachine> =
+            let others: Vec<TargetMachine> =
                 masters.iter().filter(|other| other.name != master.name).cloned().collect();
             self.victims.push(master.name.clone());
             context

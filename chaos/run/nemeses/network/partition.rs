@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::SeededRng;
 use crate::run::context::NemesisContext;
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
-use crate::run::targets::{ChaosClusterDriver, ChaosTargetMachine};
+use crate::run::targets::{Target, TargetMachine};
 
 /// Range of the time for which a flapping partition stays on or off, in milliseconds.
 const FLAP_MS: (u64, u64) = (300, 2_000);
@@ -77,13 +77,8 @@ pub fn blocked_links(shape: NetworkPartitionShape, names: &[String], leader: Opt
 pub type UndoScripts = Vec<(String, String)>;
 
 /// Blocks the links. Each undo script is added to `undo` before its rule is installed.
-pub async fn block_links(
-    target: &dyn ChaosClusterDriver,
-    table: &str,
-    links: &BlockedLinks,
-    undo: &mut UndoScripts,
-) -> Result<()> {
-    let machines: Vec<ChaosTargetMachine> = target.masters().into_iter().chain(target.nodes()).collect();
+pub async fn block_links(target: &dyn Target, table: &str, links: &BlockedLinks, undo: &mut UndoScripts) -> Result<()> {
+    let machines: Vec<TargetMachine> = target.masters().into_iter().chain(target.nodes()).collect();
     let address = |name: &String| {
         let machine = machines.iter().find(|machine| machine.name == *name);
         machine.map(|machine| machine.address.clone()).with_context(|| format!("there is no machine {name}"))
@@ -99,7 +94,7 @@ pub async fn block_links(
 }
 
 /// Runs the undo scripts. After an error, the remaining ones stay in the list.
-pub async fn run_undo_scripts(target: &dyn ChaosClusterDriver, undo: &mut UndoScripts) -> Result<()> {
+pub async fn run_undo_scripts(target: &dyn Target, undo: &mut UndoScripts) -> Result<()> {
     while let Some((machine, script)) = undo.last() {
         target.shell(machine, script).await?;
         undo.pop();
@@ -142,7 +137,7 @@ fn describe_links(links: &BlockedLinks) -> String {
 }
 
 async fn flap(
-    target: std::sync::Arc<dyn ChaosClusterDriver>,
+    target: std::sync::Arc<dyn Target>,
     table: String,
     links: BlockedLinks,
     mut random: SeededRng,

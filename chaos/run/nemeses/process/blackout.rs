@@ -9,12 +9,12 @@ use crate::run::targets::ProcessSignal;
 
 /// Nemesis that kills all masters at once and later restarts them.
 #[derive(Default)]
-pub struct KillAllMastersNemesis {
+pub struct BlackoutNemesis {
     victims: Vec<String>,
 }
 
 #[async_trait]
-impl Nemesis for KillAllMastersNemesis {
+impl Nemesis for BlackoutNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(victims) = context.reserve_all_masters() else { return Ok(None) };
         self.victims = context.shuffled(victims);
