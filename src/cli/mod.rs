@@ -67,7 +67,7 @@ enum TopLevelCommand {
     Describe(workload::DescribeArgs),
     Logs(workload::LogsArgs),
     Events(workload::EventsArgs),
-    Why(workload::ExplainPendingPodArgs),
+    Why(workload::WhyArgs),
     WhatIf(what_if::WhatIfArgs),
     /// Show the CPU and memory usage of nodes or pods
     #[command(subcommand)]

@@ -22,7 +22,7 @@ const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 #[derive(Debug, clap::Subcommand)]
 pub enum RecoveryKeyCommand {
     /// Create a new recovery key, if the current one is lost or leaked; older snapshots still need the older key
-    Rotate(RotateRecoveryKeyArgs),
+    Rotate(RotateArgs),
 }
 
 /// Create a new recovery key
@@ -30,7 +30,7 @@ pub enum RecoveryKeyCommand {
 #[command(after_help = "Examples:
   # Create a new recovery key and write it to a file
   sudo hactl cluster recovery-key rotate -o recovery.key")]
-pub struct RotateRecoveryKeyArgs {
+pub struct RotateArgs {
     /// Write the key to this file (mode 0600) instead of printing it. Without this flag, a local cluster's
     /// `recovery.key` is replaced
     #[arg(short, long, value_name = "FILE")]
@@ -48,7 +48,7 @@ impl RecoveryKeyCommand {
     }
 }
 
-impl RotateRecoveryKeyArgs {
+impl RotateArgs {
     async fn run(self) -> Result<()> {
         let key = SnapshotRecoveryKey::generate();
         let local = local_file(&self.access)?;
@@ -82,14 +82,14 @@ impl RotateRecoveryKeyArgs {
 
 /// Handles a failure to set a new recovery key. If the cluster rejected the key, deletes its file. Otherwise the
 /// cluster may already use the key, so the file is kept and the returned error says so.
-pub fn handle_set_failure(file: Option<&Path>, error: SetRecoveryKeyError) -> anyhow::Error {
+pub fn handle_set_failure(file: Option<&Path>, error: SetKeyError) -> anyhow::Error {
     match (error, file) {
-        (SetRecoveryKeyError::Rejected(error), Some(file)) => {
+        (SetKeyError::Rejected(error), Some(file)) => {
             let _ = std::fs::remove_file(file);
             error
         }
-        (SetRecoveryKeyError::Rejected(error), None) | (SetRecoveryKeyError::Unknown(error), None) => error,
-        (SetRecoveryKeyError::Unknown(error), Some(file)) => {
+        (SetKeyError::Rejected(error), None) | (SetKeyError::Unknown(error), None) => error,
+        (SetKeyError::Unknown(error), Some(file)) => {
             let file = file.display();
             error.context(format!(
                 "it is not known whether the new key is in use; {file} has it: keep it, and once the cluster responds \
@@ -101,7 +101,7 @@ pub fn handle_set_failure(file: Option<&Path>, error: SetRecoveryKeyError) -> an
 
 /// Error from setting the cluster's recovery key, which tells whether the key may be in use nevertheless.
 #[derive(Debug, thiserror::Error)]
-pub enum SetRecoveryKeyError {
+pub enum SetKeyError {
     /// The cluster rejected the key, or the request was never sent.
     #[error(transparent)]
     Rejected(anyhow::Error),
@@ -144,20 +144,14 @@ fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
 
 /// Sends the public recovery key and the authentication key to the cluster. Returns `false` if `only_first` is set and
 /// the cluster already has another key.
-pub async fn set(
-    access: &KubeconfigFlags,
-    key: &SnapshotRecoveryKey,
-    only_first: bool,
-) -> Result<bool, SetRecoveryKeyError> {
-    let mut client = admin::connect(access).await.map_err(SetRecoveryKeyError::Rejected)?;
+pub async fn set(access: &KubeconfigFlags, key: &SnapshotRecoveryKey, only_first: bool) -> Result<bool, SetKeyError> {
+    let mut client = admin::connect(access).await.map_err(SetKeyError::Rejected)?;
     let authentication_key = key.authentication_key().to_bytes().into();
     let request = pb::SetRecoveryKeyRequest { recipient: key.recipient(), only_first, authentication_key };
     match client.set_recovery_key(admin::with_timeout(request)).await {
         Ok(response) => Ok(response.into_inner().changed),
-        Err(status) if is_definite_rejection(status.code()) => {
-            Err(SetRecoveryKeyError::Rejected(admin::rpc_error(status)))
-        }
-        Err(status) => Err(SetRecoveryKeyError::Unknown(admin::rpc_error(status))),
+        Err(status) if is_definite_rejection(status.code()) => Err(SetKeyError::Rejected(admin::rpc_error(status))),
+        Err(status) => Err(SetKeyError::Unknown(admin::rpc_error(status))),
     }
 }
 

@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::kv::{disk_latency, random_value, run_name, scattered_key, stamped};
 use super::load::{self, LoadGeneratorClient, LoadTestResults};
-use super::options::{BenchKeySpaceFlags, LoadTestFlags};
+use super::options::{KeySpaceFlags, LoadTestFlags};
 use super::report::BenchReport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ const FILL_CONCURRENCY: u32 = 64;
 #[command(after_help = "Examples:
   # Write to an etcd on this machine
   hactl bench etcd-put --endpoints 127.0.0.1:2379")]
-pub struct EtcdPutBenchArgs {
+pub struct EtcdPutArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
 }
@@ -44,7 +44,7 @@ pub struct EtcdPutBenchArgs {
 #[command(after_help = "Examples:
   # Read from an etcd on this machine
   hactl bench etcd-get --endpoints 127.0.0.1:2379")]
-pub struct EtcdGetBenchArgs {
+pub struct EtcdGetArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
 }
@@ -54,7 +54,7 @@ struct EtcdBenchFlags {
     #[command(flatten)]
     load: LoadTestFlags,
     #[command(flatten)]
-    keys: BenchKeySpaceFlags,
+    keys: KeySpaceFlags,
     /// A directory on etcd's disk; its fsync latency is measured and reported with the results
     #[arg(long, value_name = "DIR")]
     disk: Option<PathBuf>,
@@ -130,9 +130,9 @@ impl EtcdBenchConnections {
         KvClient::new(self.channels[number % self.channels.len()].clone())
     }
 
-    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<EtcdLoadGeneratorClient> {
+    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<EtcdClient> {
         (0..count as usize)
-            .map(|number| EtcdLoadGeneratorClient {
+            .map(|number| EtcdClient {
                 client: self.client(number),
                 run: self.run.clone(),
                 value: value.map(<[u8]>::to_vec),
@@ -170,14 +170,14 @@ impl EtcdBenchConnections {
 }
 
 /// A load-generating etcd client that writes if it has a value, and reads otherwise.
-struct EtcdLoadGeneratorClient {
+struct EtcdClient {
     client: KvClient<Channel>,
     run: String,
     value: Option<Vec<u8>>,
     keys: u64,
 }
 
-impl LoadGeneratorClient for EtcdLoadGeneratorClient {
+impl LoadGeneratorClient for EtcdClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let key = |number: u64| format!("{}.{number:07}", self.run).into();
         match &self.value {
@@ -205,7 +205,7 @@ pub async fn measure_writes(load: &LoadTestFlags, keys: u64, stop: &Cancellation
     measured
 }
 
-impl EtcdPutBenchArgs {
+impl EtcdPutArgs {
     /// Runs the etcd write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
@@ -224,7 +224,7 @@ impl EtcdPutBenchArgs {
     }
 }
 
-impl EtcdGetBenchArgs {
+impl EtcdGetArgs {
     /// Runs the etcd read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;

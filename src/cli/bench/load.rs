@@ -169,9 +169,9 @@ pub fn interrupt_token() -> Result<CancellationToken> {
 mod tests {
     use super::*;
 
-    struct FakeLoadGeneratorClient(u64);
+    struct FakeClient(u64);
 
-    impl LoadGeneratorClient for FakeLoadGeneratorClient {
+    impl LoadGeneratorClient for FakeClient {
         async fn send_request(&mut self, number: u64) -> Result<u64> {
             anyhow::ensure!(number % 2 == self.0 || self.0 > 1, "odd");
             tokio::task::yield_now().await;
@@ -191,13 +191,11 @@ mod tests {
             output: None,
         };
         let measured =
-            run(&load, vec![FakeLoadGeneratorClient(2), FakeLoadGeneratorClient(2)], &CancellationToken::new())
-                .await
-                .expect("some succeed");
+            run(&load, vec![FakeClient(2), FakeClient(2)], &CancellationToken::new()).await.expect("some succeed");
         assert_eq!(measured.latencies.len(), measured.bytes);
         assert_eq!(measured.errors, 0);
         let stopped = CancellationToken::new();
         stopped.cancel();
-        assert!(run(&load, vec![FakeLoadGeneratorClient(2)], &stopped).await.is_err(), "nothing was measured");
+        assert!(run(&load, vec![FakeClient(2)], &stopped).await.is_err(), "nothing was measured");
     }
 }

@@ -19,11 +19,11 @@ use anyhow::Result;
 /// The subcommands of `hactl bench`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BenchCommand {
-    Put(kv::KvPutBenchArgs),
-    Get(kv::KvGetBenchArgs),
+    Put(kv::KvPutArgs),
+    Get(kv::KvGetArgs),
     Failover(failover::FailoverBenchArgs),
-    EtcdPut(etcd::EtcdPutBenchArgs),
-    EtcdGet(etcd::EtcdGetBenchArgs),
+    EtcdPut(etcd::EtcdPutArgs),
+    EtcdGet(etcd::EtcdGetArgs),
 }
 
 impl BenchCommand {

@@ -33,7 +33,7 @@ pub struct LoadTestFlags {
 
 /// Flags for the set of keys that a benchmark reads or writes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct BenchKeySpaceFlags {
+pub struct KeySpaceFlags {
     /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=4_000_000))]

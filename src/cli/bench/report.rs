@@ -11,7 +11,7 @@ use crate::cli::output::pluralize;
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServerFsyncAndRttLatency {
+pub struct ServerLatency {
     /// The server that was measured.
     pub endpoint: String,
     /// Median duration of an fsync, in milliseconds.
@@ -29,7 +29,7 @@ pub struct BenchReport {
     /// The latencies and errors of the load.
     pub measured: LoadTestResults,
     /// The latencies of the servers' disks; empty if they were not measured.
-    pub disks: Vec<ServerFsyncAndRttLatency>,
+    pub disks: Vec<ServerLatency>,
     /// The `host:port` of each server under load.
     pub endpoints: Vec<String>,
     /// Additional benchmark-specific results, by JSON key.
@@ -102,8 +102,8 @@ impl BenchReport {
     }
 
     /// Returns the disk with the median fsync latency, which determines how fast a quorum commits.
-    fn median_disk(&self) -> Option<&ServerFsyncAndRttLatency> {
-        let mut sorted: Vec<&ServerFsyncAndRttLatency> = self.disks.iter().collect();
+    fn median_disk(&self) -> Option<&ServerLatency> {
+        let mut sorted: Vec<&ServerLatency> = self.disks.iter().collect();
         sorted.sort_by(|a, b| a.fsync_p50_ms.total_cmp(&b.fsync_p50_ms));
         sorted.get(sorted.len() / 2).copied()
     }
@@ -159,7 +159,7 @@ mod tests {
         let mut measured = LoadTestResults::new();
         (1..=1000).for_each(|ms| measured.record_latency(Duration::from_millis(ms)));
         measured.time = Duration::from_secs(2);
-        let disk = |fsync| ServerFsyncAndRttLatency {
+        let disk = |fsync| ServerLatency {
             endpoint: "a:1".into(),
             fsync_p50_ms: fsync,
             fsync_p99_ms: 9.0,

@@ -165,7 +165,7 @@ impl KubeconfigFlags {
     fn read(&self) -> Result<(Kubeconfig, PathBuf)> {
         let (kubeconfig, path) = merge(&self.paths()?, self.context.as_deref())?;
         // Other problems with the kubeconfig are reported where it is used.
-        if let Ok(found) = MasterConnectionInfo::from_kubeconfig(&kubeconfig, self.context.as_deref()) {
+        if let Ok(found) = ConnectionInfo::from_kubeconfig(&kubeconfig, self.context.as_deref()) {
             check_certificate_expiry(&found.certificate_pem, &path)?;
         }
         Ok((kubeconfig, path))
@@ -195,9 +195,9 @@ impl KubeconfigFlags {
 
     /// Returns the addresses and credentials for hactl's gRPC calls, from every kubeconfig entry of the selected
     /// cluster.
-    pub async fn masters(&self) -> Result<MasterConnectionInfo> {
+    pub async fn masters(&self) -> Result<ConnectionInfo> {
         let (kubeconfig, path) = self.read()?;
-        let mut masters = MasterConnectionInfo::from_kubeconfig(&kubeconfig, self.context.as_deref())
+        let mut masters = ConnectionInfo::from_kubeconfig(&kubeconfig, self.context.as_deref())
             .with_context(|| format!("cannot use {}", path.display()))?;
         for address in &self.extra_masters {
             if !masters.addresses.contains(address) {
@@ -295,7 +295,7 @@ pub fn wrong_cluster_hint(reason: &str) -> Option<&'static str> {
 }
 
 /// Master addresses and TLS credentials from a kubeconfig, for the gRPC client.
-pub struct MasterConnectionInfo {
+pub struct ConnectionInfo {
     /// The `host:port` of each master.
     pub addresses: Vec<String>,
     /// The cluster's certificate authorities, as PEM.
@@ -306,7 +306,7 @@ pub struct MasterConnectionInfo {
     pub key_pem: String,
 }
 
-impl MasterConnectionInfo {
+impl ConnectionInfo {
     /// Returns the master addresses and the TLS client configuration for them.
     pub fn into_tls_config(self) -> Result<(Vec<String>, Arc<rustls::ClientConfig>)> {
         let credential = rpc::pki::CertifiedKeyPem { certificate_pem: self.certificate_pem, key_pem: self.key_pem };

@@ -71,7 +71,7 @@ impl CloudClusterFlags {
                 self.name
             )
         };
-        Ok(up::CloudClusterConfigFile::load(self)?.with_context(none)?.cloud)
+        Ok(up::ClusterFile::load(self)?.with_context(none)?.cloud)
     }
 
     async fn status(self) -> Result<()> {

@@ -72,7 +72,7 @@ pub struct CloudUpArgs {
 
 /// Contents of `cluster.json`: the configuration and secrets of a cloud cluster, saved by the first `hactl cloud up`.
 #[derive(Serialize, Deserialize)]
-pub struct CloudClusterConfigFile {
+pub struct ClusterFile {
     pub cloud: CloudSettings,
     network: CloudNetwork,
     pod_network: String,
@@ -95,9 +95,9 @@ pub fn machine_type(given: Option<&str>, cloud: &CloudSettings) -> Result<String
 
 impl CloudUpArgs {
     /// Loads the saved cluster configuration, or builds a new one from the flags.
-    async fn load_or_build(&self) -> Result<CloudClusterConfigFile> {
+    async fn load_or_build(&self) -> Result<ClusterFile> {
         ensure!(self.cluster.id.is_none(), "--id is for `status` and `down`");
-        if let Some(saved) = CloudClusterConfigFile::load(&self.cluster)? {
+        if let Some(saved) = ClusterFile::load(&self.cluster)? {
             note(format!(
                 "Cluster {} keeps its saved configuration; flags are ignored. To change its machines: kubectl -n \
                  kube-system edit configmap hactl-cloud. To start over: hactl cloud down",
@@ -121,15 +121,7 @@ impl CloudUpArgs {
         };
         let (key_pem, request_pem) = rpc::pki::signing_request()?;
         let secret = format!("{:032x}", rand::random::<u128>());
-        Ok(CloudClusterConfigFile {
-            cloud,
-            network,
-            pod_network: self.pod_network.clone(),
-            spec,
-            key_pem,
-            request_pem,
-            secret,
-        })
+        Ok(ClusterFile { cloud, network, pod_network: self.pod_network.clone(), spec, key_pem, request_pem, secret })
     }
 
     async fn spec(&self, cloud: &CloudSettings) -> Result<CloudClusterSpec> {
@@ -208,7 +200,7 @@ impl CloudUpArgs {
 
     /// Prints the resources that `up` would create, and those that already exist.
     pub async fn plan(self) -> Result<()> {
-        let CloudClusterConfigFile { cloud, network, spec, .. } = &self.load_or_build().await?;
+        let ClusterFile { cloud, network, spec, .. } = &self.load_or_build().await?;
         println!("In {} {}, zones {}:", cloud.provider, cloud.region, spec.zones.join(", "));
         println!("  a network {} with its firewall, and the masters' rights", network.cidr);
         println!("  a load balancer for the API, open to {}", spec.api_from.join(", "));
@@ -279,7 +271,7 @@ async fn wait<T>(what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> 
     }
 }
 
-impl CloudClusterConfigFile {
+impl ClusterFile {
     /// Reads the cluster's saved configuration, if there is one.
     ///
     /// # Errors

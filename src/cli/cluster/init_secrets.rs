@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::print_error;
-use crate::cli::recovery_key::{self, SetRecoveryKeyError};
+use crate::cli::recovery_key::{self, SetKeyError};
 
 /// Lifetime of the join tokens that `init` prints.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -45,7 +45,7 @@ pub async fn create_recovery_key(access: &KubeconfigFlags) -> Result<()> {
     let mut is_shown = false;
     loop {
         let outcome = recovery_key::set(access, &key, true).await;
-        if !is_shown && matches!(outcome, Ok(true) | Err(SetRecoveryKeyError::Unknown(_))) {
+        if !is_shown && matches!(outcome, Ok(true) | Err(SetKeyError::Unknown(_))) {
             recovery_key::show(&key);
             is_shown = true;
         }

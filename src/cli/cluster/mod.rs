@@ -46,12 +46,12 @@ pub enum ClusterCommand {
     /// Replace a failed master with this machine: after a lost disk, corrupt data, a recovery or a restore
     Replace(Box<recovery::replace::ReplaceMasterArgs>),
     /// Change the address of this master, or tell this node where the masters are now
-    SetAddress(set_address::SetMasterAddressArgs),
+    SetAddress(set_address::SetAddressArgs),
     /// Transfer leadership to another master
     TransferLeadership(members::TransferLeadershipArgs),
     /// Rotate the keys that encrypt Secrets and sign ServiceAccount tokens
     #[command(subcommand)]
-    Secrets(security::secrets::ClusterKeyRotationCommand),
+    Secrets(security::secrets::SecretsCommand),
     /// Show and renew certificates, and rotate the certificate authorities
     #[command(subcommand)]
     Certs(security::certs::CertsCommand),

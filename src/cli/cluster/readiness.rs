@@ -42,7 +42,7 @@ pub async fn wait(
 ) -> Result<()> {
     let Some(role) = &installation.node else { return Ok(()) };
     let result = async {
-        let reader = OwnNodeObjectReader::new(data_dir, role)?;
+        let reader = NodeReader::new(data_dir, role)?;
         let node = wait_until_ready(&reader).await?;
         // A server process logs its problems itself.
         let problems = watch_problems(&reader, &node, if is_server { Duration::ZERO } else { watch }).await;
@@ -58,7 +58,7 @@ pub async fn wait(
     Ok(())
 }
 
-async fn wait_until_ready(reader: &OwnNodeObjectReader) -> Result<Value> {
+async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
     let mut progress = ProgressLine::start("waiting until the node is Ready");
     let started = Instant::now();
     let mut last = String::new();
@@ -90,7 +90,7 @@ async fn wait_until_ready(reader: &OwnNodeObjectReader) -> Result<Value> {
 }
 
 /// Returns the problems that the node has after `duration`.
-async fn watch_problems(reader: &OwnNodeObjectReader, node: &Value, duration: Duration) -> BTreeSet<String> {
+async fn watch_problems(reader: &NodeReader, node: &Value, duration: Duration) -> BTreeSet<String> {
     let mut found = problems(node);
     if duration.is_zero() {
         return found;
@@ -128,12 +128,12 @@ fn problems(node: &Value) -> BTreeSet<String> {
 }
 
 /// Reads this machine's Node from any master.
-struct OwnNodeObjectReader {
+struct NodeReader {
     masters: MasterFailoverClient,
     name: String,
 }
 
-impl OwnNodeObjectReader {
+impl NodeReader {
     fn new(data_dir: &Path, role: &InstalledNodeConfig) -> Result<Self> {
         let dir = pki::PkiDir::new(data_dir);
         let certificate = rpc::tls::ReloadableCertificate::new(&dir.credential(pki::files::NODE)?, "node")?;

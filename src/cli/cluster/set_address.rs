@@ -15,7 +15,7 @@ use crate::cli::flags::DataDirFlag;
 
   # On a node that reaches no master at its known addresses
   sudo hactl cluster set-address --master 192.0.2.20:6443")]
-pub struct SetMasterAddressArgs {
+pub struct SetAddressArgs {
     /// On a master: the address or name that users, nodes and other masters reach it at from now on
     #[arg(long, value_name = "HOST", required_unless_present = "master")]
     advertise: Option<String>,
@@ -26,7 +26,7 @@ pub struct SetMasterAddressArgs {
     data_dir: DataDirFlag,
 }
 
-impl SetMasterAddressArgs {
+impl SetAddressArgs {
     /// Updates the advertised address or the list of masters in `hactl.json`.
     ///
     /// # Errors

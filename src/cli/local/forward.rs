@@ -35,7 +35,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ROUNDS: usize = 20;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-struct LocalApiForwarderBackends {
+struct Backends {
     ports: RwLock<Vec<u16>>,
     /// API ports of the masters that reported not ready.
     unready: RwLock<Vec<u16>>,
@@ -50,7 +50,7 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("port {port} is taken; stop what uses it (`ss -ltnp 'sport = :{port}'`)"))?;
-    let masters = Arc::new(LocalApiForwarderBackends::new(ports(&layout)));
+    let masters = Arc::new(Backends::new(ports(&layout)));
 
     let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
     let probed = masters.clone();
@@ -79,7 +79,7 @@ fn ports(layout: &LocalClusterLayout) -> Vec<u16> {
 
 /// Reloads the layout to pick up masters that a later `up` added, and reserves the ports of stopped masters against
 /// other local clusters.
-fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut ReservedPortSockets) {
+fn refresh(dir: &Path, masters: &Backends, reservations: &mut ReservedPortSockets) {
     let Ok(layout) = LocalClusterLayout::load(dir) else { return };
     for master in &layout.spec.masters {
         reservations.reserve_shared(master.api);
@@ -88,7 +88,7 @@ fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut R
     *masters.ports.write() = ports(&layout);
 }
 
-impl LocalApiForwarderBackends {
+impl Backends {
     fn new(ports: Vec<u16>) -> Self {
         Self { ports: RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
     }
@@ -106,7 +106,7 @@ impl LocalApiForwarderBackends {
 }
 
 /// Polls `/readyz` of every master over persistent connections, and records those that are not ready.
-async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<LocalApiForwarderBackends>) {
+async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<Backends>) {
     let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -144,7 +144,7 @@ async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> 
     }
 }
 
-async fn serve(client: TcpStream, masters: Arc<LocalApiForwarderBackends>) {
+async fn serve(client: TcpStream, masters: Arc<Backends>) {
     let Some(master) = connect(&masters).await else {
         tracing::warn!("no master accepts connections");
         return;
@@ -152,7 +152,7 @@ async fn serve(client: TcpStream, masters: Arc<LocalApiForwarderBackends>) {
     proxy::forward::relay(client, master).await;
 }
 
-async fn connect(masters: &LocalApiForwarderBackends) -> Option<TcpStream> {
+async fn connect(masters: &Backends) -> Option<TcpStream> {
     for _ in 0..MAX_ROUNDS {
         let order = masters.order();
         let addresses: Vec<SocketAddr> = order.iter().map(|(_, port)| (Ipv4Addr::LOCALHOST, *port).into()).collect();
@@ -177,7 +177,7 @@ mod tests {
         drop(dead);
         let living = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("bind");
         let living_port = living.local_addr().expect("address").port();
-        let masters = LocalApiForwarderBackends::new(vec![dead_port, living_port]);
+        let masters = Backends::new(vec![dead_port, living_port]);
         let mut stream = connect(&masters).await.expect("the living one");
         let (mut served, _) = living.accept().await.expect("accepted");
         stream.write_all(b"hello").await.expect("write");
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn an_unready_master_is_tried_last() {
-        let masters = LocalApiForwarderBackends::new(vec![1, 2, 3]);
+        let masters = Backends::new(vec![1, 2, 3]);
         masters.last.store(1, Ordering::Relaxed);
         for (unready, expected) in
             [(vec![], [2, 3, 1]), (vec![2], [3, 1, 2]), (vec![3, 2], [1, 2, 3]), (vec![1, 2, 3], [2, 3, 1])]

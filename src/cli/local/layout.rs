@@ -36,13 +36,13 @@ pub struct LocalClusterLayout {
 pub struct LocalClusterSpec {
     /// Port of the TCP forwarder, which `admin.kubeconfig` points to.
     pub port: u16,
-    pub masters: Vec<LocalMasterNameAndPorts>,
+    pub masters: Vec<LocalMaster>,
     pub nodes: Vec<LocalClusterNode>,
 }
 
 /// The name and loopback ports of a master in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LocalMasterNameAndPorts {
+pub struct LocalMaster {
     pub name: String,
     pub api: u16,
     pub peer: u16,
@@ -54,7 +54,7 @@ pub struct LocalClusterNode {
     pub name: String,
 }
 
-impl LocalMasterNameAndPorts {
+impl LocalMaster {
     /// Returns the URL of this master's API server.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.api)
@@ -116,7 +116,7 @@ impl LocalClusterLayout {
             (master.api, master.peer) = (chosen(master.api)?, chosen(master.peer)?);
         }
         for number in plan.masters.len() + 1..=masters {
-            plan.masters.push(LocalMasterNameAndPorts {
+            plan.masters.push(LocalMaster {
                 name: format!("master-{number}"),
                 api: ports.allocate()?,
                 peer: ports.allocate()?,
@@ -188,13 +188,13 @@ impl LocalClusterSpec {
 
 /// The `--dir` flag that selects a local cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub struct LocalClusterDirFlag {
+pub struct DirFlag {
     /// The cluster's directory [default: ~/.hactl/local]
     #[arg(long, value_name = "DIR", env = "HACTL_LOCAL_DIR", hide_env = true)]
     dir: Option<PathBuf>,
 }
 
-impl LocalClusterDirFlag {
+impl DirFlag {
     /// Returns the local cluster's directory: `--dir` or the default.
     pub fn path(&self) -> PathBuf {
         self.dir.clone().unwrap_or_else(local_dir::default_dir)

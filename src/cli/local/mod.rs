@@ -23,8 +23,8 @@ use anyhow::Result;
 use daemon::process::cancel_on_signal;
 use tokio_util::sync::CancellationToken;
 
-use layout::LocalClusterDirFlag;
-pub use layout::{LocalClusterLayout, LocalMasterNameAndPorts};
+use layout::DirFlag;
+pub use layout::{LocalClusterLayout, LocalMaster};
 pub use status::collect;
 pub use stop::{kill, start, start_and_wait};
 
@@ -32,25 +32,25 @@ pub use stop::{kill, start, start_and_wait};
 #[derive(Debug, clap::Subcommand)]
 pub enum LocalClusterCommand {
     /// Start a cluster in the background and return when it is ready; running it again is harmless
-    Up(up::LocalClusterUpArgs),
+    Up(up::UpArgs),
     /// Stop all processes and pods of the cluster
-    Down(stop::LocalClusterDownArgs),
+    Down(stop::DownArgs),
     /// Kill one process with SIGKILL, to simulate a power failure of one machine
-    Kill(stop::LocalClusterKillProcessArgs),
+    Kill(stop::KillArgs),
     /// Start a killed process again, and wait until it serves
-    Start(stop::LocalClusterStartProcessArgs),
+    Start(stop::StartArgs),
     /// Show the processes of the cluster
-    Status(status::LocalClusterStatusArgs),
+    Status(status::StatusArgs),
     /// Run the TCP forwarder to the masters
     #[command(hide = true)]
-    Forward(LocalApiForwarderArgs),
+    Forward(ForwardArgs),
 }
 
 /// Arguments of the hidden `hactl local forward` command.
 #[derive(Debug, clap::Args)]
-pub struct LocalApiForwarderArgs {
+pub struct ForwardArgs {
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
 }
 
 impl LocalClusterCommand {

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use super::layout::{LocalClusterDirFlag, LocalClusterLayout};
+use super::layout::{DirFlag, LocalClusterLayout};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::{colored_table, failure, pluralize};
@@ -13,9 +13,9 @@ use crate::cli::output::{colored_table, failure, pluralize};
 #[command(after_help = "Examples:
   # Show which processes run and which master leads
   sudo hactl local status")]
-pub struct LocalClusterStatusArgs {
+pub struct StatusArgs {
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -25,7 +25,7 @@ pub struct LocalClusterStatusArgs {
 #[derive(Clone, Debug, Serialize)]
 pub struct LocalClusterStatus {
     pub masters: Vec<LocalMasterStatus>,
-    pub nodes: Vec<LocalClusterNodeStatus>,
+    pub nodes: Vec<LocalNodeStatus>,
 }
 
 /// The process ID, API URL and leadership of a master in a local cluster.
@@ -39,7 +39,7 @@ pub struct LocalMasterStatus {
 
 /// The process ID of a node in a local cluster, if it is running.
 #[derive(Clone, Debug, Serialize)]
-pub struct LocalClusterNodeStatus {
+pub struct LocalNodeStatus {
     pub name: String,
     pub pid: Option<i32>,
 }
@@ -69,7 +69,7 @@ pub async fn collect(layout: &LocalClusterLayout) -> LocalClusterStatus {
         .spec
         .nodes
         .iter()
-        .map(|node| LocalClusterNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
+        .map(|node| LocalNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
         .collect();
     let mut status = LocalClusterStatus { masters, nodes };
     if status.masters.iter().any(|master| master.pid.is_some()) && layout.kubeconfig().exists() {
@@ -84,7 +84,7 @@ pub async fn collect(layout: &LocalClusterLayout) -> LocalClusterStatus {
     status
 }
 
-impl LocalClusterStatusArgs {
+impl StatusArgs {
     /// Prints the processes of the local cluster as a table or as JSON.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
@@ -140,7 +140,7 @@ mod tests {
                 api: "https://127.0.0.1:1".into(),
                 leader: true,
             }],
-            nodes: vec![LocalClusterNodeStatus { name: "node-1".into(), pid: None }],
+            nodes: vec![LocalNodeStatus { name: "node-1".into(), pid: None }],
         };
         let expected = concat!(
             r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"#,

@@ -8,7 +8,7 @@ use daemon::installation::InstalledMachineConfig;
 use daemon::roles;
 use rpc::pki;
 
-use super::layout::{self, LocalClusterDirFlag, LocalClusterLayout, LocalMasterNameAndPorts};
+use super::layout::{self, DirFlag, LocalClusterLayout, LocalMaster};
 use super::up;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -30,9 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
   # Stop it and delete it
   sudo hactl local down --delete")]
-pub struct LocalClusterDownArgs {
+pub struct DownArgs {
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
     /// Also delete the cluster's state and keys; volume data is kept
     #[arg(long)]
     delete: bool,
@@ -49,14 +49,14 @@ pub struct LocalClusterDownArgs {
 
   # Kill a node together with its pods
   sudo hactl local kill node-1 --with-pods")]
-pub struct LocalClusterKillProcessArgs {
+pub struct KillArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
     /// For a node: also kill its containers and its dataplane process, as if the machine had failed
     #[arg(long)]
     with_pods: bool,
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
 }
 
 /// Start a killed process again, and wait until it serves
@@ -64,17 +64,17 @@ pub struct LocalClusterKillProcessArgs {
 #[command(after_help = "Examples:
   # Start a master again
   sudo hactl local start master-1")]
-pub struct LocalClusterStartProcessArgs {
+pub struct StartArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
     /// Return immediately instead of waiting until the process serves
     #[arg(long, env = "HACTL_LOCAL_NO_WAIT", hide_env = true)]
     no_wait: bool,
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
 }
 
-impl LocalClusterDownArgs {
+impl DownArgs {
     /// Stops all processes, removes the pods, and with `--delete` also deletes the cluster's files.
     pub async fn run(self) -> Result<()> {
         let path = self.dir.path();
@@ -180,7 +180,7 @@ async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
         .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))
 }
 
-impl LocalClusterKillProcessArgs {
+impl KillArgs {
     /// Kills the machine's process, and with `--with-pods` also its containers.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
@@ -204,7 +204,7 @@ impl LocalClusterKillProcessArgs {
     }
 }
 
-impl LocalClusterStartProcessArgs {
+impl StartArgs {
     /// Starts the machine's process unless it is already running.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
@@ -252,11 +252,11 @@ pub async fn start_and_wait(layout: &LocalClusterLayout, name: &str) -> Result<(
             bail!("{name} ended: {} (its log: {})", process.last_error(log_offset), process.log().display());
         }
         let missing = match found {
-            LocalProcessStartupState::Serving(result) => {
+            StartupState::Serving(result) => {
                 progress.done(result);
                 return Ok(());
             }
-            LocalProcessStartupState::Waiting(missing) => missing,
+            StartupState::Waiting(missing) => missing,
         };
         if since.elapsed() > START_TIMEOUT {
             drop(progress);
@@ -273,16 +273,13 @@ pub async fn start_and_wait(layout: &LocalClusterLayout, name: &str) -> Result<(
 }
 
 /// Whether a started process serves, with the text for the progress line.
-enum LocalProcessStartupState {
+enum StartupState {
     Serving(&'static str),
     Waiting(&'static str),
 }
 
 /// Checks that a master accepts TLS connections.
-async fn accepts_connections(
-    layout: &LocalClusterLayout,
-    master: &LocalMasterNameAndPorts,
-) -> LocalProcessStartupState {
+async fn accepts_connections(layout: &LocalClusterLayout, master: &LocalMaster) -> StartupState {
     let address = format!("127.0.0.1:{}", master.api);
     let connected = async {
         // Connect without a client certificate, because ours may have expired.
@@ -292,31 +289,23 @@ async fn accepts_connections(
             rpc::client::MasterFailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?,
         )
     };
-    if connected.await.is_ok() {
-        LocalProcessStartupState::Serving("serves")
-    } else {
-        LocalProcessStartupState::Waiting("no response yet")
-    }
+    if connected.await.is_ok() { StartupState::Serving("serves") } else { StartupState::Waiting("no response yet") }
 }
 
 /// Checks that a master has a session with this node. Without a leader no session is expected, and a short uptime is
 /// enough.
-async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -> LocalProcessStartupState {
+async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -> StartupState {
     let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
     let status = status.filter(|status| admin::leader_name(status).is_some());
     let Some(status) = status else {
         return match since >= SETTLED_AFTER {
-            true => LocalProcessStartupState::Serving("runs, and no master leads"),
-            false => LocalProcessStartupState::Waiting("no master leads"),
+            true => StartupState::Serving("runs, and no master leads"),
+            false => StartupState::Waiting("no master leads"),
         };
     };
     let sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|own| &own.nodes);
     let found = sessions.into_iter().any(|node| node == name);
-    if found {
-        LocalProcessStartupState::Serving("serves")
-    } else {
-        LocalProcessStartupState::Waiting("not connected to a master yet")
-    }
+    if found { StartupState::Serving("serves") } else { StartupState::Waiting("not connected to a master yet") }
 }
 
 /// Starts the process of one machine.

@@ -13,7 +13,7 @@ use daemon::settings::SettingFlags;
 use daemon::{config, docker_host, setting};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::layout::{LocalClusterDirFlag, LocalClusterLayout, LocalMasterNameAndPorts};
+use super::layout::{DirFlag, LocalClusterLayout, LocalMaster};
 use super::process::BackgroundProcess;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
@@ -36,7 +36,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(600);
 
   # Choose its size
   sudo hactl local up --masters 1 --nodes 2")]
-pub struct LocalClusterUpArgs {
+pub struct UpArgs {
     /// Number of masters: 1, 3, 5 or 7 [default: unchanged, or 3 for a new cluster]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
@@ -44,7 +44,7 @@ pub struct LocalClusterUpArgs {
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
     #[command(flatten)]
-    dir: LocalClusterDirFlag,
+    dir: DirFlag,
     /// Timeout for each step, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
@@ -52,7 +52,7 @@ pub struct LocalClusterUpArgs {
     flags: SettingFlags,
 }
 
-impl LocalClusterUpArgs {
+impl UpArgs {
     /// Creates and starts the missing masters and nodes, and waits until the cluster is ready.
     pub async fn run(mut self) -> Result<()> {
         if self.masters.is_some_and(|count| count == 0 || count.is_multiple_of(2) || count > 7) {
@@ -130,14 +130,14 @@ impl LocalClusterUpArgs {
         self.flags.clone()
     }
 
-    fn master_settings(&self, master: &LocalMasterNameAndPorts) -> SettingFlags {
+    fn master_settings(&self, master: &LocalMaster) -> SettingFlags {
         let mut flags = self.settings();
         flags.set(setting!(listen_api), format!("127.0.0.1:{}", master.api));
         flags.set(setting!(listen_peer), format!("127.0.0.1:{}", master.peer));
         flags
     }
 
-    async fn start_first_master(&self, layout: &LocalClusterLayout, first: &LocalMasterNameAndPorts) -> Result<()> {
+    async fn start_first_master(&self, layout: &LocalClusterLayout, first: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&first.name);
         if !InstalledMachineConfig::exists(&data_dir) {
             let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
@@ -198,11 +198,11 @@ impl LocalClusterUpArgs {
         .await
     }
 
-    async fn join_master(&self, layout: &LocalClusterLayout, master: &LocalMasterNameAndPorts) -> Result<()> {
+    async fn join_master(&self, layout: &LocalClusterLayout, master: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&master.name);
         if !InstalledMachineConfig::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {}", master.name));
-            let token = LocalClusterJoinToken::create(layout, true).await?;
+            let token = LocalJoinToken::create(layout, true).await?;
             let replaces = self.lost_member(layout, master).await?;
             let joined = prepare::join(MachineJoinOptions {
                 data_dir,
@@ -224,11 +224,7 @@ impl LocalClusterUpArgs {
 
     /// Returns the ID of the unreachable member that this master was before it lost its data directory. Unless
     /// replaced, that member would remain a voter.
-    async fn lost_member(
-        &self,
-        layout: &LocalClusterLayout,
-        master: &LocalMasterNameAndPorts,
-    ) -> Result<Option<String>> {
+    async fn lost_member(&self, layout: &LocalClusterLayout, master: &LocalMaster) -> Result<Option<String>> {
         let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
         let same = |info: &&rpc::pb::MemberInfo| info.name == master.name;
         let unreachable = status.members.iter().filter(|member| !member.reachable);
@@ -247,7 +243,7 @@ impl LocalClusterUpArgs {
                 let root_dir = std::path::absolute(kubelet::private_root_dir(&data_dir))?;
                 flags.set(setting!(root_dir), root_dir.to_string_lossy());
             }
-            let token = LocalClusterJoinToken::create(layout, false).await?;
+            let token = LocalJoinToken::create(layout, false).await?;
             let joined = prepare::join(MachineJoinOptions {
                 data_dir,
                 name: name.to_owned(),
@@ -267,8 +263,8 @@ impl LocalClusterUpArgs {
     }
 
     /// Returns a running master through which a machine can join.
-    fn running_master<'a>(&self, layout: &'a LocalClusterLayout) -> Result<&'a LocalMasterNameAndPorts> {
-        let serves = |master: &&LocalMasterNameAndPorts| {
+    fn running_master<'a>(&self, layout: &'a LocalClusterLayout) -> Result<&'a LocalMaster> {
+        let serves = |master: &&LocalMaster| {
             // One that was only just started may not listen yet.
             let address = std::net::SocketAddr::from(([127, 0, 0, 1], master.api));
             let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(250));
@@ -367,9 +363,9 @@ impl LocalClusterUpArgs {
 }
 
 /// A short-lived join token for one machine of a local cluster.
-struct LocalClusterJoinToken(String);
+struct LocalJoinToken(String);
 
-impl LocalClusterJoinToken {
+impl LocalJoinToken {
     /// Creates a join token for a master if `master` is set, and for a node otherwise.
     async fn create(layout: &LocalClusterLayout, master: bool) -> Result<Self> {
         let access = KubeconfigFlags::from_path(layout.kubeconfig());
@@ -406,7 +402,7 @@ async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
 
 /// Returns the master that the others join: the first one that is already installed, or else the first one listed,
 /// which then creates the cluster.
-fn bootstrap_master(layout: &LocalClusterLayout) -> Result<&LocalMasterNameAndPorts> {
+fn bootstrap_master(layout: &LocalClusterLayout) -> Result<&LocalMaster> {
     let mut masters = layout.spec.masters.iter();
     let created = masters.find(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)));
     created.or(layout.spec.masters.first()).context("a cluster has a master")

@@ -8,9 +8,9 @@ use objects::meta;
 use objects::typed::JsonConvertibleApiType as _;
 use serde_json::{Value, json};
 
-use super::client::{KubeconfigAndNamespaceFlags, read};
+use super::client::{ConfigFlags, read};
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::DryRunAndOutputFlags;
+use super::dry_run::DryRunFlags;
 use crate::cli::output::print_warning;
 
 /// Scale the number of pods automatically with the load
@@ -45,9 +45,9 @@ pub struct AutoscaleArgs {
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
-    create_flags: DryRunAndOutputFlags,
+    create_flags: DryRunFlags,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl AutoscaleArgs {

@@ -10,7 +10,7 @@ use crate::cli::client::credentials::{self, KubeconfigFlags};
 
 /// Flags that select the cluster and the namespace for a workload command.
 #[derive(Debug, clap::Args)]
-pub struct KubeconfigAndNamespaceFlags {
+pub struct ConfigFlags {
     /// The namespace [default: the context's, else `default`]
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
@@ -18,7 +18,7 @@ pub struct KubeconfigAndNamespaceFlags {
     pub access: KubeconfigFlags,
 }
 
-impl KubeconfigAndNamespaceFlags {
+impl ConfigFlags {
     /// Creates an API client for the selected cluster.
     pub async fn client(&self) -> Result<kube::Client> {
         let mut config = self.access.config().await?;

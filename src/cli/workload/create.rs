@@ -3,9 +3,9 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::client::KubeconfigAndNamespaceFlags;
+use super::client::ConfigFlags;
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::DryRunAndOutputFlags;
+use super::dry_run::DryRunFlags;
 
 /// The subcommands of `hactl create`.
 #[derive(Debug, clap::Subcommand)]
@@ -38,9 +38,9 @@ pub struct CreateDeploymentArgs {
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
     #[command(flatten)]
-    create_flags: DryRunAndOutputFlags,
+    create_flags: DryRunFlags,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl CreateCommand {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
-use super::client::{KubeconfigAndNamespaceFlags, is_code, json as request_json, request, try_request, user_error};
+use super::client::{ConfigFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::DiscoveredApiResources;
 use super::manifests::ManifestFlags;
 use crate::cli::output::{Progress, print_error};
@@ -34,7 +34,7 @@ pub struct DeleteArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl DeleteArgs {

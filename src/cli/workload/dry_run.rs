@@ -9,7 +9,7 @@ use super::inspect::get::print_objects;
 
 /// The `--dry-run` and `--output` flags of the commands that create an object.
 #[derive(Debug, clap::Args)]
-pub struct DryRunAndOutputFlags {
+pub struct DryRunFlags {
     /// `client` only prints what would be sent; `server` validates the request without storing anything
     #[arg(
         long,
@@ -26,7 +26,7 @@ pub struct DryRunAndOutputFlags {
     output: Option<String>,
 }
 
-impl DryRunAndOutputFlags {
+impl DryRunFlags {
     /// Creates the object, unless this is a dry run, and prints it or a message that ends with `done`.
     pub async fn create(
         &self,

@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::client::{KubeconfigAndNamespaceFlags, read};
+use super::client::{ConfigFlags, read};
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::DryRunAndOutputFlags;
+use super::dry_run::DryRunFlags;
 
 /// Create a service for the pods of a deployment, a pod or another service
 #[derive(Debug, clap::Args)]
@@ -42,9 +42,9 @@ pub struct ExposeArgs {
     #[arg(short, long, value_name = "LABELS")]
     labels: Option<String>,
     #[command(flatten)]
-    create_flags: DryRunAndOutputFlags,
+    create_flags: DryRunFlags,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl ExposeArgs {
@@ -150,14 +150,14 @@ mod tests {
     use super::*;
 
     #[derive(clap::Parser)]
-    struct ExposeArgsTestParser {
+    struct TestParser {
         #[command(flatten)]
         expose: ExposeArgs,
     }
 
     fn service(line: &str, plural: &str, object: &Value) -> Result<Value, String> {
         let words = ["expose", "deploy/web"].into_iter().chain(line.split_whitespace());
-        let expose = ExposeArgsTestParser::try_parse_from(words).map_err(|error| error.to_string())?.expose;
+        let expose = TestParser::try_parse_from(words).map_err(|error| error.to_string())?.expose;
         expose.service(plural, object, "default").map_err(|error| error.to_string())
     }
 

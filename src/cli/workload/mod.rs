@@ -28,7 +28,7 @@ pub use inspect::describe::DescribeArgs;
 pub use inspect::events::EventsArgs;
 pub use inspect::get::GetArgs;
 pub use inspect::top::TopCommand;
-pub use inspect::why::ExplainPendingPodArgs;
+pub use inspect::why::WhyArgs;
 pub use rollout::RolloutCommand;
 pub use scale::ScaleArgs;
 pub use set::SetSubcommand;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
-use super::client::{KubeconfigAndNamespaceFlags, read, send};
+use super::client::{ConfigFlags, read, send};
 use super::discovery::DiscoveredApiResources;
 
 /// Set the number of replicas of a deployment
@@ -22,7 +22,7 @@ pub struct ScaleArgs {
     #[arg(long, value_name = "N")]
     current_replicas: Option<u32>,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl ScaleArgs {

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::client::{KubeconfigAndNamespaceFlags, read, send};
+use super::client::{ConfigFlags, read, send};
 use super::discovery::DiscoveredApiResources;
 
 /// The subcommands of `hactl set`.
@@ -22,7 +22,7 @@ pub struct SetImageArgs {
     #[arg(required = true, value_name = "RESOURCE NAME CONTAINER=IMAGE")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl SetSubcommand {

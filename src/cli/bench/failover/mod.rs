@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use self::writer::{BenchAcknowledgedWriteLog, FailoverBenchWriter};
+use self::writer::{AcknowledgedWrites, FailoverBenchWriter};
 use super::options::duration;
 use super::report::summary_json;
 use crate::cli::client::admin;
@@ -103,7 +103,7 @@ impl FailoverBenchArgs {
         let run = format!("bench-{:08x}", rand::random::<u32>());
         let urls = self.urls(&layout);
         let count = self.clients.map_or(urls.len(), |clients| clients as usize);
-        let ledger = BenchAcknowledgedWriteLog::new(run, self.namespace.clone(), count);
+        let ledger = AcknowledgedWrites::new(run, self.namespace.clone(), count);
         let stop = CancellationToken::new();
         let mut writers = tokio::task::JoinSet::new();
         let started = Instant::now();
@@ -151,7 +151,7 @@ impl FailoverBenchArgs {
     async fn kill_leader_repeatedly(
         &self,
         layout: &LocalClusterLayout,
-        ledger: &BenchAcknowledgedWriteLog,
+        ledger: &AcknowledgedWrites,
     ) -> Result<Vec<Duration>> {
         let mut gaps = Vec::new();
         let started = Instant::now();
@@ -175,7 +175,7 @@ impl FailoverBenchArgs {
         Ok(gaps)
     }
 
-    async fn gap(&self, ledger: &BenchAcknowledgedWriteLog, killed: Instant) -> Result<Duration> {
+    async fn gap(&self, ledger: &AcknowledgedWrites, killed: Instant) -> Result<Duration> {
         loop {
             if let Some(acknowledged_at) = ledger.first_after(killed) {
                 return Ok(acknowledged_at - killed);
@@ -273,7 +273,7 @@ async fn wait_until_healthy(layout: &LocalClusterLayout, when: &str) -> Result<(
     }
 }
 
-fn report(gaps: Vec<Duration>, ledger: &BenchAcknowledgedWriteLog, lost: Vec<String>) -> FailoverBenchReport {
+fn report(gaps: Vec<Duration>, ledger: &AcknowledgedWrites, lost: Vec<String>) -> FailoverBenchReport {
     let gaps_ms: Vec<f64> = gaps.iter().map(|gap| (gap.as_secs_f64() * 1e4).round() / 10.0).collect();
     let mut sorted = gaps_ms.clone();
     sorted.sort_by(f64::total_cmp);
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn quantiles_of_gaps() {
         let gaps = [300, 100, 200, 900].map(Duration::from_millis).to_vec();
-        let ledger = BenchAcknowledgedWriteLog::new("r".into(), "default".into(), 1);
+        let ledger = AcknowledgedWrites::new("r".into(), "default".into(), 1);
         ledger.measured().record_latency(Duration::from_millis(8));
         let report = report(gaps, &ledger, vec![]);
         assert!(report.writes["p99_ms"].as_f64().expect("a number") >= 8.0);

@@ -32,7 +32,7 @@ pub struct AcknowledgedWriteTimes {
 }
 
 /// Records the acknowledged writes of a failover benchmark run, to verify afterwards that none was lost.
-pub struct BenchAcknowledgedWriteLog {
+pub struct AcknowledgedWrites {
     run: String,
     namespace: String,
     acknowledged: AtomicU64,
@@ -43,7 +43,7 @@ pub struct BenchAcknowledgedWriteLog {
     counted: Mutex<Vec<u64>>,
 }
 
-impl BenchAcknowledgedWriteLog {
+impl AcknowledgedWrites {
     /// Creates an empty ledger for `writers` writers.
     pub fn new(run: String, namespace: String, writers: usize) -> Arc<Self> {
         Arc::new(Self {
@@ -137,7 +137,7 @@ impl BenchAcknowledgedWriteLog {
 pub struct FailoverBenchWriter {
     pub index: usize,
     pub clients: Vec<kube::Client>,
-    pub ledger: Arc<BenchAcknowledgedWriteLog>,
+    pub ledger: Arc<AcknowledgedWrites>,
     /// Minimum time between two writes, so that the writers do not take CPU from the masters under test.
     pub pace: Duration,
     /// Padding that each write carries in addition to its number.

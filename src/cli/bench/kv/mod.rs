@@ -14,8 +14,8 @@ use tonic::transport::Channel;
 
 use self::session::BenchGrpcStream;
 use super::load::{self, LoadGeneratorClient, LoadTestResults, micros};
-use super::options::{BenchKeySpaceFlags, LoadTestFlags};
-use super::report::{BenchReport, ServerFsyncAndRttLatency, ms};
+use super::options::{KeySpaceFlags, LoadTestFlags};
+use super::report::{BenchReport, ServerLatency, ms};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 
@@ -35,13 +35,13 @@ const ROUND_TRIPS: usize = 50;
 #[command(after_help = "Examples:
   # Write from 64 clients for 30 seconds
   hactl bench put --clients 64 --duration 30s")]
-pub struct KvPutBenchArgs {
+pub struct KvPutArgs {
     #[command(flatten)]
     load: LoadTestFlags,
     #[command(flatten)]
-    keys: BenchKeySpaceFlags,
+    keys: KeySpaceFlags,
     #[command(flatten)]
-    calls: KvCallShapeFlags,
+    calls: CallFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
@@ -51,19 +51,19 @@ pub struct KvPutBenchArgs {
 #[command(after_help = "Examples:
   # Read from 64 clients for 30 seconds
   hactl bench get --clients 64 --duration 30s")]
-pub struct KvGetBenchArgs {
+pub struct KvGetArgs {
     #[command(flatten)]
     load: LoadTestFlags,
     #[command(flatten)]
-    keys: BenchKeySpaceFlags,
+    keys: KeySpaceFlags,
     #[command(flatten)]
-    calls: KvCallShapeFlags,
+    calls: CallFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
 
 #[derive(Debug, clap::Args)]
-struct KvCallShapeFlags {
+struct CallFlags {
     /// Send all requests of a connection on one gRPC stream, instead of one call per request as etcd's API requires
     #[arg(long)]
     stream: bool,
@@ -117,10 +117,10 @@ impl KvBenchConnections {
     async fn clients(
         &self,
         load: &LoadTestFlags,
-        keys: &BenchKeySpaceFlags,
+        keys: &KeySpaceFlags,
         stream: bool,
         value: Option<&[u8]>,
-    ) -> Result<Vec<KvLoadGeneratorClient>> {
+    ) -> Result<Vec<KvLoadClient>> {
         let mut transports = Vec::new();
         for channel in &self.channels {
             transports.push(match stream {
@@ -128,7 +128,7 @@ impl KvBenchConnections {
                 true => KvBenchTransport::Session(BenchGrpcStream::open(channel.clone()).await?),
             });
         }
-        let one = |number: usize| KvLoadGeneratorClient {
+        let one = |number: usize| KvLoadClient {
             transport: transports[number % transports.len()].clone(),
             run: self.run.clone(),
             value: value.map(<[u8]>::to_vec),
@@ -176,7 +176,7 @@ impl KvBenchConnections {
     }
 
     /// Measures the fsync latency of each master and the round-trip time to it.
-    async fn disks(&self) -> Result<Vec<ServerFsyncAndRttLatency>> {
+    async fn disks(&self) -> Result<Vec<ServerLatency>> {
         let mut disks = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate().take(self.channels.len()) {
             let mut client = self.client(number);
@@ -196,10 +196,10 @@ impl KvBenchConnections {
 }
 
 /// Summarizes the fsync times (`micros`, in microseconds) of one endpoint.
-pub fn disk_latency(endpoint: &str, micros: &[u64], round_trip_p50_ms: f64) -> ServerFsyncAndRttLatency {
+pub fn disk_latency(endpoint: &str, micros: &[u64], round_trip_p50_ms: f64) -> ServerLatency {
     let mut syncs = load::histogram();
     micros.iter().for_each(|micros| load::record(&mut syncs, *micros));
-    ServerFsyncAndRttLatency {
+    ServerLatency {
         endpoint: endpoint.to_owned(),
         fsync_p50_ms: ms(syncs.value_at_quantile(0.5)),
         fsync_p99_ms: ms(syncs.value_at_quantile(0.99)),
@@ -221,14 +221,14 @@ enum KvBenchTransport {
 }
 
 /// A load-generating key-value client that writes if it has a value, and reads otherwise.
-struct KvLoadGeneratorClient {
+struct KvLoadClient {
     transport: KvBenchTransport,
     run: String,
     value: Option<Vec<u8>>,
     keys: u64,
 }
 
-impl KvLoadGeneratorClient {
+impl KvLoadClient {
     async fn put(&mut self, put: pb::BenchPutRequest) -> Result<()> {
         match &mut self.transport {
             KvBenchTransport::Session(session) => session.request(Ask::Put(put)).await.map(drop),
@@ -246,7 +246,7 @@ impl KvLoadGeneratorClient {
     }
 }
 
-impl LoadGeneratorClient for KvLoadGeneratorClient {
+impl LoadGeneratorClient for KvLoadClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let run = self.run.clone();
         if let Some(value) = &self.value {
@@ -275,7 +275,7 @@ pub fn scattered_key(number: u64, keys: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys
 }
 
-impl KvPutBenchArgs {
+impl KvPutArgs {
     /// Runs the write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let store = KvBenchConnections::open(&self.load, &self.access).await?;
@@ -292,7 +292,7 @@ impl KvPutBenchArgs {
     }
 }
 
-impl KvGetBenchArgs {
+impl KvGetArgs {
     /// Runs the read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let store = KvBenchConnections::open(&self.load, &self.access).await?;
@@ -315,7 +315,7 @@ pub async fn measure_writes(
     stop: &CancellationToken,
 ) -> Result<LoadTestResults> {
     let store = KvBenchConnections::open(load, access).await?;
-    let keys = BenchKeySpaceFlags { keys, fill: false, keep: false };
+    let keys = KeySpaceFlags { keys, fill: false, keep: false };
     let value = random_value(load.value_size);
     let measured = async {
         let clients = store.clients(load, &keys, false, Some(&value)).await?;
@@ -332,7 +332,7 @@ async fn finish(
     measured: Result<LoadTestResults>,
     store: KvBenchConnections,
     load: &LoadTestFlags,
-    keys: &BenchKeySpaceFlags,
+    keys: &KeySpaceFlags,
 ) -> Result<()> {
     let disks = store.disks().await;
     let cleared = if keys.keep { Ok(()) } else { store.clear().await };

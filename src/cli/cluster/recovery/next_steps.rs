@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use daemon::systemd;
 
-use crate::cli::local::{self, LocalClusterLayout, LocalMasterNameAndPorts};
+use crate::cli::local::{self, LocalClusterLayout, LocalMaster};
 use crate::cli::output::note;
 
 /// Returns the directory of the local cluster that a data directory belongs to, and the machine's name in that cluster.
@@ -19,7 +19,7 @@ pub fn find_local_cluster(data_dir: &Path) -> Option<(PathBuf, String)> {
 }
 
 /// Returns the local cluster's master that uses this data directory, with its ports.
-pub fn local_master(data_dir: &Path) -> Option<LocalMasterNameAndPorts> {
+pub fn local_master(data_dir: &Path) -> Option<LocalMaster> {
     let (dir, name) = find_local_cluster(data_dir)?;
     LocalClusterLayout::load(&dir).ok()?.spec.masters.into_iter().find(|master| master.name == name)
 }

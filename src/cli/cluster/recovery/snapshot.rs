@@ -370,7 +370,7 @@ impl SnapshotRestoreArgs {
         let in_place = match &current {
             Some(current) => {
                 self.confirm(&data_dir, current, &opened, issuers_differ).await?;
-                Some(InPlaceSnapshotRestore::begin(&data_dir, current).await?)
+                Some(InPlaceRestore::begin(&data_dir, current).await?)
             }
             None => None,
         };
@@ -535,13 +535,13 @@ fn has_other_issuers(data_dir: &Path, current: &InstalledMachineConfig, opened: 
 
 /// A restore into the data dir of a machine of the same cluster. Until it is finished, `hactl run` rejects the data
 /// dir.
-struct InPlaceSnapshotRestore {
+struct InPlaceRestore {
     _lock: nix::fcntl::Flock<File>,
     was_running: bool,
     aside: Option<PathBuf>,
 }
 
-impl InPlaceSnapshotRestore {
+impl InPlaceRestore {
     /// Stops hactl and moves the database and its keys aside. The node's files and containers are not touched.
     async fn begin(data_dir: &Path, current: &InstalledMachineConfig) -> Result<Self> {
         let was_running = lock::is_daemon_running(data_dir)?;

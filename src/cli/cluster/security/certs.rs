@@ -24,7 +24,7 @@ pub enum CertsCommand {
     /// Renew certificates now. Running masters and nodes also renew theirs automatically before they expire
     Renew(CertsRenewArgs),
     /// Create new certificate authorities; the previous ones stay trusted until --finish
-    RotateIssuers(RotateCertificateAuthoritiesArgs),
+    RotateIssuers(RotateCaArgs),
 }
 
 /// List the certificates of the masters, the nodes, this kubeconfig and the certificate authorities
@@ -68,7 +68,7 @@ pub struct CertsRenewArgs {
 
   # Once every user has a new kubeconfig, stop trusting the previous ones
   sudo hactl cluster certs rotate-issuers --finish")]
-pub struct RotateCertificateAuthoritiesArgs {
+pub struct RotateCaArgs {
     /// Stop trusting the previous certificate authorities and every certificate that they signed
     #[arg(long)]
     finish: bool,
@@ -256,7 +256,7 @@ async fn renew_by_masters(access: &KubeconfigFlags, only_user: bool) -> Result<p
     Ok(response)
 }
 
-impl RotateCertificateAuthoritiesArgs {
+impl RotateCaArgs {
     async fn run(self) -> Result<()> {
         let path = self.access.path()?;
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;

@@ -10,7 +10,7 @@ use crate::cli::output::Progress;
 
 /// The subcommands of `hactl cluster secrets`.
 #[derive(Debug, clap::Subcommand)]
-pub enum ClusterKeyRotationCommand {
+pub enum SecretsCommand {
     /// Re-encrypt every Secret with a new key; the old key is deleted once it is unused
     RotateKey(RotateEncryptionKeyArgs),
     /// Sign ServiceAccount tokens with a new key; existing tokens stay valid until they expire
@@ -44,19 +44,19 @@ pub struct RotateTokenKeyArgs {
     access: KubeconfigFlags,
 }
 
-impl ClusterKeyRotationCommand {
+impl SecretsCommand {
     /// Runs the selected key rotation and prints its progress.
     pub async fn run(self) -> Result<()> {
         match self {
-            ClusterKeyRotationCommand::RotateKey(command) => {
+            SecretsCommand::RotateKey(command) => {
                 run_rotation(&command.access, What::DataKey).await?;
                 println!("Secrets are encrypted with a new key");
             }
-            ClusterKeyRotationCommand::RotateTokenKey(command) if command.finish => {
+            SecretsCommand::RotateTokenKey(command) if command.finish => {
                 run_rotation(&command.access, What::TokenKeyFinish).await?;
                 println!("Only tokens signed with the newest key are valid");
             }
-            ClusterKeyRotationCommand::RotateTokenKey(command) => {
+            SecretsCommand::RotateTokenKey(command) => {
                 run_rotation(&command.access, What::TokenKey).await?;
                 println!("Tokens are signed with a new key");
             }

@@ -18,11 +18,11 @@ const OUTDATED: &str = "nothing: other issuers";
 #[derive(Debug, clap::Subcommand)]
 pub enum JoinTokenCommand {
     /// Create a join token and print the command that uses it
-    Create(JoinTokenCreateArgs),
+    Create(CreateArgs),
     /// List the join tokens, without their secrets
-    List(JoinTokenListArgs),
+    List(ListArgs),
     /// Revoke a join token
-    Revoke(JoinTokenRevokeArgs),
+    Revoke(RevokeArgs),
 }
 
 /// Create a join token
@@ -33,7 +33,7 @@ pub enum JoinTokenCommand {
 
   # Create a token for a master that also runs pods, valid for ten minutes
   sudo hactl cluster token create --master --node --ttl 10m")]
-pub struct JoinTokenCreateArgs {
+pub struct CreateArgs {
     /// Allow masters to join with the token
     #[arg(long)]
     master: bool,
@@ -61,7 +61,7 @@ pub struct JoinTokenCreateArgs {
 #[command(after_help = "Examples:
   # List the tokens and their IDs
   sudo hactl cluster token list")]
-pub struct JoinTokenListArgs {
+pub struct ListArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -74,7 +74,7 @@ pub struct JoinTokenListArgs {
 #[command(after_help = "Examples:
   # Revoke a token by the ID that `hactl cluster token list` shows
   sudo hactl cluster token revoke ID")]
-pub struct JoinTokenRevokeArgs {
+pub struct RevokeArgs {
     /// ID of the token, as shown by `list`
     id: String,
     #[command(flatten)]
@@ -92,7 +92,7 @@ impl JoinTokenCommand {
     }
 }
 
-impl JoinTokenCreateArgs {
+impl CreateArgs {
     async fn run(self) -> Result<()> {
         let node = self.node || !self.master;
         let request = pb::CreateTokenRequest {
@@ -122,7 +122,7 @@ impl JoinTokenCreateArgs {
     }
 }
 
-impl JoinTokenListArgs {
+impl ListArgs {
     async fn run(self) -> Result<()> {
         let mut client = admin::connect(&self.access).await?;
         let response =
@@ -174,7 +174,7 @@ fn format_lifetime(seconds: i64) -> String {
     shown.map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
-impl JoinTokenRevokeArgs {
+impl RevokeArgs {
     async fn run(self) -> Result<()> {
         admin::revoke_token(&self.access, &self.id).await?;
         println!("token {} revoked", self.id);

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use self::merge::LAST_APPLIED;
-use super::client::{KubeconfigAndNamespaceFlags, is_code, json as request_json, request, try_request, user_error};
+use super::client::{ConfigFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::{DiscoveredApiResources, DiscoveredResource};
 use super::manifests::ManifestFlags;
 use crate::cli::output::print_error;
@@ -23,7 +23,7 @@ pub struct ApplyArgs {
     #[command(flatten)]
     files: ManifestFlags,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl ApplyArgs {

@@ -8,9 +8,7 @@ use serde_json::{Map, Value, json};
 use super::events;
 use super::get::{ACCEPT_TABLE, render};
 use crate::cli::output;
-use crate::cli::workload::client::{
-    KubeconfigAndNamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
-};
+use crate::cli::workload::client::{ConfigFlags, json as request_json, label_selector, percent_encode, read, request};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// The resources that are searched for dependents. Each comes after the resources that may own it.
@@ -26,7 +24,7 @@ pub struct DescribeArgs {
     #[arg(required = true, value_name = "RESOURCE NAME")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 /// Builds the output of `hactl describe` for objects in one namespace.

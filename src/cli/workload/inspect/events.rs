@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::get::{ACCEPT_TABLE, table_rows};
 use crate::cli::output::{StreamingTable, note};
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, json, percent_encode, request, user_error};
+use crate::cli::workload::client::{ConfigFlags, json, percent_encode, request, user_error};
 use crate::cli::workload::discovery::DiscoveredApiResources;
 use crate::cli::workload::retry::with_retries;
 
@@ -35,7 +35,7 @@ pub struct EventsArgs {
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl EventsArgs {

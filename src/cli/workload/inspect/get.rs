@@ -4,9 +4,7 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::cli::output::{self, StreamingTable, note, print_error};
-use crate::cli::workload::client::{
-    KubeconfigAndNamespaceFlags, is_code, percent_encode, request, try_request, user_error,
-};
+use crate::cli::workload::client::{ConfigFlags, is_code, percent_encode, request, try_request, user_error};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 use crate::cli::workload::retry::with_retries;
 
@@ -41,7 +39,7 @@ pub struct GetArgs {
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl GetArgs {

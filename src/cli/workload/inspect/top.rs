@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::get::render;
 use crate::cli::output::note;
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, read};
+use crate::cli::workload::client::{ConfigFlags, percent_encode, read};
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
@@ -65,7 +65,7 @@ struct TopFlags {
     #[arg(long)]
     no_headers: bool,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 /// An amount of CPU in millicores and of memory in bytes.

@@ -6,7 +6,7 @@ use anyhow::Result;
 use control::scheduler::SchedulingExplanation;
 
 use crate::cli::output;
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, read};
+use crate::cli::workload::client::{ConfigFlags, percent_encode, read};
 
 /// Maximum number of node names printed for each group of nodes with the same filter failures.
 const MAX_LISTED_NODES: usize = 5;
@@ -16,13 +16,13 @@ const MAX_LISTED_NODES: usize = 5;
 #[command(after_help = "Examples:
   # Show why no node takes a pod
   hactl why web-0")]
-pub struct ExplainPendingPodArgs {
+pub struct WhyArgs {
     pod: String,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
-impl ExplainPendingPodArgs {
+impl WhyArgs {
     /// Fetches the scheduler's explanation for the pod and prints it, grouped by filter failure.
     pub async fn run(self) -> Result<()> {
         let name = self.pod.trim_start_matches("pod/");

@@ -24,22 +24,22 @@ pub enum RolloutCommand {
     #[command(after_help = "Examples:
   # Replace the pods, for example to read a changed ConfigMap
   hactl rollout restart deployment/web")]
-    Restart(RolloutRestartOrPauseArgs),
+    Restart(TargetArgs),
     /// Pause the rollout of template changes
     #[command(after_help = "Examples:
   # Collect several changes for one rollout
   hactl rollout pause deployment/web")]
-    Pause(RolloutRestartOrPauseArgs),
+    Pause(TargetArgs),
     /// Resume a paused rollout
     #[command(after_help = "Examples:
   # Roll out the changes since the pause
   hactl rollout resume deployment/web")]
-    Resume(RolloutRestartOrPauseArgs),
+    Resume(TargetArgs),
 }
 
 /// Arguments of `hactl rollout restart`, `pause` and `resume`.
 #[derive(Debug, clap::Args)]
-pub struct RolloutRestartOrPauseArgs {
+pub struct TargetArgs {
     #[command(flatten)]
     target: RolloutWorkloadArgs,
 }
@@ -58,7 +58,7 @@ impl RolloutCommand {
     }
 }
 
-impl RolloutRestartOrPauseArgs {
+impl TargetArgs {
     /// Patches each named workload with the patch that `patch` computes from it.
     async fn patch_each(self, done: &str, patch: impl Fn(&Value) -> Result<Value>) -> Result<()> {
         let api = self.target.connect().await?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, read, send};
+use crate::cli::workload::client::{ConfigFlags, read, send};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// The arguments that name the workload of a `hactl rollout` subcommand.
@@ -13,7 +13,7 @@ pub struct RolloutWorkloadArgs {
     #[arg(required = true, value_name = "RESOURCE NAME")]
     pub what: Vec<String>,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 /// An API client with the namespace and discovery data for the `hactl rollout` subcommands.

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::pods;
 use super::terminal::{self, RawModeGuard};
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, user_error};
+use crate::cli::workload::client::{ConfigFlags, user_error};
 use crate::cli::workload::retry::with_retries;
 
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -25,7 +25,7 @@ const BUFFER_BYTES: usize = 32 * 1024;
   hactl exec -it web-0 -- sh")]
 pub struct ExecArgs {
     #[command(flatten)]
-    target: ExecAndAttachFlags,
+    target: StreamFlags,
     /// The command and its arguments, after `--`
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -38,11 +38,11 @@ pub struct ExecArgs {
   hactl attach -it web-0")]
 pub struct AttachArgs {
     #[command(flatten)]
-    target: ExecAndAttachFlags,
+    target: StreamFlags,
 }
 
 #[derive(Debug, clap::Args)]
-struct ExecAndAttachFlags {
+struct StreamFlags {
     /// The pod, or `deploy/NAME` for one pod of a deployment
     #[arg(value_name = "POD")]
     pod: String,
@@ -56,7 +56,7 @@ struct ExecAndAttachFlags {
     #[arg(short, long)]
     tty: bool,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl ExecArgs {
@@ -74,7 +74,7 @@ impl AttachArgs {
     }
 }
 
-impl ExecAndAttachFlags {
+impl StreamFlags {
     async fn run(
         &self,
         begin: impl AsyncFn(&Api<Pod>, &str, &AttachParams) -> kube::Result<AttachedProcess>,

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use futures::AsyncReadExt;
 
 use super::pods;
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, request, user_error};
+use crate::cli::workload::client::{ConfigFlags, percent_encode, request, user_error};
 use crate::cli::workload::retry::with_retries;
 
 use std::io::Write;
@@ -46,7 +46,7 @@ pub struct LogsArgs {
     #[arg(long)]
     timestamps: bool,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl LogsArgs {

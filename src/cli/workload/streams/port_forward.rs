@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::pods::{CliTargetPod, resolve_pod};
 use crate::cli::output::{print_all, print_error};
-use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, read, user_error};
+use crate::cli::workload::client::{ConfigFlags, read, user_error};
 
 /// Forward local ports to a pod
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ pub struct PortForwardArgs {
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     #[command(flatten)]
-    scope: KubeconfigAndNamespaceFlags,
+    scope: ConfigFlags,
 }
 
 impl PortForwardArgs {
