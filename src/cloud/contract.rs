@@ -15,7 +15,7 @@ use control::cloud::model::{
 use crate::{CloudProvider, Result, retry_transient};
 
 /// Parameters of one run of the cloud provider contract test.
-pub struct CloudProviderContractTest<'a> {
+pub struct ContractTest<'a> {
     /// The cloud provider under test.
     pub provider: &'a dyn CloudProvider,
     /// ID of a cluster that has no cloud resources yet.
@@ -51,7 +51,7 @@ pub(crate) fn listener(protocol: &str, port: u16) -> LoadBalancerListener {
     }
 }
 
-impl CloudProviderContractTest<'_> {
+impl ContractTest<'_> {
     /// Runs the contract test. Deletes the resources that it created, even if it fails.
     ///
     /// # Errors

@@ -63,14 +63,14 @@ pub trait CloudControllerDependencies: Send + Sync {
 
 /// Identifies a background task of the cloud controller. At most one task per key is in flight.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum CloudControllerTaskKey {
+enum TaskKey {
     List,
     Members,
     Shape(String),
     Effect(String),
 }
 
-enum CloudControllerTaskResult {
+enum TaskResult {
     /// The time of the request in Unix milliseconds, the instance IDs that were looked up, and the listed instances.
     List(i64, Vec<String>, Result<Vec<CloudInstance>>),
     Members(Vec<ObservedMasterHealth>),
@@ -103,12 +103,12 @@ async fn propose_admitted(
 }
 
 #[derive(Clone, Copy, Default)]
-struct CloudApiRetryBackoff {
+struct RetryState {
     failures: u32,
     until_ms: i64,
 }
 
-impl CloudApiRetryBackoff {
+impl RetryState {
     fn fail(&mut self, cause: CloudErrorKind, cx: &mut ReconcileContext) {
         let is_pending = cause == CloudErrorKind::Pending && self.failures < 30;
         self.failures += 1;
@@ -132,15 +132,15 @@ pub struct CloudController {
     provider: Arc<dyn CloudProvider>,
     calls: Arc<CloudApiClient>,
     observed: ObservedCloudState,
-    tasks: JoinSet<(CloudControllerTaskKey, CloudControllerTaskResult)>,
+    tasks: JoinSet<(TaskKey, TaskResult)>,
     /// The writes that wait for an admission webhook. Each returns whether it was applied.
     deferred_writes: JoinSet<bool>,
     /// The first object of each deferred write.
     deferred_keys: BTreeMap<state::Key, tokio::task::AbortHandle>,
-    running: BTreeSet<CloudControllerTaskKey>,
-    backoffs: BTreeMap<CloudControllerTaskKey, CloudApiRetryBackoff>,
+    running: BTreeSet<TaskKey>,
+    backoffs: BTreeMap<TaskKey, RetryState>,
     /// Backoff for all cloud requests, after throttling or an authentication failure.
-    global_backoff: CloudApiRetryBackoff,
+    global_backoff: RetryState,
     /// The last attempted version of each effect, with the time of the attempt in Unix milliseconds.
     last_attempts: BTreeMap<String, (CloudResourceStateEntry, i64)>,
     /// The request count at the start of the drift check that is in flight, if any.
@@ -193,7 +193,7 @@ impl CloudController {
             deferred_keys: BTreeMap::new(),
             running: BTreeSet::new(),
             backoffs: BTreeMap::new(),
-            global_backoff: CloudApiRetryBackoff::default(),
+            global_backoff: RetryState::default(),
             last_attempts: BTreeMap::new(),
             drift_check_start_count: None,
             next_drift_check_ms: 0,
@@ -306,15 +306,11 @@ impl CloudController {
         propose_admitted(&self.replica, stamp, ready).await;
     }
 
-    fn can_start(&self, task: &CloudControllerTaskKey, now_ms: i64) -> bool {
+    fn can_start(&self, task: &TaskKey, now_ms: i64) -> bool {
         !self.running.contains(task) && self.backoffs.get(task).is_none_or(|back_off| back_off.until_ms <= now_ms)
     }
 
-    fn start(
-        &mut self,
-        task: CloudControllerTaskKey,
-        work: impl Future<Output = CloudControllerTaskResult> + Send + 'static,
-    ) {
+    fn start(&mut self, task: TaskKey, work: impl Future<Output = TaskResult> + Send + 'static) {
         if self.running.insert(task.clone()) {
             self.tasks.spawn(async move { (task, work.await) });
         }
@@ -323,23 +319,23 @@ impl CloudController {
     fn poll_members(&mut self, state: &State) {
         let host = self.host.clone();
         let dismissed = masters::member_to_remove(state, &self.observed).cloned();
-        self.start(CloudControllerTaskKey::Members, async move {
+        self.start(TaskKey::Members, async move {
             if let Some(member) = dismissed {
                 host.remove_member(&member).await;
             }
-            CloudControllerTaskResult::Members(host.members().await)
+            TaskResult::Members(host.members().await)
         });
     }
 
     fn poll_provider(&mut self, state: &State, lists: bool, now_ms: i64) {
-        if lists && self.can_start(&CloudControllerTaskKey::List, now_ms) {
+        if lists && self.can_start(&TaskKey::List, now_ms) {
             let provider = self.provider.clone();
             let mut doubted = Vec::from_iter(self.observed.suspect_instance_ids(state));
             let mut cx = self.host.context();
             doubted.sort_by_cached_key(|_| cx.next_random());
             doubted.truncate(MAX_INSTANCE_LOOKUPS);
-            self.start(CloudControllerTaskKey::List, async move {
-                CloudControllerTaskResult::List(now_ms, doubted.clone(), provider.instances(&doubted).await)
+            self.start(TaskKey::List, async move {
+                TaskResult::List(now_ms, doubted.clone(), provider.instances(&doubted).await)
             });
         }
         let types = BTreeSet::from_iter(
@@ -350,13 +346,10 @@ impl CloudController {
         );
         self.observed.machine_types.retain(|name, _| types.contains(name));
         for name in types {
-            let task = CloudControllerTaskKey::Shape(name.clone());
+            let task = TaskKey::Shape(name.clone());
             let provider = self.provider.clone();
             if self.observed.machine_types.get(&name).is_none_or(Result::is_err) && self.can_start(&task, now_ms) {
-                self.start(
-                    task,
-                    async move { CloudControllerTaskResult::Shape(name.clone(), provider.shape(&name).await) },
-                );
+                self.start(task, async move { TaskResult::Shape(name.clone(), provider.shape(&name).await) });
             }
         }
     }
@@ -376,15 +369,11 @@ impl CloudController {
                 .is_some_and(|(now, (then, _))| now.resource == then.resource && now.is_wanted() == then.is_wanted())
         };
         let changed = Vec::from_iter(
-            self.backoffs
-                .keys()
-                .filter(|task| matches!(task, CloudControllerTaskKey::Effect(name) if !is_same(name)))
-                .cloned(),
+            self.backoffs.keys().filter(|task| matches!(task, TaskKey::Effect(name) if !is_same(name))).cloned(),
         );
         self.backoffs.retain(|task, _| !changed.contains(task));
         let age_ms = |name: &String| now_ms - self.last_attempts.get(name).map_or(0, |(_, at_ms)| *at_ms);
-        let free =
-            all.iter().filter(|(name, _)| self.can_start(&CloudControllerTaskKey::Effect((*name).clone()), now_ms));
+        let free = all.iter().filter(|(name, _)| self.can_start(&TaskKey::Effect((*name).clone()), now_ms));
         let (done, mut due): (Vec<_>, Vec<_>) = free.partition(|(_, effect)| effect.phase == CloudResourcePhase::Done);
         due.retain(|(_, effect)| {
             effect.phase != CloudResourcePhase::Removed || now_ms - effect.phase_ms >= journal::SETTLE_MS
@@ -424,19 +413,16 @@ impl CloudController {
             machine.user_data =
                 machine.user_data.replace(boot::TOKEN_PLACEHOLDER, &self.host.join_token(&name).to_string());
         }
-        self.start(CloudControllerTaskKey::Effect(name.clone()), async move {
+        self.start(TaskKey::Effect(name.clone()), async move {
             let outcome = match effect.is_wanted() {
                 true => provider.ensure(&name, &resource).await,
                 false => provider.remove(&name, &resource).await.map(|()| CloudAssignedAttributes::default()),
             };
-            CloudControllerTaskResult::Effect(name, effect.into(), outcome)
+            TaskResult::Effect(name, effect.into(), outcome)
         });
     }
 
-    async fn handle_task_result(
-        &mut self,
-        ended: std::result::Result<(CloudControllerTaskKey, CloudControllerTaskResult), tokio::task::JoinError>,
-    ) {
+    async fn handle_task_result(&mut self, ended: std::result::Result<(TaskKey, TaskResult), tokio::task::JoinError>) {
         let (task, response) = match ended.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(ended) => ended,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -446,13 +432,13 @@ impl CloudController {
         let state = self.replica.local_state();
         let mut cx = self.host.context();
         let error = match response {
-            CloudControllerTaskResult::Members(members) => {
+            TaskResult::Members(members) => {
                 if self.observed.record_members(members) {
                     self.next_resync_ms = 0;
                 }
                 return;
             }
-            CloudControllerTaskResult::List(requested_ms, doubted, listed) => {
+            TaskResult::List(requested_ms, doubted, listed) => {
                 self.observed.list_error = listed
                     .map(|listed| self.observed.record_instance_list(&state, requested_ms, doubted, listed))
                     .err();
@@ -461,12 +447,10 @@ impl CloudController {
                 }
                 self.observed.list_error.clone()
             }
-            CloudControllerTaskResult::Shape(name, shape) => {
+            TaskResult::Shape(name, shape) => {
                 self.observed.machine_types.entry(name).insert_entry(shape).get().clone().err()
             }
-            CloudControllerTaskResult::Effect(name, effect, outcome) => {
-                self.record_outcome(&name, &effect, outcome, &cx).await
-            }
+            TaskResult::Effect(name, effect, outcome) => self.record_outcome(&name, &effect, outcome, &cx).await,
         };
         self.next_resync_ms = 0;
         let Some(error) = error else {

@@ -31,7 +31,7 @@ pub(crate) static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor 
     variable_prefixes: &[],
     location_defaults: |_| CloudLocationDefaults::default(),
     load_balancer_rules: CloudLoadBalancerCapabilities::COMMON,
-    connect: |settings, calls| Ok(Arc::new(ExternalCloudProviderClient::new(settings, calls)?)),
+    connect: |settings, calls| Ok(Arc::new(ExternalProvider::new(settings, calls)?)),
     identity: None,
     metadata: None,
 };
@@ -66,13 +66,13 @@ fn from_grpc_result<T>(response: GrpcResult<T>) -> Result<T> {
     })
 }
 
-pub(crate) struct ExternalCloudProviderClient {
+pub(crate) struct ExternalProvider {
     client: ProviderClient<Channel>,
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
 }
 
-impl ExternalCloudProviderClient {
+impl ExternalProvider {
     /// Creates a client that connects on first use. Fails unless the endpoint is a Unix socket or a loopback address.
     pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Result<Self> {
         let url = &settings.endpoint;
@@ -100,7 +100,7 @@ impl ExternalCloudProviderClient {
 }
 
 #[async_trait::async_trait]
-impl CloudProvider for ExternalCloudProviderClient {
+impl CloudProvider for ExternalProvider {
     async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         convert(
             from_grpc_result(self.client.clone().instances(self.request(json!({"doubted": doubted})).await?).await)?
@@ -138,7 +138,7 @@ impl CloudProvider for ExternalCloudProviderClient {
 }
 
 /// gRPC server that exposes a `CloudProvider` written in Rust as the external provider of one cluster.
-pub struct ExternalCloudProviderServer(pub Arc<dyn CloudProvider>);
+pub struct ProviderServer(pub Arc<dyn CloudProvider>);
 
 fn to_grpc_status(error: CloudError) -> Status {
     Status::new(
@@ -152,7 +152,7 @@ fn to_grpc_result<T: serde::de::DeserializeOwned>(result: Result<impl serde::Ser
 }
 
 #[tonic::async_trait]
-impl provider_server::Provider for ExternalCloudProviderServer {
+impl provider_server::Provider for ProviderServer {
     async fn instances(&self, request: Request<pb::InstancesRequest>) -> GrpcResult<pb::InstancesResponse> {
         to_grpc_result(self.0.instances(&request.get_ref().doubted).await.map(|all| json!({"instances": all})))
     }

@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 pub use api_client::{CloudApiClient, retry_transient};
 #[cfg(feature = "aws")]
-pub use aws::credentials::AwsCredentialChainCache as AwsCredentialCache;
+pub use aws::credentials::AwsCredentialCache;
 use control::cloud::CloudSettings;
 use control::cloud::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,

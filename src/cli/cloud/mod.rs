@@ -195,7 +195,7 @@ impl CloudCheckArgs {
             cloud.cluster
         ));
         let passed = &|what: &str| println!("ok  {what}");
-        Ok(cloud::contract::CloudProviderContractTest {
+        Ok(cloud::contract::ContractTest {
             provider: &*provider,
             cluster: &cloud.cluster,
             machine_type: &machine_type,

@@ -22,13 +22,13 @@ const RENEW_BEFORE: Duration = Duration::from_secs(120);
 
 /// Finds AWS credentials in the environment, a profile, a web identity, the container or the instance's role.
 #[derive(Debug)]
-pub struct AwsCredentialChainCache {
+pub struct AwsCredentialCache {
     region: String,
     ca_bundle: Option<PathBuf>,
     cached: Mutex<Option<Credentials>>,
 }
 
-impl AwsCredentialChainCache {
+impl AwsCredentialCache {
     /// `region` selects the STS endpoint, and `ca_bundle` replaces the machine's root certificates.
     pub fn new(region: &str, ca_bundle: Option<PathBuf>) -> Self {
         Self { region: region.to_owned(), ca_bundle, cached: Mutex::default() }

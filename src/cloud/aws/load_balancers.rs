@@ -13,11 +13,11 @@ use super::{AwsProvider, SECURITY_GROUP, SUBNET, VPC, merged, number};
 use crate::{Result, ignore_not_found, last_segment, matches_desired, not_owned_error};
 
 /// Load balancers or target groups by name, each with a flag that tells whether this cluster owns it.
-type ElbResourcesByName = BTreeMap<String, (Value, bool)>;
+type ResourcesByName = BTreeMap<String, (Value, bool)>;
 
 /// Removes the named resource from `all` and returns it. Fails if it has another owner, because creating a resource
 /// with that name would return the existing one.
-fn take_owned(all: &mut ElbResourcesByName, word: &str, name: &str) -> Result<Option<Value>> {
+fn take_owned(all: &mut ResourcesByName, word: &str, name: &str) -> Result<Option<Value>> {
     all.remove(name)
         .map(
             |(resource_json, is_ours)| {
@@ -29,12 +29,12 @@ fn take_owned(all: &mut ElbResourcesByName, word: &str, name: &str) -> Result<Op
 
 impl AwsProvider {
     /// Lists every `LoadBalancer` or `TargetGroup` whose name starts with `prefix`.
-    async fn list_elb_resources(&self, noun: &str, prefix: &str) -> Result<ElbResourcesByName> {
+    async fn list_elb_resources(&self, noun: &str, prefix: &str) -> Result<ResourcesByName> {
         let name = format!("{noun}Name");
         let arn = format!("{noun}Arn");
         let mut all = self.list(ELB, &format!("Describe{noun}s"), json!({}), &format!("{noun}s")).await?;
         all.retain(|one| text(one, &name).starts_with(prefix));
-        let mut named = ElbResourcesByName::new();
+        let mut named = ResourcesByName::new();
         for some in all.chunks(20) {
             let arns = json!({"ResourceArns": Vec::from_iter(some.iter().map(|one| &one[&arn]))});
             let tags = ignore_not_found(self.list(ELB, "DescribeTags", arns, "TagDescriptions").await)?;
@@ -47,7 +47,7 @@ impl AwsProvider {
     }
 
     /// Lists the load balancers or target groups of this cluster whose names start with `prefix`.
-    pub(super) async fn list_owned_elb_resources(&self, noun: &str, prefix: &str) -> Result<ElbResourcesByName> {
+    pub(super) async fn list_owned_elb_resources(&self, noun: &str, prefix: &str) -> Result<ResourcesByName> {
         Ok(self.list_elb_resources(noun, prefix).await?.into_iter().filter(|(_, (_, is_ours))| *is_ours).collect())
     }
 
@@ -166,7 +166,7 @@ impl AwsProvider {
         balancer: &Value,
         desired: &CloudLoadBalancer,
         (listener, protocol): (&LoadBalancerListener, &str),
-        groups: &mut ElbResourcesByName,
+        groups: &mut ResourcesByName,
     ) -> Result<Value> {
         let path = Some(&listener.health_path).filter(|path| !path.is_empty());
         let fixed = digest(&format!("{} {} {}", listener.name(), listener.node_port, path.is_some()));

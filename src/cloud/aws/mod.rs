@@ -29,7 +29,7 @@ use crate::{
     CLUSTER_TAG, CloudApiClient, CloudProvider, Result, ignore_not_found, ignore_not_owned, not_owned_error,
     retry_transient,
 };
-use credentials::AwsCredentialChainCache;
+use credentials::AwsCredentialCache;
 pub use descriptor::DESCRIPTOR;
 use query::EC2;
 
@@ -45,7 +45,7 @@ pub struct AwsProvider {
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
     environment: CloudEnvironmentVariables,
-    credentials: AwsCredentialChainCache,
+    credentials: AwsCredentialCache,
     /// Held while a free device name is chosen and a volume is attached with it.
     attach_lock: Mutex<()>,
     /// The id of the account that the credentials belong to.
@@ -133,7 +133,7 @@ impl AwsProvider {
         if let Some(ca_bundle) = environment.aws_ca_bundle() {
             calls.trust_only(ca_bundle);
         }
-        let credentials = AwsCredentialChainCache::new(&settings.region, environment.aws_ca_bundle());
+        let credentials = AwsCredentialCache::new(&settings.region, environment.aws_ca_bundle());
         let (attaching, account) = Default::default();
         Self { settings: settings.clone(), calls, environment, credentials, attach_lock: attaching, account }
     }

@@ -26,12 +26,12 @@ const MAX_KEYS_AGE: Duration = Duration::from_secs(3600);
 const MIN_KEYS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Cached JSON Web Key Set with the keys that sign Google's instance identity tokens.
-pub(super) struct GoogleIdentityJwksCache {
+pub(super) struct JwksCache {
     set: Value,
     fetched: Instant,
 }
 
-impl GoogleIdentityJwksCache {
+impl JwksCache {
     fn find(&self, key_id: &str) -> Option<RsaPublicKeyComponents<Vec<u8>>> {
         let key = items(&self.set, "keys").iter().find(|key| key["kid"] == key_id)?;
         Some(RsaPublicKeyComponents { n: decode(text(key, "n"))?, e: decode(text(key, "e"))? })
@@ -66,7 +66,7 @@ impl GcpProvider {
         };
         let (_, body) = self.calls.send(request, parse_error).await?;
         let set = serde_json::from_str(&body).map_err(unavailable)?;
-        Ok(cached.insert(GoogleIdentityJwksCache { set, fetched: Instant::now() }).find(key_id))
+        Ok(cached.insert(JwksCache { set, fetched: Instant::now() }).find(key_id))
     }
 }
 

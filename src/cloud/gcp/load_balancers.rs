@@ -11,7 +11,7 @@ use control::cloud::model::{
 use control::object::json::text;
 use serde_json::{Value, json};
 
-use super::rest::GcpResourceDriftPolicy;
+use super::rest::DriftPolicy;
 use super::{GcpProvider, zone_of};
 use crate::{Result, last_segment};
 
@@ -67,7 +67,7 @@ impl GcpProvider {
             .ensure_resource(
                 &self.regional("addresses"),
                 name,
-                GcpResourceDriftPolicy::Leave,
+                DriftPolicy::Leave,
                 if internal { inner } else { json!({}) },
             )
             .await?;
@@ -81,9 +81,8 @@ impl GcpProvider {
     async fn ensure_endpoints(&self, name: &str, zone: &str, targets: &[CloudTrafficTargetInstance]) -> Result<String> {
         let group =
             json!({"networkEndpointType": "GCE_VM_IP", "network": self.network(), "subnetwork": self.subnetwork()});
-        let group = self
-            .ensure_resource(&self.zonal(zone, "networkEndpointGroups"), name, GcpResourceDriftPolicy::Leave, group)
-            .await?;
+        let group =
+            self.ensure_resource(&self.zonal(zone, "networkEndpointGroups"), name, DriftPolicy::Leave, group).await?;
         let link = text(&group, "selfLink");
         let actual = self.list("POST", &format!("{link}/listNetworkEndpoints"), "").await?;
         let actual =
@@ -129,7 +128,7 @@ impl GcpProvider {
         let path = Some(&listener.health_path).filter(|path| !path.is_empty());
         let (kind, field) = if path.is_some() { ("HTTP", "httpHealthCheck") } else { ("TCP", "tcpHealthCheck") };
         let check = json!({"type": kind, field: {"port": listener.health_port, "requestPath": path}, "checkIntervalSec": listener.health_seconds, "timeoutSec": 4});
-        let check = self.ensure_resource(&checks, name, GcpResourceDriftPolicy::Update, check).await?;
+        let check = self.ensure_resource(&checks, name, DriftPolicy::Update, check).await?;
         let service = json!({
             "loadBalancingScheme": scheme,
             "protocol": listener.protocol,
@@ -138,7 +137,7 @@ impl GcpProvider {
             "sessionAffinity": if listener.sticky { "CLIENT_IP" } else { "NONE" },
             "network": options.internal.then(|| self.network()),
         });
-        let service = self.ensure_resource(&services, name, GcpResourceDriftPolicy::Update, service).await?;
+        let service = self.ensure_resource(&services, name, DriftPolicy::Update, service).await?;
         let rule = json!({
             "loadBalancingScheme": scheme,
             "IPAddress": address, "IPProtocol": listener.protocol, "ports": ports,
@@ -146,9 +145,9 @@ impl GcpProvider {
             "subnetwork": options.internal.then(|| self.subnetwork()),
             "allowGlobalAccess": options.internal.then_some(options.global),
         });
-        self.ensure_resource(&rules, name, GcpResourceDriftPolicy::Replace, rule).await?;
+        self.ensure_resource(&rules, name, DriftPolicy::Replace, rule).await?;
         // The firewall rule comes last, because only now is the address known to belong to a load balancer and not to
         // an instance.
-        self.ensure_resource(&firewalls, name, GcpResourceDriftPolicy::Update, firewall).await.map(drop)
+        self.ensure_resource(&firewalls, name, DriftPolicy::Update, firewall).await.map(drop)
     }
 }

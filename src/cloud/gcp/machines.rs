@@ -8,7 +8,7 @@ use control::object::json::{size, text};
 use serde_json::{Value, json};
 
 use super::GcpProvider;
-use super::rest::{GcpResourceDriftPolicy, parse_error};
+use super::rest::{DriftPolicy, parse_error};
 use super::service_accounts::{MASTERS, NODES};
 use crate::{CLUSTER_TAG, POOL_TAG, Result, last_segment};
 
@@ -77,7 +77,7 @@ impl GcpProvider {
             .ensure_resource(
                 &self.zonal(&machine.zone, "instances"),
                 name,
-                GcpResourceDriftPolicy::Leave,
+                DriftPolicy::Leave,
                 self.properties(machine, None),
             )
             .await?;
@@ -86,9 +86,8 @@ impl GcpProvider {
 
     pub(super) async fn ensure_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {
         let template = json!({"properties": self.properties(&pool.machine, Some(name))});
-        let template = self
-            .ensure_resource(&self.global("instanceTemplates"), name, GcpResourceDriftPolicy::Leave, template)
-            .await?;
+        let template =
+            self.ensure_resource(&self.global("instanceTemplates"), name, DriftPolicy::Leave, template).await?;
         let group = json!({
             "baseInstanceName": name,
             "instanceTemplate": template["selfLink"],
@@ -96,12 +95,7 @@ impl GcpProvider {
             "instanceLifecyclePolicy": {"defaultActionOnFailure": "DO_NOTHING"},
         });
         let group = self
-            .ensure_resource(
-                &self.zonal(&pool.machine.zone, "instanceGroupManagers"),
-                name,
-                GcpResourceDriftPolicy::Leave,
-                group,
-            )
+            .ensure_resource(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name, DriftPolicy::Leave, group)
             .await?;
         let link = text(&group, "selfLink");
         let mut members = self.list("POST", &format!("{link}/listManagedInstances"), "").await?;

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 
 use crate::{CLUSTER_TAG, CloudApiClient, CloudProvider, Result, disk_deleted_error, ignore_not_owned, last_segment};
 pub use descriptor::DESCRIPTOR;
-use rest::GcpResourceDriftPolicy;
+use rest::DriftPolicy;
 
 /// Source CIDRs of Google Cloud's load balancer health checks.
 const HEALTH_CHECK_CIDRS: [&str; 4] = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"];
@@ -30,7 +30,7 @@ pub struct GcpProvider {
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
     credentials: Mutex<Option<google_cloud_auth::credentials::AccessTokenCredentials>>,
-    signing_keys: Mutex<Option<identity::GoogleIdentityJwksCache>>,
+    signing_keys: Mutex<Option<identity::JwksCache>>,
 }
 
 /// Returns the zone in a provider ID of the form `gce://project/zone/name`.
@@ -90,14 +90,14 @@ impl GcpProvider {
         self.ensure_resource(
             &self.global("networks"),
             name,
-            GcpResourceDriftPolicy::Leave,
+            DriftPolicy::Leave,
             json!({"autoCreateSubnetworks": false}),
         )
         .await?;
         self.ensure_resource(
             &self.regional("subnetworks"),
             name,
-            GcpResourceDriftPolicy::Leave,
+            DriftPolicy::Leave,
             json!({"network": self.network(), "ipCidrRange": network.cidr}),
         )
         .await?;
@@ -116,7 +116,7 @@ impl GcpProvider {
                 self.ensure_resource(
                     &firewalls,
                     &name,
-                    GcpResourceDriftPolicy::Update,
+                    DriftPolicy::Update,
                     json!({"network": self.network(), "sourceRanges": sources, "allowed": [allowed]}),
                 )
                 .await?;
@@ -133,7 +133,7 @@ impl GcpProvider {
             let kind =
                 format!("diskTypes/{}", if desired.disk_type.is_empty() { "pd-balanced" } else { &desired.disk_type });
             let new = json!({"sizeGb": size, "type": self.zonal(&desired.zone, &kind), "labels": {CLUSTER_TAG: self.settings.cluster}});
-            self.ensure_resource(&disks, name, GcpResourceDriftPolicy::Leave, new).await?
+            self.ensure_resource(&disks, name, DriftPolicy::Leave, new).await?
         } else {
             self.find(&id).await?.ok_or_else(|| disk_deleted_error(&id))?
         };
@@ -237,7 +237,7 @@ impl CloudProvider for GcpProvider {
             DesiredCloudResource::Disk(disk) => self.ensure_disk(name, disk).await,
             DesiredCloudResource::Route(route) => {
                 let desired = json!({"network": self.network(), "destRange": route.cidr, "nextHopInstance": self.instance(&route.target.id)});
-                self.ensure_resource(&self.global("routes"), name, GcpResourceDriftPolicy::Replace, desired)
+                self.ensure_resource(&self.global("routes"), name, DriftPolicy::Replace, desired)
                     .await
                     .map(|_| CloudAssignedAttributes::default())
             }

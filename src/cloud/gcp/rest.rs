@@ -26,7 +26,7 @@ const CAUSES: &[(CloudErrorKind, &[&str])] = &[
 
 /// How to handle an existing Compute Engine resource that differs from the desired one.
 #[derive(Clone, Copy, PartialEq)]
-pub enum GcpResourceDriftPolicy {
+pub enum DriftPolicy {
     /// Leave the existing resource unchanged.
     Leave,
     /// Update the existing resource in place.
@@ -183,16 +183,16 @@ impl GcpProvider {
         &self,
         collection: &str,
         name: &str,
-        drift: GcpResourceDriftPolicy,
+        drift: DriftPolicy,
         mut desired: Value,
     ) -> Result<Value> {
         let link = format!("{collection}/{name}");
         (desired["name"], desired["description"]) = (name.into(), self.owner_marker().into());
         match self.find(&link).await? {
-            Some(current) if drift == GcpResourceDriftPolicy::Leave || matches_desired(&current, &desired) => {
+            Some(current) if drift == DriftPolicy::Leave || matches_desired(&current, &desired) => {
                 return Ok(current);
             }
-            Some(current) if drift == GcpResourceDriftPolicy::Update => {
+            Some(current) if drift == DriftPolicy::Update => {
                 desired["fingerprint"] = current["fingerprint"].clone();
                 self.send_and_wait("PUT", &link, desired).await?;
             }

@@ -48,10 +48,10 @@ static SERVER: LazyLock<(Child, String)> = LazyLock::new(|| {
     (server, address)
 });
 
-struct FakeCloudControllerDependencies(AtomicI64);
+struct FakeDependencies(AtomicI64);
 
 #[async_trait::async_trait]
-impl CloudControllerDependencies for FakeCloudControllerDependencies {
+impl CloudControllerDependencies for FakeDependencies {
     fn context(&self) -> ReconcileContext {
         let now_ms = self.0.fetch_add(1, Relaxed);
         let mut settings = control::ControllerAndAdmissionConfig::default();
@@ -77,13 +77,13 @@ impl CloudControllerDependencies for FakeCloudControllerDependencies {
     async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
 }
 
-pub struct CloudProviderTestFixture {
+pub struct Fixture {
     pub settings: CloudSettings,
     pub provider: Arc<dyn CloudProvider>,
     pub machine_type: &'static str,
     pub replica: ReplicatedStoreHandle,
     controls: Arc<StoreReplicaTestControls>,
-    clock: Arc<FakeCloudControllerDependencies>,
+    clock: Arc<FakeDependencies>,
     calls: Arc<CloudApiClient>,
     /// Number of further API calls after which the leader is deposed.
     calls_left: Arc<AtomicUsize>,
@@ -98,7 +98,7 @@ async fn get(url: String) -> String {
     String::from_utf8(client.fetch(request).await.unwrap().into_body()).unwrap()
 }
 
-impl CloudProviderTestFixture {
+impl Fixture {
     pub async fn new(provider: &str, region: &str, machine_type: &'static str) -> Self {
         let port = get(format!("http://{}/new/{provider}", SERVER.1)).await;
         let endpoint = format!("http://127.0.0.1:{port}");
@@ -128,7 +128,7 @@ impl CloudProviderTestFixture {
             leads
         });
         let provider = from_config(&settings, calls.clone()).unwrap();
-        let clock = Arc::new(FakeCloudControllerDependencies(1_800_000_000_000.into()));
+        let clock = Arc::new(FakeDependencies(1_800_000_000_000.into()));
         Self {
             settings,
             provider,

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use control::cloud::model::{CloudInstancePool, CloudMachineSpec, DesiredCloudResource};
 use serde_json::json;
 
-use super::CloudProviderTestFixture;
+use super::Fixture;
 use crate::identity::{self, InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError, challenge};
 
 /// A cluster with a master and two nodes.
-struct CloudIdentityTestCluster {
-    rig: CloudProviderTestFixture,
+struct TestCluster {
+    rig: Fixture,
     identity: Arc<dyn InstanceAttestationScheme>,
     nodes: Vec<String>,
     challenge: String,
 }
 
-impl CloudIdentityTestCluster {
-    async fn new(rig: CloudProviderTestFixture) -> Self {
+impl TestCluster {
+    async fn new(rig: Fixture) -> Self {
         let machine = CloudMachineSpec { instance_identity: true, ..rig.provision(0).await.0 };
         let pool = CloudInstancePool { machine: machine.clone(), size: 2, ..CloudInstancePool::default() };
         rig.provider.ensure("test-pool", &DesiredCloudResource::Pool(pool)).await.unwrap();
@@ -40,9 +40,9 @@ impl CloudIdentityTestCluster {
     }
 }
 
-pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudProviderTestFixture) {
-    let cluster = CloudIdentityTestCluster::new(rig).await;
-    let CloudIdentityTestCluster { rig, nodes, .. } = &cluster;
+pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: Fixture) {
+    let cluster = TestCluster::new(rig).await;
+    let TestCluster { rig, nodes, .. } = &cluster;
     let first = cluster.prove(&nodes[0], "none").await;
     let second = cluster.prove(&nodes[1], "none").await;
     let one = cluster.verify(&first).await.unwrap();
@@ -84,9 +84,9 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudP
 
 #[tokio::test]
 async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_kept() {
-    let rig = CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await;
+    let rig = Fixture::new("gcp", "europe-west1", "e2-standard-2").await;
     let before = rig.server_state().await["bindings"].take();
-    let CloudIdentityTestCluster { rig, nodes, .. } = CloudIdentityTestCluster::new(rig).await;
+    let TestCluster { rig, nodes, .. } = TestCluster::new(rig).await;
     let shown = rig.server_state().await;
     let masters = "test-masters@p.iam.gserviceaccount.com";
     assert_eq!(shown["machines"]["test-master"]["account"], masters);

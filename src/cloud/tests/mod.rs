@@ -14,9 +14,9 @@ use control::cloud::model::{
 use control::object::json::items;
 use serde_json::{Value, json};
 
-use crate::contract::{CloudProviderContractTest, listener};
+use crate::contract::{ContractTest, listener};
 use crate::{CloudApiClient, external, from_config};
-use fixture::CloudProviderTestFixture;
+use fixture::Fixture;
 use identity::only_a_live_instance_of_the_cluster_proves_its_identity;
 
 macro_rules! for_each_provider {
@@ -25,17 +25,17 @@ macro_rules! for_each_provider {
             #[tokio::test]
             $(#[$attribute])*
             async fn aws() {
-                super::$test(super::CloudProviderTestFixture::new("aws", "eu-central-1", "m6i.large").await).await;
+                super::$test(super::Fixture::new("aws", "eu-central-1", "m6i.large").await).await;
             }
             #[tokio::test]
             $(#[$attribute])*
             async fn azure() {
-                super::$test(super::CloudProviderTestFixture::new("azure", "westeurope", "Standard_D2s_v5").await).await;
+                super::$test(super::Fixture::new("azure", "westeurope", "Standard_D2s_v5").await).await;
             }
             #[tokio::test]
             $(#[$attribute])*
             async fn gcp() {
-                super::$test(super::CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await).await;
+                super::$test(super::Fixture::new("gcp", "europe-west1", "e2-standard-2").await).await;
             }
         }
     )*};
@@ -54,12 +54,12 @@ for_each_provider!(
     only_a_live_instance_of_the_cluster_proves_its_identity
 );
 
-async fn the_contract_holds_with_a_flaky_api(rig: CloudProviderTestFixture) {
+async fn the_contract_holds_with_a_flaky_api(rig: Fixture) {
     rig.control_server("set?rough=yes").await;
-    let CloudProviderTestFixture { provider, machine_type, .. } = &rig;
+    let Fixture { provider, machine_type, .. } = &rig;
     let instance_identity = crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity();
     let limit = Duration::from_secs(60);
-    CloudProviderContractTest {
+    ContractTest {
         provider: &**provider,
         cluster: "test",
         machine_type,
@@ -75,12 +75,12 @@ async fn the_contract_holds_with_a_flaky_api(rig: CloudProviderTestFixture) {
 
 #[tokio::test]
 async fn the_contract_holds_through_grpc() {
-    let mut rig = CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await;
+    let mut rig = Fixture::new("gcp", "europe-west1", "e2-standard-2").await;
     let dir = tempfile::tempdir().unwrap();
     let socket = tokio_stream::wrappers::UnixListenerStream::new(
         tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap(),
     );
-    let service = rpc::cloud::provider_server::ProviderServer::new(external::ExternalCloudProviderServer(rig.provider));
+    let service = rpc::cloud::provider_server::ProviderServer::new(external::ProviderServer(rig.provider));
     tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, socket));
     let outside = |endpoint| {
         from_config(
@@ -94,17 +94,17 @@ async fn the_contract_holds_through_grpc() {
     the_contract_holds_with_a_flaky_api(rig).await;
 }
 
-async fn a_leader_may_die_at_any_call(rig: CloudProviderTestFixture) {
+async fn a_leader_may_die_at_any_call(rig: Fixture) {
     check_failover_at_every_call(rig, "set").await;
 }
 
-async fn a_leader_may_die_at_any_call_with_a_flaky_api(rig: CloudProviderTestFixture) {
+async fn a_leader_may_die_at_any_call_with_a_flaky_api(rig: Fixture) {
     check_failover_at_every_call(rig, "set?rough=yes").await;
 }
 
 /// Kills the leader after each API call of each step in each resource's life cycle, and checks that the next leader
 /// reaches the same result as an uninterrupted one.
-async fn check_failover_at_every_call(mut rig: CloudProviderTestFixture, fault_mode: &str) {
+async fn check_failover_at_every_call(mut rig: Fixture, fault_mode: &str) {
     let (machine, nodes) = rig.provision(2).await;
     let balancer = |port, to: usize| {
         DesiredCloudResource::Balancer(CloudLoadBalancer {
@@ -175,17 +175,17 @@ fn outline(shown: Value) -> Value {
     json!([kinds, ports, Vec::from_iter(holders.map(|(name, _)| name))])
 }
 
-async fn an_idle_cluster_makes_few_api_calls(rig: CloudProviderTestFixture) {
+async fn an_idle_cluster_makes_few_api_calls(rig: Fixture) {
     check_idle_hour(rig, 10).await;
 }
 
-async fn a_large_idle_cluster_makes_few_api_calls(rig: CloudProviderTestFixture) {
+async fn a_large_idle_cluster_makes_few_api_calls(rig: Fixture) {
     check_idle_hour(rig, 100).await;
 }
 
 /// Counts the API calls of an idle cluster with `size` nodes, their routes and a load balancer. Then checks that the
 /// load balancer is restored after an external deletion.
-async fn check_idle_hour(mut rig: CloudProviderTestFixture, size: u32) {
+async fn check_idle_hour(mut rig: Fixture, size: u32) {
     let (_, nodes) = rig.provision(size).await;
     for (number, node) in nodes.iter().enumerate() {
         rig.create(
@@ -210,7 +210,7 @@ async fn check_idle_hour(mut rig: CloudProviderTestFixture, size: u32) {
     assert_eq!(items(&rig.server_state().await["ports"][0], "targets").len(), nodes.len());
 }
 
-async fn resources_of_other_owners_are_not_modified(rig: CloudProviderTestFixture) {
+async fn resources_of_other_owners_are_not_modified(rig: Fixture) {
     rig.provision(0).await;
     let balancer = |listener| {
         DesiredCloudResource::Balancer(CloudLoadBalancer { listeners: vec![listener], ..CloudLoadBalancer::default() })
@@ -225,7 +225,7 @@ async fn resources_of_other_owners_are_not_modified(rig: CloudProviderTestFixtur
     assert_eq!(rig.server_state().await["writes"], before["writes"]);
 }
 
-async fn api_errors_are_reported_with_advice(mut rig: CloudProviderTestFixture) {
+async fn api_errors_are_reported_with_advice(mut rig: Fixture) {
     rig.provision(0).await;
     rig.create_service().await;
     let permission = match rig.settings.provider.as_str() {
@@ -260,7 +260,7 @@ async fn api_errors_are_reported_with_advice(mut rig: CloudProviderTestFixture) 
 
 #[tokio::test]
 async fn aws_has_application_load_balancers() {
-    let rig = CloudProviderTestFixture::new("aws", "eu-central-1", "m6i.large").await;
+    let rig = Fixture::new("aws", "eu-central-1", "m6i.large").await;
     let (_, nodes) = rig.provision(1).await;
     let before = outline(rig.server_state().await);
     let balancer = DesiredCloudResource::Balancer(CloudLoadBalancer {
