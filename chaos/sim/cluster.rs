@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use consensus::storage::RaftStorageBackend as _;
+use consensus::storage::StorageBackend as _;
 use consensus::storage::sim::SimulatedDisk;
 use consensus::{Config, Error, RaftMember, RaftMemberHandle};
 use parking_lot::{Mutex, MutexGuard};

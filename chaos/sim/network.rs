@@ -1,4 +1,4 @@
-//! The simulated network, which implements [`RaftPeerTransport`]: real messages are delivered late, twice or not at
+//! The simulated network, which implements [`PeerTransport`]: real messages are delivered late, twice or not at
 //! all.
 //!
 //! ```text
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensus::raft::transport::{ForwardedProposalOutcomes, MembershipChange};
-use consensus::{RaftMember, RaftPeerService, RaftPeerTransport, RaftSnapshotChunk};
+use consensus::{PeerTransport, RaftMember, RaftPeerService, RaftSnapshotChunk};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
@@ -103,7 +103,7 @@ impl SimNetwork {
     }
 
     /// Returns the peer transport for one master process.
-    pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn RaftPeerTransport> {
+    pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn PeerTransport> {
         Arc::new(SimTransport { net: self.clone(), from, shutdown })
     }
 
@@ -351,7 +351,7 @@ fn spawn_stream<T: Send + 'static>(
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for SimTransport {
+impl PeerTransport for SimTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, "vote", body.len(), move |peers| {
             let body = body.clone();

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Out of scope: the meaning of commands (`state`), TLS and gRPC (`rpc`), and which members may join (`master`). A
-//! master provides a [`RaftPeerTransport`] and delegates the Raft calls of its peer service to `RaftPeerService`.
+//! master provides a [`PeerTransport`] and delegates the Raft calls of its peer service to `RaftPeerService`.
 //!
 //! **Invariant:** a write is acknowledged only after a majority has synced it; a deposed leader writes nothing.
 
@@ -31,10 +31,10 @@ mod tests;
 pub use error::Error;
 pub use node::{Config, RaftMemberHandle, start, start_on_current_runtime, start_with_storage};
 pub use raft::async_runtime::seed_thread;
-pub use raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress, RaftRole};
+pub use raft::members::{MemberProgress, RaftRole, RaftStatus};
 pub use raft::peers::RaftPeerService;
 pub use raft::timers::MeasuredRaftTiming;
-pub use raft::transport::{RaftPeerTransport, RaftSnapshotChunk};
+pub use raft::transport::{PeerTransport, RaftSnapshotChunk};
 pub use raft::types::RaftMember;
 pub use runtime::NAME as THREAD_NAME;
 pub use storage::disk_space::FsyncLatencyStats;

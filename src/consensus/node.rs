@@ -22,31 +22,31 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::log::retention::RaftLogRetentionTracker;
-use crate::log::{RaftLogClusterAndMemberId, RaftLogStore};
+use crate::log::retention::RetentionTracker;
+use crate::log::{LogIdentity, RaftLogStore};
 use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::commit_updates::AwaitedCommitIndex;
 use crate::raft::heartbeats;
 use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
-use crate::raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress};
-use crate::raft::network::RaftPeerConnectionFactory;
-use crate::raft::peer_disks::RaftPeersWithFullDisk;
+use crate::raft::members::{MemberProgress, RaftStatus};
+use crate::raft::network::ConnectionFactory;
+use crate::raft::peer_disks::FullDisks;
 use crate::raft::peers::RaftPeerService;
 use crate::raft::reads::ReadIndexBatcher;
 use crate::raft::tasks::InstanceTasks;
-use crate::raft::timers::{AdaptiveRaftTimers, MeasuredRaftTiming};
-use crate::raft::transport::{MembershipChange, RaftPeerTransport};
+use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
+use crate::raft::transport::{MembershipChange, PeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
 use crate::recovery::quarantine;
 use crate::runtime::RaftTokioRuntime;
 use crate::state_machine::repair;
 use crate::state_machine::snapshot::RaftSnapshotStore;
-use crate::state_machine::store::{self, LoadedStateDatabase, StateDatabaseRebuildSources, StateDatabaseWriterHandle};
-use crate::state_machine::{ClusterStateMachine, PublishedStateMachineState};
-use crate::storage::disk_space::RaftDiskHealthMonitor;
-use crate::storage::{RaftStorageBackend, rocks::RocksDbStorageBackend};
+use crate::state_machine::store::{self, LoadedStateDatabase, RebuildSources, StateWriterHandle};
+use crate::state_machine::{ClusterStateMachine, PublishedState};
+use crate::storage::disk_space::DiskMonitor;
+use crate::storage::{StorageBackend, rocks::RocksDbBackend};
 use crate::supervisor::{RaftMemberContext, RaftSupervisor};
 
 /// Interval between retries of a proposal or read while there is no leader. A leadership change ends the wait early.
@@ -146,19 +146,19 @@ pub(crate) struct RaftInstance {
     /// Handle to openraft.
     pub raft: RaftHandle,
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn RaftPeerTransport>,
+    pub transport: Arc<dyn PeerTransport>,
     /// The storage backend: RocksDB or a simulated disk.
-    pub storage: Arc<dyn RaftStorageBackend>,
+    pub storage: Arc<dyn StorageBackend>,
     /// Directory that holds the log, the state and the snapshots.
     pub data_dir: PathBuf,
     /// The applied state that readers see.
-    pub published: Arc<PublishedStateMachineState>,
+    pub published: Arc<PublishedState>,
     /// The snapshots on disk.
     pub snapshots: Arc<RaftSnapshotStore>,
     /// Time of the last message from a leader.
     pub contact: Arc<LastLeaderContact>,
     /// The adaptive Raft timers.
-    pub timers: Arc<AdaptiveRaftTimers>,
+    pub timers: Arc<AdaptiveTimers>,
     /// The tasks that run beside openraft.
     pub tasks: InstanceTasks,
     /// Batches proposals into log entries.
@@ -169,12 +169,12 @@ pub(crate) struct RaftInstance {
     pub awaited_commit: Arc<AwaitedCommitIndex>,
     leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// Monitor of this member's disk.
-    pub disk: Arc<RaftDiskHealthMonitor>,
-    peer_disks: Arc<RaftPeersWithFullDisk>,
+    pub disk: Arc<DiskMonitor>,
+    peer_disks: Arc<FullDisks>,
     random: Arc<Mutex<StdRng>>,
     member: RaftMember,
     log: RaftLogStore,
-    store: StateDatabaseWriterHandle,
+    store: StateWriterHandle,
 }
 
 /// Handle to a running Raft member: membership changes, status and shutdown.
@@ -191,18 +191,15 @@ pub struct RaftMemberHandle {
 /// # Errors
 /// Fails if the data directory is corrupt, belongs to another member or cannot be opened, or if the configuration is
 /// invalid.
-pub fn start(
-    config: Config,
-    transport: Arc<dyn RaftPeerTransport>,
-) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
-    start_with_storage(config, transport, RocksDbStorageBackend::new())
+pub fn start(config: Config, transport: Arc<dyn PeerTransport>) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
+    start_with_storage(config, transport, RocksDbBackend::new())
 }
 
 /// Starts a member like [`start`], but on the given storage backend.
 pub fn start_with_storage(
     config: Config,
-    transport: Arc<dyn RaftPeerTransport>,
-    storage: Arc<dyn RaftStorageBackend>,
+    transport: Arc<dyn PeerTransport>,
+    storage: Arc<dyn StorageBackend>,
 ) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
     Box::pin(async move {
         let runtime = RaftTokioRuntime::start()?;
@@ -217,8 +214,8 @@ pub fn start_with_storage(
 /// on one thread.
 pub fn start_on_current_runtime(
     config: Config,
-    transport: Arc<dyn RaftPeerTransport>,
-    storage: Arc<dyn RaftStorageBackend>,
+    transport: Arc<dyn PeerTransport>,
+    storage: Arc<dyn StorageBackend>,
 ) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
     Box::pin(async move {
         let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
@@ -228,10 +225,10 @@ pub fn start_on_current_runtime(
 
 fn member_context(
     config: Config,
-    transport: Arc<dyn RaftPeerTransport>,
-    storage: Arc<dyn RaftStorageBackend>,
+    transport: Arc<dyn PeerTransport>,
+    storage: Arc<dyn StorageBackend>,
 ) -> RaftMemberContext {
-    let disk = RaftDiskHealthMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
+    let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
     let leadership = Arc::new(watch::Sender::new(RaftLeaderAndTerm::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
     RaftMemberContext { config, transport, storage, disk, leadership, random }
@@ -241,11 +238,11 @@ fn member_context(
 /// storage is being reopened.
 pub(crate) async fn open(
     context: RaftMemberContext,
-    published: Option<Arc<PublishedStateMachineState>>,
+    published: Option<Arc<PublishedState>>,
 ) -> Result<Arc<RaftInstance>, Error> {
     let RaftMemberContext { config, transport, storage, disk, leadership: out, random } = context;
     let id = config.member.id;
-    let owner = RaftLogClusterAndMemberId { cluster_id: config.cluster_id.clone(), member_id: id };
+    let owner = LogIdentity { cluster_id: config.cluster_id.clone(), member_id: id };
     let dir = config.data_dir.clone();
     let files = storage.clone();
     let watched = disk.clone();
@@ -274,17 +271,17 @@ pub(crate) async fn open(
         return Err(error);
     }
     let published = published.unwrap_or_else(|| {
-        let retention = RaftLogRetentionTracker::new(config.keep_entries, config.snapshot_bytes / 2);
-        Arc::new(PublishedStateMachineState::new(&loaded, config.snapshot_bytes, retention))
+        let retention = RetentionTracker::new(config.keep_entries, config.snapshot_bytes / 2);
+        Arc::new(PublishedState::new(&loaded, config.snapshot_bytes, retention))
     });
     let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     published.init_log_sizes(&log.take_sizes(), covered, loaded.applied);
     let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
-    let peer_disks = Arc::new(RaftPeersWithFullDisk::default());
-    let timers = Arc::new(AdaptiveRaftTimers::new(&config));
+    let peer_disks = Arc::new(FullDisks::default());
+    let timers = Arc::new(AdaptiveTimers::new(&config));
     let raft_config = Arc::new(config.to_openraft()?);
     let awaited_commit = Arc::new(AwaitedCommitIndex::default());
-    let network = RaftPeerConnectionFactory {
+    let network = ConnectionFactory {
         transport: transport.clone(),
         peer_disks: peer_disks.clone(),
         timers: timers.clone(),
@@ -370,11 +367,11 @@ pub(crate) async fn open(
 /// snapshot.
 async fn load_state(
     config: &Config,
-    storage: &Arc<dyn RaftStorageBackend>,
-    transport: &Arc<dyn RaftPeerTransport>,
+    storage: &Arc<dyn StorageBackend>,
+    transport: &Arc<dyn PeerTransport>,
     log: &RaftLogStore,
     snapshots: &Arc<RaftSnapshotStore>,
-) -> Result<(StateDatabaseWriterHandle, LoadedStateDatabase), Error> {
+) -> Result<(StateWriterHandle, LoadedStateDatabase), Error> {
     let id = config.member.id;
     let data_dir = config.data_dir.as_path();
     let newest = config.newest_version;
@@ -390,12 +387,9 @@ async fn load_state(
         let snapshots = snapshots.clone();
         let open = storage.executor().call(move || {
             let from_the_start = log.is_complete();
-            let rebuild = StateDatabaseRebuildSources {
-                log_is_complete: from_the_start,
-                purged: log.purged(),
-                snapshots: &snapshots,
-            };
-            StateDatabaseWriterHandle::open(storage, &dir, &rebuild, newest)
+            let rebuild =
+                RebuildSources { log_is_complete: from_the_start, purged: log.purged(), snapshots: &snapshots };
+            StateWriterHandle::open(storage, &dir, &rebuild, newest)
         });
         async move { open.await? }
     };
@@ -434,7 +428,7 @@ async fn complete_membership_changes(
 }
 
 /// Triggers a snapshot when the log has grown by `snapshot_bytes`. openraft itself counts only entries.
-async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedStateMachineState>) {
+async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedState>) {
     loop {
         published.snapshot_wanted.notified().await;
         if raft.trigger().snapshot().await.is_err() {
@@ -447,7 +441,7 @@ async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedStateMachin
 
 /// After each snapshot, purges the log entries that it covers except the retained ones, and requests the next snapshot
 /// if one is already due.
-async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedStateMachineState>) {
+async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedState>) {
     let mut metrics = raft.metrics();
     loop {
         let upto = published.snapshot_taken().await;
@@ -540,7 +534,7 @@ impl RaftMemberHandle {
     }
 
     /// Returns all members with their replication progress, sorted by id.
-    pub fn members(&self) -> Vec<RaftMemberReplicationProgress> {
+    pub fn members(&self) -> Vec<MemberProgress> {
         self.supervisor.current().members()
     }
 
@@ -567,7 +561,7 @@ impl RaftMemberHandle {
     }
 
     /// Returns the Raft and storage status of this member.
-    pub async fn status(&self) -> Result<LocalRaftMemberStatus, Error> {
+    pub async fn status(&self) -> Result<RaftStatus, Error> {
         let supervisor = self.supervisor.clone();
         let executor = supervisor.current().storage.executor();
         let status = executor.call(move || {

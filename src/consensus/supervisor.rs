@@ -26,11 +26,11 @@ use tokio::time::Instant;
 
 use crate::Error;
 use crate::node::{Config, RaftInstance, open};
-use crate::raft::transport::RaftPeerTransport;
+use crate::raft::transport::PeerTransport;
 use crate::recovery::quarantine;
-use crate::state_machine::PublishedStateMachineState;
-use crate::storage::RaftStorageBackend;
-use crate::storage::disk_space::RaftDiskHealthMonitor;
+use crate::state_machine::PublishedState;
+use crate::storage::StorageBackend;
+use crate::storage::disk_space::DiskMonitor;
 
 /// Initial back-off between attempts to reopen failed storage.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -45,11 +45,11 @@ pub(crate) struct RaftMemberContext {
     /// Configuration of the member.
     pub config: Config,
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn RaftPeerTransport>,
+    pub transport: Arc<dyn PeerTransport>,
     /// The storage backend: RocksDB or a simulated disk.
-    pub storage: Arc<dyn RaftStorageBackend>,
+    pub storage: Arc<dyn StorageBackend>,
     /// Monitor of the member's disk.
-    pub disk: Arc<RaftDiskHealthMonitor>,
+    pub disk: Arc<DiskMonitor>,
     /// The channel on which leadership changes are published.
     pub leadership: Arc<watch::Sender<RaftLeaderAndTerm>>,
     /// Generator of proposal ids. An id must never repeat, because a repeated id gets the outcome of its first use.
@@ -60,9 +60,9 @@ pub(crate) struct RaftMemberContext {
 pub(crate) struct RaftSupervisor {
     current: ArcSwap<RaftInstance>,
     /// The applied state, which stays readable while the storage is closed.
-    pub published: Arc<PublishedStateMachineState>,
+    pub published: Arc<PublishedState>,
     /// Monitor of the member's disk.
-    pub disk: Arc<RaftDiskHealthMonitor>,
+    pub disk: Arc<DiskMonitor>,
     leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// The reason why the storage is currently closed.
     storage_error: Mutex<Option<String>>,
@@ -103,7 +103,7 @@ impl RaftSupervisor {
             stopping: watch::Sender::new(false),
             opening: tokio::sync::Mutex::default(),
         });
-        tokio::spawn(RaftDiskHealthMonitor::watch(Arc::downgrade(&context.disk)));
+        tokio::spawn(DiskMonitor::watch(Arc::downgrade(&context.disk)));
         tokio::spawn(reopen_on_failure(supervisor.clone(), context));
         Ok(supervisor)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::storage::RaftDatabaseKind;
-use consensus::storage::sim::{SimDiskOperationKind, SimulatedDisk};
+use consensus::storage::sim::{DiskOperation, SimulatedDisk};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
@@ -146,21 +146,21 @@ pub async fn drift(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Du
 }
 
 /// The disk operations at which a power failure can be scheduled.
-const POWER_CUT_POINTS: &[SimDiskOperationKind] = &[
-    SimDiskOperationKind::Write(RaftDatabaseKind::Log),
-    SimDiskOperationKind::Write(RaftDatabaseKind::State),
-    SimDiskOperationKind::OverwriteInPlace,
-    SimDiskOperationKind::OverwriteInPlace,
-    SimDiskOperationKind::Replace,
-    SimDiskOperationKind::Checkpoint,
-    SimDiskOperationKind::Append,
+const POWER_CUT_POINTS: &[DiskOperation] = &[
+    DiskOperation::Write(RaftDatabaseKind::Log),
+    DiskOperation::Write(RaftDatabaseKind::State),
+    DiskOperation::OverwriteInPlace,
+    DiskOperation::OverwriteInPlace,
+    DiskOperation::Replace,
+    DiskOperation::Checkpoint,
+    DiskOperation::Append,
 ];
 
 /// Schedules a power failure at a specific disk operation on every master, and cuts the power of the first to reach it.
 pub async fn power_at(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
     let Some(operation) = random.pick(POWER_CUT_POINTS).copied() else { return false };
     // Rare operations are never skipped.
-    let pass = if matches!(operation, SimDiskOperationKind::Write(_)) { random.between(0, 20) } else { 0 };
+    let pass = if matches!(operation, DiskOperation::Write(_)) { random.between(0, 20) } else { 0 };
     let then = random.between(0, 4);
     let disks: Vec<(u64, SimulatedDisk)> =
         cluster.master_ids().into_iter().filter_map(|id| Some((id, cluster.disk(id)?))).collect();

@@ -36,14 +36,14 @@ use tokio::sync::oneshot;
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote};
 use crate::raft::wire;
-use crate::storage::disk_space::RaftDiskHealthMonitor;
+use crate::storage::disk_space::DiskMonitor;
 use crate::storage::{
-    BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, RaftStorageBackend, WriteDurability,
+    BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, StorageBackend, WriteDurability,
     rocks::corrupt,
 };
-use tail::{RaftLogTailCache, next_index};
-use watermark::RaftLogFsyncWatermark;
-use writer::{RaftLogWriteJob, RaftLogWriterHandle};
+use tail::{TailCache, next_index};
+use watermark::Watermark;
+use writer::{LogWriterHandle, WriteJob};
 
 /// Size of the newest entries cached in memory for replication and `apply`, in bytes. Older entries are read from disk.
 const TAIL_BYTES: usize = 4 << 20;
@@ -59,7 +59,7 @@ const OWNER_KEY: &[u8] = b"m/owner";
 
 /// The cluster and member that a Raft log belongs to. Written once, when the log is created.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct RaftLogClusterAndMemberId {
+pub struct LogIdentity {
     /// Id of the cluster that the log belongs to.
     pub cluster_id: String,
     /// Raft id of the member that the log belongs to.
@@ -78,8 +78,8 @@ fn entry_key(index: u64) -> Vec<u8> {
 pub struct RaftLogStore {
     /// `None` once closed: openraft's tasks keep their readers for a while after it has stopped.
     db: Arc<RwLock<Option<Arc<dyn KeyValueDatabase>>>>,
-    tail: Arc<RaftLogTailCache>,
-    thread: Arc<RaftLogWriterHandle>,
+    tail: Arc<TailCache>,
+    thread: Arc<LogWriterHandle>,
     executor: BlockingExecutor,
     has_first_entry: bool,
     /// The newest membership in the log when it was opened.
@@ -94,18 +94,17 @@ type LogEntrySizes = Vec<(u64, u64)>;
 impl RaftLogStore {
     /// Opens and checks the log. Blocks.
     pub fn open(
-        storage: &dyn RaftStorageBackend,
-        disk: Arc<RaftDiskHealthMonitor>,
+        storage: &dyn StorageBackend,
+        disk: Arc<DiskMonitor>,
         data_dir: &Path,
-        owner: &RaftLogClusterAndMemberId,
+        owner: &LogIdentity,
     ) -> Result<Self, Error> {
         let dir = data_dir.join("log");
         let db = storage.database(&dir, RaftDatabaseKind::Log)?;
         // Everything read below counts as synced, but after a failed sync it may be only in the page cache.
         db.flush()?;
         check_owner(db.as_ref(), &dir, owner)?;
-        let damaged =
-            |what: &str, error: wire::RaftWireDecodeError| error.into_storage_error(&dir, &format!("the {what}"));
+        let damaged = |what: &str, error: wire::WireError| error.into_storage_error(&dir, &format!("the {what}"));
         let read_id = |key: &[u8], what: &str| {
             let id = db.get(key)?.map(|bytes| wire::decode_log_id(&bytes.into())).transpose();
             id.map_err(|error| damaged(what, error))
@@ -114,17 +113,16 @@ impl RaftLogStore {
         let vote = vote.map_err(|error| damaged("vote", error))?;
         let purged = read_id(PURGED_KEY, "purged id")?;
         let committed = read_id(COMMITTED_KEY, "committed id")?;
-        let RaftLogVerificationResult { first, last, membership, sizes } = check_entries(db.as_ref(), &dir, purged)?;
-        let mut watermark = RaftLogFsyncWatermark::open(storage, &data_dir.join("log.synced"))?;
+        let Verification { first, last, membership, sizes } = check_entries(db.as_ref(), &dir, purged)?;
+        let mut watermark = Watermark::open(storage, &data_dir.join("log.synced"))?;
         if next_index(last) < watermark.next() {
             let cause =
                 format!("the log holds entries up to {}, but {} had been synced", next_index(last), watermark.next());
             return Err(corrupt(&dir, &cause));
         }
         watermark.set(next_index(last), WriteDurability::Buffered)?;
-        let tail = Arc::new(RaftLogTailCache::new(vote, committed, purged, last, TAIL_BYTES));
-        let thread =
-            Arc::new(RaftLogWriterHandle::start(storage.executor(), db.clone(), tail.clone(), watermark, disk)?);
+        let tail = Arc::new(TailCache::new(vote, committed, purged, last, TAIL_BYTES));
+        let thread = Arc::new(LogWriterHandle::start(storage.executor(), db.clone(), tail.clone(), watermark, disk)?);
         Ok(Self {
             db: Arc::new(RwLock::new(Some(db))),
             tail,
@@ -230,12 +228,12 @@ fn index_of(key: &[u8]) -> u64 {
     key.get(1..9).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &RaftLogClusterAndMemberId) -> Result<(), Error> {
+fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &LogIdentity) -> Result<(), Error> {
     let Some(bytes) = db.get(OWNER_KEY)? else {
         let json = serde_json::to_vec(owner).map_err(|error| Error::Storage(error.to_string()))?;
         return db.write(vec![DatabaseWriteOp::Put(OWNER_KEY.to_vec(), json)], WriteDurability::Synced);
     };
-    let found: RaftLogClusterAndMemberId =
+    let found: LogIdentity =
         serde_json::from_slice(&bytes).map_err(|error| corrupt(dir, &format!("the owner is damaged: {error}")))?;
     if &found != owner {
         return Err(Error::Mismatch(format!(
@@ -252,7 +250,7 @@ fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &RaftLogClusterAndM
 }
 
 /// The result of verifying all entries of a Raft log.
-struct RaftLogVerificationResult {
+struct Verification {
     /// Index of the first entry.
     first: Option<u64>,
     last: Option<LogId>,
@@ -261,11 +259,7 @@ struct RaftLogVerificationResult {
 }
 
 /// Reads every entry once and verifies that all are intact, none is missing, and their terms never decrease.
-fn check_entries(
-    db: &dyn KeyValueDatabase,
-    dir: &Path,
-    purged: Option<LogId>,
-) -> Result<RaftLogVerificationResult, Error> {
+fn check_entries(db: &dyn KeyValueDatabase, dir: &Path, purged: Option<LogId>) -> Result<Verification, Error> {
     let mut first = None;
     let mut last = purged;
     let mut membership = None;
@@ -293,7 +287,7 @@ fn check_entries(
         }
         Ok(true)
     })?;
-    Ok(RaftLogVerificationResult { first, last, membership, sizes })
+    Ok(Verification { first, last, membership, sizes })
 }
 
 impl RaftLogReader<RaftTypes> for RaftLogStore {
@@ -367,7 +361,7 @@ impl RaftLogStorage<RaftTypes> for RaftLogStore {
             return Ok(());
         }
         let bytes = wire::encode_stored_vote(vote);
-        self.write_and_wait(|done| RaftLogWriteJob::Vote { bytes, done }).await?;
+        self.write_and_wait(|done| WriteJob::Vote { bytes, done }).await?;
         self.tail.set_vote(*vote);
         Ok(())
     }
@@ -397,12 +391,12 @@ impl RaftLogStorage<RaftTypes> for RaftLogStore {
             last = Some(entry.log_id);
             self.tail.push(entry);
         }
-        self.thread.send(RaftLogWriteJob::Append { writes, last, done: callback })
+        self.thread.send(WriteJob::Append { writes, last, done: callback })
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<RaftTypes>>) -> Result<(), io::Error> {
         self.tail.truncate_after(last_log_id);
-        self.write_and_wait(|done| RaftLogWriteJob::Truncate { after: last_log_id, done }).await?;
+        self.write_and_wait(|done| WriteJob::Truncate { after: last_log_id, done }).await?;
         // An append that was queued earlier may have marked truncated entries as synced in the meantime.
         self.tail.truncate_after(last_log_id);
         Ok(())
@@ -410,14 +404,14 @@ impl RaftLogStorage<RaftTypes> for RaftLogStore {
 
     async fn purge(&mut self, log_id: LogIdOf<RaftTypes>) -> Result<(), io::Error> {
         self.tail.purge(log_id);
-        self.write_and_wait(|done| RaftLogWriteJob::Purge { upto: log_id, done }).await
+        self.write_and_wait(|done| WriteJob::Purge { upto: log_id, done }).await
     }
 }
 
 impl RaftLogStore {
     async fn write_and_wait(
         &self,
-        job: impl FnOnce(oneshot::Sender<Result<(), io::Error>>) -> RaftLogWriteJob,
+        job: impl FnOnce(oneshot::Sender<Result<(), io::Error>>) -> WriteJob,
     ) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         self.thread.send(job(done))?;

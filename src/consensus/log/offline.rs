@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use super::{
-    COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, RaftLogClusterAndMemberId, VOTE_KEY, check_entries, check_owner, corrupt,
-    entry_key, next_index, watermark::RaftLogFsyncWatermark,
+    COMMITTED_KEY, ENTRY_PREFIX, LogIdentity, PURGED_KEY, VOTE_KEY, check_entries, check_owner, corrupt, entry_key,
+    next_index, watermark::Watermark,
 };
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire;
-use crate::storage::{DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability};
+use crate::storage::{DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability};
 
 /// The vote and log positions stored in the Raft log of a stopped member.
-pub struct StoppedMemberRaftLogPositions {
+pub struct LogPositions {
     /// The member's last vote.
     pub vote: Option<RaftVote>,
     /// Id of the last entry that the member knew to be committed.
@@ -22,15 +22,11 @@ pub struct StoppedMemberRaftLogPositions {
 }
 
 /// Reads the metadata of a log and verifies every entry. Blocks.
-pub fn inspect(
-    storage: &dyn RaftStorageBackend,
-    data_dir: &Path,
-    owner: &RaftLogClusterAndMemberId,
-) -> Result<StoppedMemberRaftLogPositions, Error> {
+pub fn inspect(storage: &dyn StorageBackend, data_dir: &Path, owner: &LogIdentity) -> Result<LogPositions, Error> {
     let dir = data_dir.join("log");
     let db = storage.database(&dir, RaftDatabaseKind::Log)?;
     check_owner(db.as_ref(), &dir, owner)?;
-    let damaged = |error: wire::RaftWireDecodeError| error.into_storage_error(&dir, "a stored id");
+    let damaged = |error: wire::WireError| error.into_storage_error(&dir, "a stored id");
     let id = |key: &[u8]| match db.get(key)? {
         Some(bytes) => wire::decode_log_id(&bytes.into()).map(Some).map_err(damaged),
         None => Ok(None),
@@ -42,17 +38,17 @@ pub fn inspect(
     let committed = id(COMMITTED_KEY)?;
     let purged = id(PURGED_KEY)?;
     let last = check_entries(db.as_ref(), &dir, purged)?.last;
-    let synced = RaftLogFsyncWatermark::open(storage, &data_dir.join("log.synced"))?.next();
+    let synced = Watermark::open(storage, &data_dir.join("log.synced"))?.next();
     if next_index(last) < synced {
         let cause = format!("the log holds entries up to {}, but {synced} had been synced", next_index(last));
         return Err(corrupt(&dir, &cause));
     }
-    Ok(StoppedMemberRaftLogPositions { vote, committed, purged })
+    Ok(LogPositions { vote, committed, purged })
 }
 
 /// Visits the entries that follow `after`, in order. Blocks.
 pub fn entries(
-    storage: &dyn RaftStorageBackend,
+    storage: &dyn StorageBackend,
     data_dir: &Path,
     after: Option<LogId>,
     visit: &mut dyn FnMut(RaftLogEntry) -> Result<(), Error>,
@@ -69,9 +65,9 @@ pub fn entries(
 /// Deletes all entries and restarts the log after `at`, in one synced write. The state must already include the deleted
 /// entries. Blocks.
 pub fn reset_after(
-    storage: &dyn RaftStorageBackend,
+    storage: &dyn StorageBackend,
     data_dir: &Path,
-    owner: &RaftLogClusterAndMemberId,
+    owner: &LogIdentity,
     at: LogId,
     vote: &RaftVote,
 ) -> Result<(), Error> {

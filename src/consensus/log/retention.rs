@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 /// Tracks the most recently applied log entries that must be retained after a snapshot.
 #[derive(Debug)]
-pub struct RaftLogRetentionTracker {
+pub struct RetentionTracker {
     max_entries: u64,
     max_bytes: u64,
     /// Index and size in bytes of each retained entry, oldest first.
@@ -18,7 +18,7 @@ pub struct RaftLogRetentionTracker {
     last_purgeable: Option<u64>,
 }
 
-impl RaftLogRetentionTracker {
+impl RetentionTracker {
     /// Creates a tracker that retains at most the given number of entries and bytes.
     pub fn new(entries_max: u64, bytes_max: u64) -> Self {
         Self {
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn retention_is_limited_by_count_and_by_bytes() {
-        let mut retention = RaftLogRetentionTracker::new(3, 100);
+        let mut retention = RetentionTracker::new(3, 100);
         for (index, bytes, last_purgeable) in [
             (5, 10, None),
             (6, 10, None),

@@ -9,12 +9,12 @@ use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire::entry_len;
 
 /// In-memory cache of the newest Raft log entries, the vote and the log positions.
-pub struct RaftLogTailCache {
-    inner: Mutex<RaftLogTailState>,
+pub struct TailCache {
+    inner: Mutex<TailState>,
     max_bytes: usize,
 }
 
-struct RaftLogTailState {
+struct TailState {
     vote: Option<RaftVote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -27,14 +27,14 @@ struct RaftLogTailState {
 }
 
 /// The result of reading a range of log entries from the in-memory cache.
-pub struct CachedRaftLogRange {
+pub struct CachedRange {
     /// The indexes before `entries` that must be read from disk.
     pub on_disk: Range<u64>,
     /// The entries that were found in memory.
     pub entries: Vec<RaftLogEntry>,
 }
 
-impl RaftLogTailCache {
+impl TailCache {
     /// Creates a cache without entries from the metadata on disk. It holds up to `max_bytes` of synced entries.
     pub fn new(
         vote: Option<RaftVote>,
@@ -43,15 +43,8 @@ impl RaftLogTailCache {
         last: Option<LogId>,
         max_bytes: usize,
     ) -> Self {
-        let inner = RaftLogTailState {
-            vote,
-            committed,
-            purged,
-            last,
-            entries: VecDeque::new(),
-            bytes: 0,
-            unsynced: next_index(last),
-        };
+        let inner =
+            TailState { vote, committed, purged, last, entries: VecDeque::new(), bytes: 0, unsynced: next_index(last) };
         Self { inner: Mutex::new(inner), max_bytes }
     }
 
@@ -131,12 +124,12 @@ impl RaftLogTailCache {
     }
 
     /// Returns the cached entries in `[from, to)`, and the part of the range before them that is only on disk.
-    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedRaftLogRange {
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedRange {
         let inner = self.inner.lock();
         let from = from.max(next_index(inner.purged));
         let to = to.min(next_index(inner.last));
         if from >= to {
-            return CachedRaftLogRange { on_disk: 0..0, entries: Vec::new() };
+            return CachedRange { on_disk: 0..0, entries: Vec::new() };
         }
         let first = inner.entries.front().map_or(u64::MAX, |entry| entry.log_id.index);
         let mut entries = Vec::new();
@@ -151,7 +144,7 @@ impl RaftLogTailCache {
                 }
             }
         }
-        CachedRaftLogRange { on_disk: from..to.min(first).max(from), entries }
+        CachedRange { on_disk: from..to.min(first).max(from), entries }
     }
 }
 
@@ -160,7 +153,7 @@ pub fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-impl RaftLogTailState {
+impl TailState {
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             self.bytes -= entry_len(&entry);

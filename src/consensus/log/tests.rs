@@ -10,23 +10,23 @@ use openraft::storage::RaftLogStorageExt as _;
 use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
-use crate::raft::types::{RaftCommandBatch, log_id};
-use crate::storage::rocks::RocksDbStorageBackend;
+use crate::raft::types::{CommandBatch, log_id};
+use crate::storage::rocks::RocksDbBackend;
 use crate::storage::sim::SimulatedDisk;
 
-fn owner() -> RaftLogClusterAndMemberId {
-    RaftLogClusterAndMemberId { cluster_id: "c".into(), member_id: 1 }
+fn owner() -> LogIdentity {
+    LogIdentity { cluster_id: "c".into(), member_id: 1 }
 }
 
 fn entry(index: u64) -> RaftLogEntry {
     let bytes = Bytes::from(vec![index as u8; 300]);
-    RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(RaftCommandBatch(bytes)) }
+    RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(CommandBatch(bytes)) }
 }
 
-async fn open(storage: Arc<dyn RaftStorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
+async fn open(storage: Arc<dyn StorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || {
-        let disk = RaftDiskHealthMonitor::new(storage.clone(), &dir, 0);
+        let disk = DiskMonitor::new(storage.clone(), &dir, 0);
         RaftLogStore::open(storage.as_ref(), disk, &dir, &owner())
     })
     .await
@@ -34,7 +34,7 @@ async fn open(storage: Arc<dyn RaftStorageBackend>, dir: &Path) -> Result<RaftLo
 }
 
 /// Writes entries 0 to `n - 1`, syncing each. Returns the contents of the watermark file before the last write.
-async fn fill(storage: Arc<dyn RaftStorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
+async fn fill(storage: Arc<dyn StorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
     let mut log = open(storage, dir).await.expect("a fresh log");
     let mut before_last = Vec::new();
     for index in 0..n {
@@ -58,7 +58,7 @@ fn wal(dir: &Path) -> PathBuf {
 /// Damages the write-ahead log of ten entries and opens it again.
 async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64, &str>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let before_last = fill(RocksDbStorageBackend::new(), dir.path(), 10).await;
+    let before_last = fill(RocksDbBackend::new(), dir.path(), 10).await;
     if old_watermark {
         fs::write(dir.path().join("log.synced"), before_last).expect("write");
     }
@@ -66,7 +66,7 @@ async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64
     let mut bytes = fs::read(&file).expect("read");
     damage(&mut bytes);
     fs::write(&file, bytes).expect("write");
-    let found = open(RocksDbStorageBackend::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
+    let found = open(RocksDbBackend::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
     match (found, expect) {
         (Ok(found), Ok(expected)) => assert_eq!(found, expected),
         (Err(Error::Corrupt(message)), Err(expected)) => {
@@ -172,7 +172,7 @@ async fn queued_appends_share_a_sync_and_old_entries_are_read_from_disk() {
     let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("a fresh log");
     let big = |index| RaftLogEntry {
         log_id: log_id(1, index),
-        payload: EntryPayload::Normal(RaftCommandBatch(Bytes::from(vec![1; 1 << 20]))),
+        payload: EntryPayload::Normal(CommandBatch(Bytes::from(vec![1; 1 << 20]))),
     };
     let syncs = sim.syncs();
     let mut flushed = Vec::new();

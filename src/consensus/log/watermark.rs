@@ -8,19 +8,19 @@
 use std::path::Path;
 
 use crate::Error;
-use crate::storage::{OverwriteInPlaceFile, RaftStorageBackend, WriteDurability};
+use crate::storage::{InPlaceFile, StorageBackend, WriteDurability};
 
 const LEN: usize = 12;
 
 /// The number of Raft log entries known to be synced, stored outside the log to detect lost writes.
-pub struct RaftLogFsyncWatermark {
-    cell: Box<dyn OverwriteInPlaceFile>,
+pub struct Watermark {
+    cell: Box<dyn InPlaceFile>,
     next: u64,
 }
 
-impl RaftLogFsyncWatermark {
+impl Watermark {
     /// Opens or creates the watermark file.
-    pub fn open(storage: &dyn RaftStorageBackend, path: &Path) -> Result<Self, Error> {
+    pub fn open(storage: &dyn StorageBackend, path: &Path) -> Result<Self, Error> {
         let cell = storage.in_place_file(path)?;
         // A file torn by a power failure counts as zero, which is as safe as an old value.
         let next = cell.load()?.and_then(|bytes| decode(&bytes)).unwrap_or(0);

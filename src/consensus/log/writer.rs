@@ -13,13 +13,13 @@ use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use super::tail::{RaftLogTailCache, next_index};
-use super::watermark::RaftLogFsyncWatermark;
+use super::tail::{TailCache, next_index};
+use super::watermark::Watermark;
 use super::{COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, VOTE_KEY, entry_key};
 use crate::Error;
 use crate::raft::types::{LogId, RaftTypes};
 use crate::raft::wire;
-use crate::storage::disk_space::RaftDiskHealthMonitor;
+use crate::storage::disk_space::DiskMonitor;
 use crate::storage::{self, BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, WriteDurability};
 
 /// Maximum size of one group commit, in bytes. Further jobs wait for the next one.
@@ -28,7 +28,7 @@ const MAX_GROUP_BYTES: usize = 8 << 20;
 type WriteResultSender = oneshot::Sender<Result<(), io::Error>>;
 
 /// A request to the thread that writes the Raft log.
-pub enum RaftLogWriteJob {
+pub enum WriteJob {
     /// Appends and syncs entries. `last` is the id of the last one.
     Append { writes: Vec<DatabaseWriteOp>, last: Option<LogId>, done: IOFlushed<RaftTypes> },
     /// Saves and syncs an encoded vote.
@@ -42,28 +42,28 @@ pub enum RaftLogWriteJob {
 }
 
 /// Handle to the thread that writes the Raft log.
-pub struct RaftLogWriterHandle {
-    jobs: mpsc::UnboundedSender<RaftLogWriteJob>,
-    worker: Mutex<Option<storage::RaftStorageThreadHandle>>,
+pub struct LogWriterHandle {
+    jobs: mpsc::UnboundedSender<WriteJob>,
+    worker: Mutex<Option<storage::WorkerHandle>>,
 }
 
-impl RaftLogWriterHandle {
+impl LogWriterHandle {
     /// Starts the log writer on `executor`.
     pub fn start(
         executor: BlockingExecutor,
         db: Arc<dyn KeyValueDatabase>,
-        tail: Arc<RaftLogTailCache>,
-        watermark: RaftLogFsyncWatermark,
-        disk: Arc<RaftDiskHealthMonitor>,
+        tail: Arc<TailCache>,
+        watermark: Watermark,
+        disk: Arc<DiskMonitor>,
     ) -> Result<Self, Error> {
         let (jobs, queue) = mpsc::unbounded_channel();
-        let worker = RaftLogWriter { db, committed: tail.committed(), tail, watermark, disk, failed: None };
+        let worker = LogWriter { db, committed: tail.committed(), tail, watermark, disk, failed: None };
         let worker = executor.start("hactl-log", worker.run(queue))?;
         Ok(Self { jobs, worker: Mutex::new(Some(worker)) })
     }
 
     /// Queues a job. The queue is unbounded, but openraft limits the writes in flight.
-    pub fn send(&self, job: RaftLogWriteJob) -> Result<(), io::Error> {
+    pub fn send(&self, job: WriteJob) -> Result<(), io::Error> {
         self.jobs.send(job).map_err(|_| io::Error::other("the log thread has stopped"))
     }
 
@@ -74,7 +74,7 @@ impl RaftLogWriterHandle {
 
     /// Stops the thread and waits until it has written the queued jobs.
     pub async fn stop(&self) {
-        let _ = self.jobs.send(RaftLogWriteJob::Stop);
+        let _ = self.jobs.send(WriteJob::Stop);
         let worker = self.worker.lock().take();
         if let Some(worker) = worker {
             worker.join().await;
@@ -82,19 +82,19 @@ impl RaftLogWriterHandle {
     }
 }
 
-struct RaftLogWriter {
+struct LogWriter {
     db: Arc<dyn KeyValueDatabase>,
-    tail: Arc<RaftLogTailCache>,
-    watermark: RaftLogFsyncWatermark,
-    disk: Arc<RaftDiskHealthMonitor>,
+    tail: Arc<TailCache>,
+    watermark: Watermark,
+    disk: Arc<DiskMonitor>,
     /// The committed id that was last written to disk.
     committed: Option<LogId>,
-    failed: Option<RaftLogWriteError>,
+    failed: Option<WriteError>,
 }
 
 /// The log writes that are committed together with one sync.
 #[derive(Default)]
-struct RaftLogGroupCommit {
+struct GroupCommit {
     writes: Vec<DatabaseWriteOp>,
     bytes: usize,
     sync: bool,
@@ -106,9 +106,9 @@ struct RaftLogGroupCommit {
     stop: bool,
 }
 
-impl RaftLogWriter {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<RaftLogWriteJob>) {
-        let mut carried_over: Option<RaftLogWriteJob> = None;
+impl LogWriter {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<WriteJob>) {
+        let mut carried_over: Option<WriteJob> = None;
         loop {
             let first = match carried_over.take() {
                 Some(job) => job,
@@ -119,21 +119,21 @@ impl RaftLogWriter {
             };
             let sync_delay = self.db.simulated_sync_latency() / 2;
             pause(sync_delay).await;
-            let mut group = RaftLogGroupCommit::default();
+            let mut group = GroupCommit::default();
             let mut waiting = Some(first);
             while let Some(job) = waiting {
                 match job {
-                    RaftLogWriteJob::Stop => {
+                    WriteJob::Stop => {
                         group.stop = true;
                         break;
                     }
                     // Earlier writes go first, because the watermark must be lowered between them and the truncation.
-                    RaftLogWriteJob::Truncate { after, done } if group.writes.is_empty() => {
+                    WriteJob::Truncate { after, done } if group.writes.is_empty() => {
                         let outcome = self.truncate(after);
                         let _ = done.send(outcome.map_err(io::Error::other));
                         break;
                     }
-                    RaftLogWriteJob::Truncate { .. } => {
+                    WriteJob::Truncate { .. } => {
                         carried_over = Some(job);
                         break;
                     }
@@ -157,7 +157,7 @@ impl RaftLogWriter {
     }
 
     /// Adds the committed id to the group if it has changed, so that it needs no write of its own.
-    fn add_committed(&mut self, group: &mut RaftLogGroupCommit) {
+    fn add_committed(&mut self, group: &mut GroupCommit) {
         let committed = self.tail.committed();
         if let Some(id) = committed
             && committed != self.committed
@@ -168,7 +168,7 @@ impl RaftLogWriter {
     }
 
     /// Writes a group. Returns `None` if the group is empty.
-    fn write(&mut self, mut group: RaftLogGroupCommit) -> Option<RaftLogGroupCommitResult> {
+    fn write(&mut self, mut group: GroupCommit) -> Option<CommitResult> {
         if group.entries > 0 || group.stop {
             self.add_committed(&mut group);
         }
@@ -179,15 +179,10 @@ impl RaftLogWriter {
         if group.entries > 0 {
             metrics::histogram!("hactl_raft_append_batch_entries").record(group.entries as f64);
         }
-        Some(RaftLogGroupCommitResult { outcome, flushed: group.flushed, done: group.done })
+        Some(CommitResult { outcome, flushed: group.flushed, done: group.done })
     }
 
-    fn try_write(
-        &mut self,
-        writes: Vec<DatabaseWriteOp>,
-        sync: bool,
-        last: Option<LogId>,
-    ) -> Result<(), RaftLogWriteError> {
+    fn try_write(&mut self, writes: Vec<DatabaseWriteOp>, sync: bool, last: Option<LogId>) -> Result<(), WriteError> {
         self.guarded(|worker| {
             let durability = if sync { WriteDurability::Synced } else { WriteDurability::Buffered };
             let durability =
@@ -209,7 +204,7 @@ impl RaftLogWriter {
         })
     }
 
-    fn truncate(&mut self, after: Option<LogId>) -> Result<(), RaftLogWriteError> {
+    fn truncate(&mut self, after: Option<LogId>) -> Result<(), WriteError> {
         self.guarded(|worker| {
             let from = next_index(after);
             if worker.watermark.next() > from {
@@ -225,7 +220,7 @@ impl RaftLogWriter {
         })
     }
 
-    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), RaftLogWriteError> {
+    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), WriteError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -234,7 +229,7 @@ impl RaftLogWriter {
             if let Error::Corrupt(reason) = &error {
                 self.disk.record_corruption(reason);
             }
-            let failed = RaftLogWriteError(Arc::new(error));
+            let failed = WriteError(Arc::new(error));
             tracing::error!("{failed}");
             self.failed.insert(failed).clone()
         })
@@ -244,16 +239,16 @@ impl RaftLogWriter {
 /// The first failed write or sync of the log, which fails every later write until the log is reopened.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}; nothing more is written until the log is opened again")]
-struct RaftLogWriteError(Arc<Error>);
+struct WriteError(Arc<Error>);
 
 /// The result of a group commit, with the callbacks that must receive it.
-struct RaftLogGroupCommitResult {
-    outcome: Result<(), RaftLogWriteError>,
+struct CommitResult {
+    outcome: Result<(), WriteError>,
     flushed: Vec<IOFlushed<RaftTypes>>,
     done: Vec<WriteResultSender>,
 }
 
-impl RaftLogGroupCommitResult {
+impl CommitResult {
     fn notify(self) {
         for flushed in self.flushed {
             flushed.io_completed(self.outcome.clone().map_err(io::Error::other));
@@ -271,10 +266,10 @@ async fn pause(duration: Duration) {
     }
 }
 
-impl RaftLogGroupCommit {
-    fn add(&mut self, job: RaftLogWriteJob) {
+impl GroupCommit {
+    fn add(&mut self, job: WriteJob) {
         match job {
-            RaftLogWriteJob::Append { writes, last, done } => {
+            WriteJob::Append { writes, last, done } => {
                 self.bytes += writes.iter().map(DatabaseWriteOp::bytes).sum::<usize>();
                 self.entries += writes.len();
                 self.writes.extend(writes);
@@ -282,17 +277,17 @@ impl RaftLogGroupCommit {
                 self.flushed.push(done);
                 self.sync = true;
             }
-            RaftLogWriteJob::Vote { bytes, done } => {
+            WriteJob::Vote { bytes, done } => {
                 self.writes.push(DatabaseWriteOp::Put(VOTE_KEY.to_vec(), bytes.into()));
                 self.done.push(done);
                 self.sync = true;
             }
-            RaftLogWriteJob::Purge { upto, done } => {
+            WriteJob::Purge { upto, done } => {
                 self.writes.push(DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));
                 self.writes.push(DatabaseWriteOp::DeleteRange(entry_key(0), entry_key(upto.index + 1)));
                 self.done.push(done);
             }
-            RaftLogWriteJob::Truncate { .. } | RaftLogWriteJob::Stop => unreachable!("handled before"),
+            WriteJob::Truncate { .. } | WriteJob::Stop => unreachable!("handled before"),
         }
     }
 }

@@ -30,12 +30,12 @@ use tonic::Status;
 
 use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
-use crate::raft::peer_disks::RaftPeersWithFullDisk;
+use crate::raft::peer_disks::FullDisks;
 use crate::raft::tasks::InstanceTasks;
-use crate::raft::transport::{RaftPeerTransport, is_insufficient_space, is_rejected};
-use crate::raft::types::{RaftCommandBatch, RaftHandle, RaftMember};
-use crate::state_machine::PublishedStateMachineState;
-use crate::storage::disk_space::RaftDiskHealthMonitor;
+use crate::raft::transport::{PeerTransport, is_insufficient_space, is_rejected};
+use crate::raft::types::{CommandBatch, RaftHandle, RaftMember};
+use crate::state_machine::PublishedState;
+use crate::storage::disk_space::DiskMonitor;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Maximum size of one encoded command, in bytes. With its framing it stays below the gRPC message limit between peers.
@@ -117,13 +117,13 @@ pub struct ProposalBatcherContext {
     /// Handle to the local openraft instance.
     pub raft: RaftHandle,
     /// Transport for forwarding batches to the leader.
-    pub transport: Arc<dyn RaftPeerTransport>,
+    pub transport: Arc<dyn PeerTransport>,
     /// The applied state, used to wait until a forwarded batch has been applied locally.
-    pub published: Arc<PublishedStateMachineState>,
+    pub published: Arc<PublishedState>,
     /// Monitor of the free space on this member's disk.
-    pub disk: Arc<RaftDiskHealthMonitor>,
+    pub disk: Arc<DiskMonitor>,
     /// The other members that report a full disk.
-    pub peer_disks: Arc<RaftPeersWithFullDisk>,
+    pub peer_disks: Arc<FullDisks>,
     /// Maximum encoded size of the commands in one log entry, in bytes. A single larger command gets its own entry.
     pub batch_bytes: usize,
 }
@@ -280,7 +280,7 @@ impl ProposalBatcherContext {
         metrics::histogram!("hactl_raft_batch_commands").record(commands.len() as f64);
         let started = Instant::now();
         let (responder, applied) = ProgressResponder::complete_only();
-        if let Err(error) = self.raft.write(RaftCommandBatch::new(commands)).responder(responder).await {
+        if let Err(error) = self.raft.write(CommandBatch::new(commands)).responder(responder).await {
             respond_to_all(items, || RaftProposalResult::Rejected(error.to_string()));
             return std::future::ready(()).boxed();
         }

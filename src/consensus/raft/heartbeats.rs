@@ -10,12 +10,12 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 
-use crate::raft::timers::AdaptiveRaftTimers;
+use crate::raft::timers::AdaptiveTimers;
 use crate::raft::types::RaftHandle;
 
 /// Triggers a heartbeat at each `interval` while this member leads, until openraft stops. On a slow link openraft sends
 /// a peer's next heartbeat when the previous one has completed.
-pub async fn run(raft: RaftHandle, timers: Arc<AdaptiveRaftTimers>, interval: Duration) {
+pub async fn run(raft: RaftHandle, timers: Arc<AdaptiveTimers>, interval: Duration) {
     let mut role = raft.server_metrics();
     let mut beats = tokio::time::interval(interval);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -14,9 +14,9 @@ use replica::RaftLeaderAndTerm;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::raft::timers::AdaptiveRaftTimers;
+use crate::raft::timers::AdaptiveTimers;
 use crate::raft::types::{RaftHandle, RaftTypes};
-use crate::state_machine::PublishedStateMachineState;
+use crate::state_machine::PublishedState;
 
 /// A master that has not confirmed a leader for this long serves only health and its own status.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,9 +85,9 @@ pub struct LeadershipWatcher {
     /// Time of the last message from a leader.
     pub contact: Arc<LastLeaderContact>,
     /// The applied state, checked for quarantine.
-    pub published: Arc<PublishedStateMachineState>,
+    pub published: Arc<PublishedState>,
     /// The adaptive timers, which compute the remaining leader lease.
-    pub timers: Arc<AdaptiveRaftTimers>,
+    pub timers: Arc<AdaptiveTimers>,
     /// The last log index at startup. The member serves only after this much is known to be committed and has been
     /// applied.
     pub last_at_start: Option<u64>,
@@ -126,7 +126,7 @@ impl LeadershipWatcher {
     }
 
     /// Publishes the current leadership and returns how long it stays valid if nothing else happens.
-    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUpState>) -> Duration {
+    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<CatchUpState>) -> Duration {
         let acked = self.quorum_acked(metrics);
         let leads = metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
@@ -143,7 +143,7 @@ impl LeadershipWatcher {
             self.contact.expired.store(true, Ordering::Relaxed);
         }
         self.update_catch_up(metrics, recovered);
-        let done = matches!(recovered, Some(RaftStartupCatchUpState::Done)) || leading.is_some();
+        let done = matches!(recovered, Some(CatchUpState::Done)) || leading.is_some();
         // A member whose state has diverged neither leads nor serves, whatever its Raft role.
         let trusted = self.published.quarantined.get().is_none();
         let leading = leading.filter(|_| trusted);
@@ -197,7 +197,7 @@ impl LeadershipWatcher {
 
     /// Advances the catch-up after a restart. openraft never restores `cluster_committed` from disk, so its first value
     /// that covers the log at startup is the index that must be applied.
-    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUpState>) {
+    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<CatchUpState>) {
         let committed = metrics.cluster_committed.map(|id| id.index);
         // A tail that a new leader replaced was never committed.
         let tail = self.last_at_start.min(metrics.last_log_index);
@@ -205,17 +205,17 @@ impl LeadershipWatcher {
             && let Some(committed) = committed
             && Some(committed) >= tail
         {
-            *recovered = Some(RaftStartupCatchUpState::Until(committed));
+            *recovered = Some(CatchUpState::Until(committed));
         }
-        if let Some(RaftStartupCatchUpState::Until(index)) = recovered
+        if let Some(CatchUpState::Until(index)) = recovered
             && metrics.last_applied.is_some_and(|id| id.index >= *index)
         {
-            *recovered = Some(RaftStartupCatchUpState::Done);
+            *recovered = Some(CatchUpState::Done);
         }
     }
 }
 
-enum RaftStartupCatchUpState {
+enum CatchUpState {
     /// The member must apply the log up to this index before it serves.
     Until(u64),
     Done,

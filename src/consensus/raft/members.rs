@@ -62,7 +62,7 @@ impl std::fmt::Display for RaftRole {
 
 /// The membership and replication progress of one Raft member, as seen by the local member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftMemberReplicationProgress {
+pub struct MemberProgress {
     /// The member's id, name and addresses.
     pub member: RaftMember,
     /// Whether the member is a voter rather than a learner.
@@ -77,7 +77,7 @@ pub struct RaftMemberReplicationProgress {
 
 /// The Raft and storage status of the local member, and its view of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalRaftMemberStatus {
+pub struct RaftStatus {
     /// Raft id of this member.
     pub id: MemberId,
     /// Current Raft role of this member.
@@ -97,7 +97,7 @@ pub struct LocalRaftMemberStatus {
     /// Hash of the local state, in hexadecimal. All members have the same hash at the same revision.
     pub state_hash: String,
     /// All members, sorted by id.
-    pub members: Vec<RaftMemberReplicationProgress>,
+    pub members: Vec<MemberProgress>,
     /// Disk usage of the Raft log, in bytes.
     pub log_bytes: u64,
     /// Disk usage of the state database, in bytes, including files shared with snapshots.
@@ -122,11 +122,11 @@ fn role(state: ServerState) -> RaftRole {
     }
 }
 
-fn members(metrics: &RaftMetrics<RaftTypes>) -> Vec<RaftMemberReplicationProgress> {
+fn members(metrics: &RaftMetrics<RaftTypes>) -> Vec<MemberProgress> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let nodes = metrics.membership_config.nodes();
     let last = metrics.last_log_index.unwrap_or(0);
-    let mut members: Vec<RaftMemberReplicationProgress> = nodes
+    let mut members: Vec<MemberProgress> = nodes
         .map(|(id, member)| {
             let own = *id == metrics.id;
             let matched = match &metrics.replication {
@@ -141,13 +141,7 @@ fn members(metrics: &RaftMetrics<RaftTypes>) -> Vec<RaftMemberReplicationProgres
                 .and_then(|last_contact| last_contact.get(id))
                 .and_then(|last_contact| *last_contact);
             let last_contact = last_contact.map(|instant| instant.age());
-            RaftMemberReplicationProgress {
-                member: member.clone(),
-                voter: voters.contains(id),
-                matched,
-                lag,
-                last_contact,
-            }
+            MemberProgress { member: member.clone(), voter: voters.contains(id), matched, lag, last_contact }
         })
         .collect();
     members.sort_by_key(|member| member.member.id);
@@ -180,11 +174,11 @@ async fn wait_committed<T>(change: impl Future<Output = T>) -> Result<T, Error> 
 
 impl RaftInstance {
     /// Returns the status of this member. Blocks, because it measures directory sizes.
-    pub(crate) fn status(&self) -> LocalRaftMemberStatus {
+    pub(crate) fn status(&self) -> RaftStatus {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let state = self.published.state.load_full();
         let [log_bytes, state_bytes, snapshot_bytes] = self.disk.sizes();
-        LocalRaftMemberStatus {
+        RaftStatus {
             id: metrics.id,
             role: if metrics.running_state.is_ok() { role(metrics.state) } else { RaftRole::Stopped },
             term: metrics.current_term,
@@ -208,7 +202,7 @@ impl RaftInstance {
         }
     }
 
-    pub(crate) fn members(&self) -> Vec<RaftMemberReplicationProgress> {
+    pub(crate) fn members(&self) -> Vec<MemberProgress> {
         members(&self.raft.metrics().borrow_watched())
     }
 
@@ -347,9 +341,8 @@ impl RaftInstance {
 
     /// Rejects a peer address that another member already has, because neither would be reliably reachable.
     fn check_address(&self, member: &RaftMember) -> Result<(), Error> {
-        let taken = |known: &RaftMemberReplicationProgress| {
-            known.member.id != member.id && known.member.peer_address == member.peer_address
-        };
+        let taken =
+            |known: &MemberProgress| known.member.id != member.id && known.member.peer_address == member.peer_address;
         match self.members().into_iter().find(taken) {
             None => Ok(()),
             Some(other) => Err(Error::Invalid(format!(
@@ -411,9 +404,8 @@ impl RaftInstance {
     async fn live_voters(&self, enough: impl Fn(&BTreeSet<MemberId>) -> bool + Send + Sync) -> BTreeSet<MemberId> {
         let since = Instant::now();
         let live = |metrics: &RaftMetrics<RaftTypes>| -> BTreeSet<MemberId> {
-            let answered = |one: &RaftMemberReplicationProgress| {
-                one.last_contact.is_some_and(|last_contact| last_contact < since.elapsed())
-            };
+            let answered =
+                |one: &MemberProgress| one.last_contact.is_some_and(|last_contact| last_contact < since.elapsed());
             let all = members(metrics).into_iter();
             all.filter(|one| one.voter && (one.member.id == self.id || answered(one)))
                 .map(|one| one.member.id)
@@ -429,8 +421,7 @@ impl RaftInstance {
     /// Checks that a majority of the voters is alive both before and after removing a member. Otherwise the change
     /// would hang in joint consensus or leave a cluster that cannot write.
     async fn check_majority(&self, removed: MemberId) -> Result<(), Error> {
-        let voters: Vec<RaftMemberReplicationProgress> =
-            self.members().into_iter().filter(|member| member.voter).collect();
+        let voters: Vec<MemberProgress> = self.members().into_iter().filter(|member| member.voter).collect();
         let ids: BTreeSet<MemberId> = voters.iter().map(|one| one.member.id).collect();
         let rest: BTreeSet<MemberId> = ids.iter().copied().filter(|id| *id != removed).collect();
         let majority =

@@ -1,4 +1,4 @@
-//! Implements openraft's network traits on a [`RaftPeerTransport`], choosing the RPC and the connection for each
+//! Implements openraft's network traits on a [`PeerTransport`], choosing the RPC and the connection for each
 //! message.
 
 use std::future::Future;
@@ -23,11 +23,11 @@ use tonic::Status;
 
 use crate::raft::clock::REAL_TIME;
 use crate::raft::commit_updates::AwaitedCommitIndex;
-use crate::raft::peer_disks::RaftPeersWithFullDisk;
-use crate::raft::timers::{AdaptiveRaftTimers, RESPONSE_TIMEOUT, RaftPreVoteCandidateRank};
-use crate::raft::transport::RaftPeerTransport;
+use crate::raft::peer_disks::FullDisks;
+use crate::raft::timers::{AdaptiveTimers, CandidateRank, RESPONSE_TIMEOUT};
+use crate::raft::transport::PeerTransport;
 use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
-use crate::raft::wire::{self, RaftWireDecodeError};
+use crate::raft::wire::{self, WireError};
 use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
 
 /// An append stream is abandoned when a request has had no response for between one and two times this duration. It is
@@ -35,13 +35,13 @@ use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates openraft's connections to the other members.
-pub struct RaftPeerConnectionFactory {
+pub struct ConnectionFactory {
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn RaftPeerTransport>,
+    pub transport: Arc<dyn PeerTransport>,
     /// Receives the disk status that members report in heartbeat responses.
-    pub peer_disks: Arc<RaftPeersWithFullDisk>,
+    pub peer_disks: Arc<FullDisks>,
     /// The adaptive timers, which receive round-trip samples.
-    pub timers: Arc<AdaptiveRaftTimers>,
+    pub timers: Arc<AdaptiveTimers>,
     /// openraft's configuration, used for the retry back-off.
     pub config: Arc<openraft::Config>,
     /// The commit index that followers wait for, which is sent without delay.
@@ -49,10 +49,10 @@ pub struct RaftPeerConnectionFactory {
 }
 
 /// openraft's client for the RPCs to one other member.
-pub struct RaftPeerConnection {
-    transport: Arc<dyn RaftPeerTransport>,
-    peer_disks: Arc<RaftPeersWithFullDisk>,
-    timers: Arc<AdaptiveRaftTimers>,
+pub struct PeerConnection {
+    transport: Arc<dyn PeerTransport>,
+    peer_disks: Arc<FullDisks>,
+    timers: Arc<AdaptiveTimers>,
     config: Arc<openraft::Config>,
     awaited_commit: Arc<AwaitedCommitIndex>,
     to: RaftMember,
@@ -61,21 +61,21 @@ pub struct RaftPeerConnection {
     unreachable: bool,
 }
 
-impl RaftNetworkFactory<RaftTypes> for RaftPeerConnectionFactory {
-    type Network = RaftPeerConnection;
+impl RaftNetworkFactory<RaftTypes> for ConnectionFactory {
+    type Network = PeerConnection;
 
-    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> RaftPeerConnection {
+    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
         self.connection(node, false)
     }
 
-    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> RaftPeerConnection {
+    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
         self.connection(node, true)
     }
 }
 
-impl RaftPeerConnectionFactory {
-    fn connection(&self, to: &RaftMember, heartbeats: bool) -> RaftPeerConnection {
-        RaftPeerConnection {
+impl ConnectionFactory {
+    fn connection(&self, to: &RaftMember, heartbeats: bool) -> PeerConnection {
+        PeerConnection {
             transport: self.transport.clone(),
             peer_disks: self.peer_disks.clone(),
             timers: self.timers.clone(),
@@ -93,7 +93,7 @@ fn unreachable(error: impl std::fmt::Display) -> RPCError<RaftTypes> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(error)))
 }
 
-fn malformed(error: RaftWireDecodeError) -> RPCError<RaftTypes> {
+fn malformed(error: WireError) -> RPCError<RaftTypes> {
     unreachable(error)
 }
 
@@ -128,7 +128,7 @@ impl<T: Send + 'static> Drop for UncancellableRaftRpc<T> {
     }
 }
 
-impl RaftPeerConnection {
+impl PeerConnection {
     /// Makes an RPC and records its duration as a round-trip sample.
     fn measure(
         &self,
@@ -177,7 +177,7 @@ impl RaftPeerConnection {
     }
 }
 
-impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
+impl RaftNetworkV2<RaftTypes> for PeerConnection {
     type SnapshotData = SnapshotData;
 
     /// Returns the configured back-off in real time: a slow link is no reason to wait longer for a member that
@@ -267,7 +267,7 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         request: VoteRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
-        self.timers.record_candidacy(RaftPreVoteCandidateRank::from_request(&request));
+        self.timers.record_candidacy(CandidateRank::from_request(&request));
         let transport = self.transport.clone();
         let to = self.to.clone();
         let body = wire::encode_vote(&request, true);

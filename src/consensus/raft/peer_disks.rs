@@ -16,9 +16,9 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The members that report a full disk, each with its message.
 #[derive(Default)]
-pub struct RaftPeersWithFullDisk(watch::Sender<BTreeMap<u64, String>>);
+pub struct FullDisks(watch::Sender<BTreeMap<u64, String>>);
 
-impl RaftPeersWithFullDisk {
+impl FullDisks {
     /// Records the disk status from a member's heartbeat response.
     pub fn record(&self, member: u64, full: Option<String>) {
         self.0.send_if_modified(|known| match full {

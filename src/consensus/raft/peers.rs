@@ -12,9 +12,9 @@ use tonic::Status;
 
 use crate::Error;
 use crate::raft::batcher::{REQUEST_TIMEOUT, RaftProposalResult};
-use crate::raft::timers::RaftPreVoteCandidateRank;
+use crate::raft::timers::CandidateRank;
 use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftSnapshotChunk, insufficient_space};
-use crate::raft::wire::{self, RaftWireDecodeError};
+use crate::raft::wire::{self, WireError};
 use crate::state_machine::snapshot::{self, RaftSnapshot};
 use crate::supervisor::RaftSupervisor;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -29,7 +29,7 @@ const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub struct RaftPeerService(pub(crate) Arc<RaftSupervisor>);
 
-fn malformed(error: RaftWireDecodeError) -> Status {
+fn malformed(error: WireError) -> Status {
     Status::invalid_argument(error.0)
 }
 
@@ -50,7 +50,7 @@ impl RaftPeerService {
         let raft = &inner.raft;
         let own = raft.metrics().borrow_watched().vote;
         let (request, pre_vote) = wire::decode_vote(body, own).map_err(malformed)?;
-        let rival = RaftPreVoteCandidateRank::from_request(&request);
+        let rival = CandidateRank::from_request(&request);
         if pre_vote && let Some(deadline) = inner.timers.hold_back_until(rival) {
             // openraft rejects the competing candidate once this member's own election has begun, and otherwise handles
             // it as usual.

@@ -19,9 +19,9 @@ use crate::raft::batcher::REQUEST_TIMEOUT;
 use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
 use crate::raft::tasks::InstanceTasks;
-use crate::raft::transport::RaftPeerTransport;
+use crate::raft::transport::PeerTransport;
 use crate::raft::types::RaftHandle;
-use crate::state_machine::PublishedStateMachineState;
+use crate::state_machine::PublishedState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Maximum number of readers waiting for a ReadIndex round.
@@ -71,7 +71,7 @@ pub struct ReadIndexBatcher {
     readers: mpsc::Sender<PendingLinearizableRead>,
     /// The task waits for this notification, never for the queue itself.
     wakeup: DeferredWakeup,
-    published: Arc<PublishedStateMachineState>,
+    published: Arc<PublishedState>,
 }
 
 struct PendingLinearizableRead {
@@ -80,11 +80,11 @@ struct PendingLinearizableRead {
     done: oneshot::Sender<ReadIndexResult>,
 }
 
-struct ReadIndexBatcherContext {
+struct BatcherContext {
     id: u64,
     raft: RaftHandle,
-    transport: Arc<dyn RaftPeerTransport>,
-    published: Arc<PublishedStateMachineState>,
+    transport: Arc<dyn PeerTransport>,
+    published: Arc<PublishedState>,
 }
 
 impl ReadIndexBatcher {
@@ -93,11 +93,11 @@ impl ReadIndexBatcher {
         tasks: &InstanceTasks,
         id: u64,
         raft: RaftHandle,
-        transport: Arc<dyn RaftPeerTransport>,
-        published: Arc<PublishedStateMachineState>,
+        transport: Arc<dyn PeerTransport>,
+        published: Arc<PublishedState>,
     ) -> Self {
         let (readers, queue) = mpsc::channel(MAX_QUEUED_READS);
-        let parts = ReadIndexBatcherContext { id, raft, transport, published: published.clone() };
+        let parts = BatcherContext { id, raft, transport, published: published.clone() };
         let wakeup = DeferredWakeup::default();
         tasks.essential("raft-reads", run(parts, queue, wakeup.clone()));
         Self { readers, wakeup, published }
@@ -149,11 +149,7 @@ impl ReadIndexSchedule {
     }
 }
 
-async fn run(
-    parts: ReadIndexBatcherContext,
-    mut queue: mpsc::Receiver<PendingLinearizableRead>,
-    wakeup: DeferredWakeup,
-) {
+async fn run(parts: BatcherContext, mut queue: mpsc::Receiver<PendingLinearizableRead>, wakeup: DeferredWakeup) {
     let mut rounds = FuturesUnordered::new();
     let mut schedule = ReadIndexSchedule { last_start: Instant::now(), last_end: Instant::now(), last_readers: 0 };
     loop {
@@ -177,7 +173,7 @@ async fn run(
     }
 }
 
-impl ReadIndexBatcherContext {
+impl BatcherContext {
     async fn round(&self, readers: Vec<PendingLinearizableRead>) {
         let (leader, member) = {
             let metrics = self.raft.metrics();

@@ -48,7 +48,7 @@ pub struct MeasuredRaftTiming {
 
 /// A request for pre-votes. Among those of one term, the longer log takes precedence, and then the higher member id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RaftPreVoteCandidateRank {
+pub struct CandidateRank {
     /// The term that the candidate would begin.
     pub term: u64,
     /// The term and index of the candidate's last log entry.
@@ -56,7 +56,7 @@ pub struct RaftPreVoteCandidateRank {
     member: u64,
 }
 
-impl RaftPreVoteCandidateRank {
+impl CandidateRank {
     /// Returns the candidacy that a pre-vote request announces.
     pub fn from_request(request: &VoteRequest<RaftTypes>) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl RaftPreVoteCandidateRank {
 }
 
 /// Measures the round-trip times to the other members and scales the Raft timers accordingly.
-pub struct AdaptiveRaftTimers {
+pub struct AdaptiveTimers {
     /// The scalable clock that openraft reads.
     pub clock: Arc<RaftClock>,
     id: u64,
@@ -76,20 +76,20 @@ pub struct AdaptiveRaftTimers {
     lease: Duration,
     /// The longest round-trip time that the configured timers tolerate without scaling.
     tolerated: Duration,
-    state: Mutex<AdaptiveRaftTimerState>,
+    state: Mutex<TimerState>,
 }
 
-struct AdaptiveRaftTimerState {
+struct TimerState {
     /// The round trip that the timers follow.
     round_trip: Duration,
     /// Time until which this follower has promised not to vote for another member.
     granted_until: Instant,
-    peers: BTreeMap<u64, RaftPeerRttSamples>,
+    peers: BTreeMap<u64, RttSamples>,
     /// This member's last request for pre-votes, and when the responses are due.
-    candidacy: Option<(RaftPreVoteCandidateRank, Instant)>,
+    candidacy: Option<(CandidateRank, Instant)>,
 }
 
-struct RaftPeerRttSamples {
+struct RttSamples {
     /// Recent round-trip times, newest last.
     samples: [Duration; SAMPLES],
     sampled_at: Instant,
@@ -98,7 +98,7 @@ struct RaftPeerRttSamples {
     grant: Option<(u64, Instant)>,
 }
 
-impl RaftPeerRttSamples {
+impl RttSamples {
     fn round_trip(&self) -> Option<Duration> {
         let mut sorted = self.samples;
         sorted.sort_unstable();
@@ -113,7 +113,7 @@ fn ratio(part: Duration, whole: Duration) -> u32 {
     u32::try_from(ratio).unwrap_or(u32::MAX)
 }
 
-impl AdaptiveRaftTimers {
+impl AdaptiveTimers {
     /// Creates timers that start at their configured values.
     pub fn new(config: &Config) -> Self {
         let millis = Duration::from_millis;
@@ -123,7 +123,7 @@ impl AdaptiveRaftTimers {
             id: config.member.id,
             lease: millis(config.election_ms_max),
             tolerated: (millis(config.heartbeat_ms) / 2).min(millis(config.election_ms_min) / 4),
-            state: Mutex::new(AdaptiveRaftTimerState {
+            state: Mutex::new(TimerState {
                 round_trip: Duration::ZERO,
                 granted_until: Instant::now(),
                 peers: BTreeMap::new(),
@@ -145,7 +145,7 @@ impl AdaptiveRaftTimers {
         REAL_TIME.saturating_add(excess).saturating_add(excess / 5 * rank)
     }
 
-    fn adopt(&self, state: &mut AdaptiveRaftTimerState, round_trip: Duration) {
+    fn adopt(&self, state: &mut TimerState, round_trip: Duration) {
         if std::mem::replace(&mut state.round_trip, round_trip) != round_trip {
             metrics::gauge!("hactl_raft_round_trip_seconds").set(round_trip.as_secs_f64());
         }
@@ -154,8 +154,8 @@ impl AdaptiveRaftTimers {
         self.clock.set_scale(self.scale_for(round_trip).max(ratio(granted, self.lease)));
     }
 
-    fn adopt_slowest(&self, state: &mut AdaptiveRaftTimerState) {
-        let slowest = state.peers.values().filter_map(RaftPeerRttSamples::round_trip).max().unwrap_or_default();
+    fn adopt_slowest(&self, state: &mut TimerState) {
+        let slowest = state.peers.values().filter_map(RttSamples::round_trip).max().unwrap_or_default();
         self.adopt(state, slowest);
     }
 
@@ -176,12 +176,8 @@ impl AdaptiveRaftTimers {
         let mut state = self.state.lock();
         let now = Instant::now();
         let samples = [state.round_trip; SAMPLES];
-        let peer = state.peers.entry(peer).or_insert(RaftPeerRttSamples {
-            samples,
-            sampled_at: now,
-            called_at: now,
-            grant: None,
-        });
+        let peer =
+            state.peers.entry(peer).or_insert(RttSamples { samples, sampled_at: now, called_at: now, grant: None });
         peer.called_at = now;
         now
     }
@@ -198,14 +194,14 @@ impl AdaptiveRaftTimers {
     }
 
     /// Records that this member is requesting pre-votes.
-    pub fn record_candidacy(&self, own: RaftPreVoteCandidateRank) {
+    pub fn record_candidacy(&self, own: CandidateRank) {
         let due = Instant::now() + self.clock.stretch(self.tolerated);
         self.state.lock().candidacy = Some((own, due));
     }
 
     /// Returns how long to delay the pre-vote request of `rival`, if it crossed this member's own and has lower
     /// precedence. Two members that grant each other's pre-votes split the vote, which costs another election timeout.
-    pub fn hold_back_until(&self, rival: RaftPreVoteCandidateRank) -> Option<Instant> {
+    pub fn hold_back_until(&self, rival: CandidateRank) -> Option<Instant> {
         let (own, due) = self.state.lock().candidacy?;
         (own.term == rival.term && own > rival && Instant::now() < due).then_some(due)
     }
@@ -275,7 +271,7 @@ mod tests {
         Config::new("/", "cluster", RaftMember { id: 4, ..RaftMember::default() }, 0)
     }
 
-    async fn measure(timers: &AdaptiveRaftTimers, round_trip: Duration, times: usize) {
+    async fn measure(timers: &AdaptiveTimers, round_trip: Duration, times: usize) {
         for _ in 0..times {
             let sent = timers.begin_call(2);
             advance(round_trip).await;
@@ -283,13 +279,13 @@ mod tests {
         }
     }
 
-    async fn now(timers: &AdaptiveRaftTimers) -> RaftInstant {
+    async fn now(timers: &AdaptiveTimers) -> RaftInstant {
         timers.clock.clone().scope(async { RaftInstant::now() }).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_of_a_peer_does_not_raise_the_timers() {
-        let timers = AdaptiveRaftTimers::new(&config());
+        let timers = AdaptiveTimers::new(&config());
         let mut queued = Vec::new();
         for _ in 0..20 {
             queued.push(timers.begin_call(2));
@@ -301,7 +297,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timers_follow_a_peer_while_it_responds() {
-        let timers = AdaptiveRaftTimers::new(&config());
+        let timers = AdaptiveTimers::new(&config());
         measure(&timers, millis(300), 3).await;
         assert_eq!(timers.timing().election_timeout, millis(3200));
         advance(RESPONSE_TIMEOUT).await;
@@ -314,7 +310,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_fast_response_lowers_the_timers() {
-        let timers = AdaptiveRaftTimers::new(&config());
+        let timers = AdaptiveTimers::new(&config());
         measure(&timers, millis(120), 5).await;
         assert!(timers.timing().raised);
         measure(&timers, millis(1), 1).await;
@@ -323,8 +319,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_crossing_pre_vote_of_lower_precedence_is_held_back() {
-        let timers = AdaptiveRaftTimers::new(&config());
-        let candidacy = |term, index, member| RaftPreVoteCandidateRank { term, last_entry: Some((1, index)), member };
+        let timers = AdaptiveTimers::new(&config());
+        let candidacy = |term, index, member| CandidateRank { term, last_entry: Some((1, index)), member };
         let is_held_back = |rival| timers.hold_back_until(rival).is_some();
         timers.record_candidacy(candidacy(3, 10, 4));
         assert!(is_held_back(candidacy(3, 10, 2)));
@@ -338,7 +334,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn configured_timers_are_lower_bounds() {
-        let timers = AdaptiveRaftTimers::new(&Config {
+        let timers = AdaptiveTimers::new(&Config {
             heartbeat_ms: 500,
             election_ms_min: 1000,
             election_ms_max: 2000,
@@ -350,7 +346,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_follower_keeps_a_granted_lease_when_its_timers_are_lowered() {
-        let timers = AdaptiveRaftTimers::new(&config());
+        let timers = AdaptiveTimers::new(&config());
         let granted_until = Instant::now() + timers.follow(millis(300));
         while Instant::now() < granted_until {
             advance(millis(75)).await;
@@ -362,7 +358,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_counts_only_on_the_lease_that_a_quorum_granted() {
-        let timers = AdaptiveRaftTimers::new(&config());
+        let timers = AdaptiveTimers::new(&config());
         measure(&timers, millis(300), 3).await;
         let sent = timers.begin_call(2);
         let acked = now(&timers).await;

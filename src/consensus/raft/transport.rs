@@ -51,7 +51,7 @@ pub enum MembershipChange {
 
 /// Client for the RPCs to other Raft members. Implementations never retry; openraft and the callers in this crate do.
 #[async_trait::async_trait]
-pub trait RaftPeerTransport: Send + Sync + 'static {
+pub trait PeerTransport: Send + Sync + 'static {
     /// Sends an encoded RequestVote or PreVote request and returns the encoded response.
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status>;
     /// Sends an encoded heartbeat and returns the encoded response.

@@ -12,8 +12,8 @@ openraft::declare_raft_types!(
     /// openraft's type configuration. It allows one leader per term (`leader_id_std`), which fencing by term depends
     /// on.
     pub RaftTypes:
-        D = RaftCommandBatch,
-        R = RaftCommandBatchOutcomes,
+        D = CommandBatch,
+        R = BatchOutcomes,
         NodeId = u64,
         Node = RaftMember,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
@@ -55,15 +55,15 @@ pub struct RaftMember {
 
 /// The payload of one Raft log entry: an encoded list of commands.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaftCommandBatch(pub Bytes);
+pub struct CommandBatch(pub Bytes);
 
-impl fmt::Debug for RaftCommandBatch {
+impl fmt::Debug for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Batch({} bytes)", self.0.len())
     }
 }
 
-impl fmt::Display for RaftCommandBatch {
+impl fmt::Display for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -71,30 +71,30 @@ impl fmt::Display for RaftCommandBatch {
 
 /// Protobuf encoding of a command batch. It is stored in the log, so fields may only be added.
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireRaftCommandBatch {
+struct WireBatch {
     /// Each `state::Command` is encoded separately, so that one that this version cannot decode does not affect the
     /// others.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     commands: Vec<Bytes>,
 }
 
-impl RaftCommandBatch {
+impl CommandBatch {
     /// Creates a batch from encoded commands.
     pub fn new(commands: Vec<Bytes>) -> Self {
-        Self(WireRaftCommandBatch { commands }.encode_to_vec().into())
+        Self(WireBatch { commands }.encode_to_vec().into())
     }
 
     /// Decodes the commands, in order. An undecodable one becomes an empty command, which every member rejects or
     /// ignores in the same way.
     pub fn commands(&self) -> Vec<Command> {
-        let commands = WireRaftCommandBatch::decode(self.0.clone()).unwrap_or_default().commands;
+        let commands = WireBatch::decode(self.0.clone()).unwrap_or_default().commands;
         commands.into_iter().map(|bytes| Command::decode(bytes).unwrap_or_default()).collect()
     }
 }
 
 /// The outcomes of applying a command batch. Never stored or sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct RaftCommandBatchOutcomes {
+pub struct BatchOutcomes {
     /// One outcome per command, in order.
     #[serde(skip)]
     pub outcomes: Vec<StateMachineCommandOutcome>,

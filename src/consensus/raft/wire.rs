@@ -1,7 +1,7 @@
 //! Encodings of everything that this crate stores or sends. Each format is defined once and may only be extended.
 //!
-//! A log entry has the same bytes on disk and on the wire: `version(1) crc32(4) body`, where the body is an
-//! [`WireRaftLogEntry`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not
+//! A log entry has the same bytes on disk and on the wire: `version(1) crc32(4) body`, where the body is a
+//! [`WireEntry`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not
 //! depend on openraft's types.
 
 use std::path::Path;
@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::Error;
 use crate::raft::types::{
-    LogId, RaftCommandBatch, RaftLogEntry, RaftMembership, RaftTypes, RaftVote, SnapshotMeta, StoredMembership, log_id,
+    CommandBatch, LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote, SnapshotMeta, StoredMembership, log_id,
 };
 use crate::storage::rocks::corrupt;
 
@@ -25,11 +25,11 @@ const VERSION: u8 = 1;
 /// An error for stored or received Raft data that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct RaftWireDecodeError(pub &'static str);
+pub struct WireError(pub &'static str);
 
 const NEWER: &str = "written by a newer version of hactl";
 
-impl RaftWireDecodeError {
+impl WireError {
     /// Converts a decoding failure of data stored in `dir` into an error: a version mismatch if a newer build wrote it,
     /// and corruption otherwise.
     pub fn into_storage_error(self, dir: &Path, what: &str) -> Error {
@@ -45,7 +45,7 @@ impl RaftWireDecodeError {
 
 /// Protobuf encoding of a Raft log id.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct WireRaftLogId {
+pub struct WireLogId {
     /// Term of the leader that created the entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -56,7 +56,7 @@ pub struct WireRaftLogId {
 
 /// Protobuf encoding of a Raft vote.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct WireRaftVote {
+pub struct WireVote {
     /// Term in which the vote was cast.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -70,18 +70,18 @@ pub struct WireRaftVote {
 
 /// Protobuf encoding of a Raft log entry, without its version and checksum.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct WireRaftLogEntry {
+pub struct WireEntry {
     /// Term and index of the entry.
     #[prost(message, required, tag = "1")]
-    pub id: WireRaftLogId,
+    pub id: WireLogId,
     /// Content of the entry, or `None` for the blank entry of a new leader.
-    #[prost(oneof = "WireRaftEntryPayload", tags = "2, 3")]
-    pub payload: Option<WireRaftEntryPayload>,
+    #[prost(oneof = "WirePayload", tags = "2, 3")]
+    pub payload: Option<WirePayload>,
 }
 
 /// Protobuf encoding of the content of a Raft log entry.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum WireRaftEntryPayload {
+pub enum WirePayload {
     /// An encoded batch of commands.
     #[prost(bytes = "bytes", tag = "2")]
     Batch(Bytes),
@@ -91,13 +91,13 @@ pub enum WireRaftEntryPayload {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireAppendEntriesRequest {
+struct WireAppendRequest {
     #[prost(message, required, tag = "1")]
-    vote: WireRaftVote,
+    vote: WireVote,
     #[prost(message, optional, tag = "2")]
-    previous: Option<WireRaftLogId>,
+    previous: Option<WireLogId>,
     #[prost(message, optional, tag = "3")]
-    committed: Option<WireRaftLogId>,
+    committed: Option<WireLogId>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
     /// In a heartbeat, the round-trip time that the leader's timers follow, in microseconds.
@@ -106,9 +106,9 @@ struct WireAppendEntriesRequest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireAppendEntriesResponse {
-    #[prost(oneof = "WireAppendEntriesResult", tags = "1, 2, 3, 4")]
-    result: Option<WireAppendEntriesResult>,
+struct WireAppendResponse {
+    #[prost(oneof = "WireAppendResult", tags = "1, 2, 3, 4")]
+    result: Option<WireAppendResult>,
     /// In a heartbeat response, the reason why the follower rejects new entries. Empty if it accepts them.
     #[prost(string, tag = "5")]
     full: String,
@@ -119,24 +119,24 @@ struct WireAppendEntriesResponse {
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-enum WireAppendEntriesResult {
+enum WireAppendResult {
     #[prost(message, tag = "1")]
-    Matched(WireRaftLogId),
+    Matched(WireLogId),
     /// The request was accepted, but the log is still empty. The value is always true.
     #[prost(bool, tag = "2")]
     MatchedNothing(bool),
     #[prost(message, tag = "3")]
-    Conflict(WireRaftLogId),
+    Conflict(WireLogId),
     #[prost(message, tag = "4")]
-    HigherVote(WireRaftVote),
+    HigherVote(WireVote),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireRaftVoteRequest {
+struct WireVoteRequest {
     #[prost(message, required, tag = "1")]
-    vote: WireRaftVote,
+    vote: WireVote,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireRaftLogId>,
+    last: Option<WireLogId>,
     /// Whether the leader of the preceding term has asked the candidate to take over.
     #[prost(bool, tag = "3")]
     transfer: bool,
@@ -146,58 +146,58 @@ struct WireRaftVoteRequest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireRaftVoteResponse {
+struct WireVoteResponse {
     #[prost(message, required, tag = "1")]
-    vote: WireRaftVote,
+    vote: WireVote,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireRaftLogId>,
+    last: Option<WireLogId>,
     #[prost(bool, tag = "3")]
     granted: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireLeadershipTransferRequest {
+struct WireTransferRequest {
     #[prost(message, required, tag = "1")]
-    from: WireRaftVote,
+    from: WireVote,
     #[prost(uint64, tag = "2")]
     to: u64,
     #[prost(message, optional, tag = "3")]
-    last: Option<WireRaftLogId>,
+    last: Option<WireLogId>,
 }
 
 /// Snapshot metadata, sent before the snapshot's files and stored next to them.
 #[derive(Clone, PartialEq, prost::Message)]
 struct RaftSnapshotHeader {
     #[prost(message, optional, tag = "1")]
-    vote: Option<WireRaftVote>,
+    vote: Option<WireVote>,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireRaftLogId>,
+    last: Option<WireLogId>,
     #[prost(message, optional, tag = "3")]
-    membership_at: Option<WireRaftLogId>,
+    membership_at: Option<WireLogId>,
     #[prost(bytes = "bytes", tag = "4")]
     membership: Bytes,
 }
 
-impl From<LogId> for WireRaftLogId {
+impl From<LogId> for WireLogId {
     fn from(id: LogId) -> Self {
         Self { term: id.leader_id.term, index: id.index }
     }
 }
 
-impl From<WireRaftLogId> for LogId {
-    fn from(id: WireRaftLogId) -> Self {
+impl From<WireLogId> for LogId {
+    fn from(id: WireLogId) -> Self {
         log_id(id.term, id.index)
     }
 }
 
-impl From<RaftVote> for WireRaftVote {
+impl From<RaftVote> for WireVote {
     fn from(vote: RaftVote) -> Self {
         Self { term: vote.leader_id.term, member: vote.leader_id.voted_for, committed: vote.committed }
     }
 }
 
-impl From<WireRaftVote> for RaftVote {
-    fn from(vote: WireRaftVote) -> Self {
+impl From<WireVote> for RaftVote {
+    fn from(vote: WireVote) -> Self {
         if vote.committed {
             RaftVote::new_committed(vote.term, vote.member)
         } else {
@@ -219,18 +219,18 @@ pub fn encode_framed(body: &impl prost::Message) -> Bytes {
 }
 
 /// Verifies the format version and checksum of a framed message, and decodes it.
-pub fn decode_framed<M: prost::Message + Default>(bytes: &Bytes) -> Result<M, RaftWireDecodeError> {
+pub fn decode_framed<M: prost::Message + Default>(bytes: &Bytes) -> Result<M, WireError> {
     if bytes.len() < 5 {
-        return Err(RaftWireDecodeError("too short"));
+        return Err(WireError("too short"));
     }
     if bytes[0] != VERSION {
-        return Err(RaftWireDecodeError(NEWER));
+        return Err(WireError(NEWER));
     }
     let crc = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
     if crc32fast::hash(&bytes[5..]) != crc {
-        return Err(RaftWireDecodeError("the checksum does not match"));
+        return Err(WireError("the checksum does not match"));
     }
-    M::decode(bytes.slice(5..)).map_err(|_| RaftWireDecodeError("not a message of this kind"))
+    M::decode(bytes.slice(5..)).map_err(|_| WireError("not a message of this kind"))
 }
 
 fn membership_json(membership: &RaftMembership) -> Bytes {
@@ -238,27 +238,27 @@ fn membership_json(membership: &RaftMembership) -> Bytes {
     serde_json::to_vec(membership).unwrap_or_default().into()
 }
 
-fn membership_from(json: &[u8]) -> Result<RaftMembership, RaftWireDecodeError> {
-    serde_json::from_slice(json).map_err(|_| RaftWireDecodeError("not a membership"))
+fn membership_from(json: &[u8]) -> Result<RaftMembership, WireError> {
+    serde_json::from_slice(json).map_err(|_| WireError("not a membership"))
 }
 
 /// Encodes a log entry with its format version and checksum.
 pub fn encode_entry(entry: &RaftLogEntry) -> Bytes {
     let payload = match &entry.payload {
         EntryPayload::Blank => None,
-        EntryPayload::Normal(batch) => Some(WireRaftEntryPayload::Batch(batch.0.clone())),
-        EntryPayload::Membership(membership) => Some(WireRaftEntryPayload::Membership(membership_json(membership))),
+        EntryPayload::Normal(batch) => Some(WirePayload::Batch(batch.0.clone())),
+        EntryPayload::Membership(membership) => Some(WirePayload::Membership(membership_json(membership))),
     };
-    encode_framed(&WireRaftLogEntry { id: entry.log_id.into(), payload })
+    encode_framed(&WireEntry { id: entry.log_id.into(), payload })
 }
 
 /// Decodes a log entry and verifies its checksum.
-pub fn decode_entry(bytes: &Bytes) -> Result<RaftLogEntry, RaftWireDecodeError> {
-    let body: WireRaftLogEntry = decode_framed(bytes)?;
+pub fn decode_entry(bytes: &Bytes) -> Result<RaftLogEntry, WireError> {
+    let body: WireEntry = decode_framed(bytes)?;
     let payload = match body.payload {
         None => EntryPayload::Blank,
-        Some(WireRaftEntryPayload::Batch(bytes)) => EntryPayload::Normal(RaftCommandBatch(bytes)),
-        Some(WireRaftEntryPayload::Membership(json)) => EntryPayload::Membership(membership_from(&json)?),
+        Some(WirePayload::Batch(bytes)) => EntryPayload::Normal(CommandBatch(bytes)),
+        Some(WirePayload::Membership(json)) => EntryPayload::Membership(membership_from(&json)?),
     };
     Ok(RaftLogEntry { log_id: body.id.into(), payload })
 }
@@ -279,7 +279,7 @@ pub fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> Bytes {
 
 /// Encodes an AppendEntries request together with the round-trip time that the leader's timers follow.
 pub fn encode_heartbeat(request: AppendEntriesRequest<RaftTypes>, round_trip: Duration) -> Bytes {
-    WireAppendEntriesRequest {
+    WireAppendRequest {
         vote: request.vote.into(),
         previous: request.prev_log_id.map(Into::into),
         committed: request.leader_commit.map(Into::into),
@@ -291,18 +291,18 @@ pub fn encode_heartbeat(request: AppendEntriesRequest<RaftTypes>, round_trip: Du
 }
 
 /// Decodes an AppendEntries request. Fails if its entries are not consecutive.
-pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, RaftWireDecodeError> {
+pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, WireError> {
     Ok(decode_heartbeat(bytes)?.0)
 }
 
 /// Decodes an AppendEntries request and the round-trip time that the leader's timers follow.
-pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<RaftTypes>, Duration), RaftWireDecodeError> {
-    let message = WireAppendEntriesRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not an append"))?;
+pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<RaftTypes>, Duration), WireError> {
+    let message = WireAppendRequest::decode(bytes).map_err(|_| WireError("not an append"))?;
     let entries = message.entries.iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     // openraft assumes that the entries are consecutive.
     let expected = message.previous.map_or(0, |id| id.index + 1)..;
     if !entries.iter().map(|entry| entry.log_id.index).eq(expected.take(entries.len())) {
-        return Err(RaftWireDecodeError("entries are not consecutive"));
+        return Err(WireError("entries are not consecutive"));
     }
     let request = AppendEntriesRequest {
         vote: message.vote.into(),
@@ -339,29 +339,29 @@ pub fn encode_heartbeat_response(response: &RaftHeartbeatResponse) -> Bytes {
 
 fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes {
     let result = match response {
-        Ok(Some(id)) => WireAppendEntriesResult::Matched((*id).into()),
-        Ok(None) => WireAppendEntriesResult::MatchedNothing(true),
+        Ok(Some(id)) => WireAppendResult::Matched((*id).into()),
+        Ok(None) => WireAppendResult::MatchedNothing(true),
         // Without the hint, the leader finds the last common entry by binary search.
-        Err(AppendError::Conflict { log_id, hint: _ }) => WireAppendEntriesResult::Conflict((*log_id).into()),
-        Err(AppendError::HigherVote(vote)) => WireAppendEntriesResult::HigherVote((*vote).into()),
+        Err(AppendError::Conflict { log_id, hint: _ }) => WireAppendResult::Conflict((*log_id).into()),
+        Err(AppendError::HigherVote(vote)) => WireAppendResult::HigherVote((*vote).into()),
     };
-    WireAppendEntriesResponse { result: Some(result), full, lease_ms }.encode_to_vec().into()
+    WireAppendResponse { result: Some(result), full, lease_ms }.encode_to_vec().into()
 }
 
 /// Decodes the response to an AppendEntries request.
-pub fn decode_append_response(bytes: Bytes) -> Result<AppendResponse, RaftWireDecodeError> {
+pub fn decode_append_response(bytes: Bytes) -> Result<AppendResponse, WireError> {
     Ok(decode_heartbeat_response(bytes)?.result)
 }
 
 /// Decodes a follower's response to a heartbeat.
-pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, RaftWireDecodeError> {
-    let reply = WireAppendEntriesResponse::decode(bytes).map_err(|_| RaftWireDecodeError("not an append response"))?;
+pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, WireError> {
+    let reply = WireAppendResponse::decode(bytes).map_err(|_| WireError("not an append response"))?;
     let full = Some(reply.full).filter(|reason| !reason.is_empty());
-    let response = match reply.result.ok_or(RaftWireDecodeError("an empty append response"))? {
-        WireAppendEntriesResult::Matched(id) => Ok(Some(id.into())),
-        WireAppendEntriesResult::MatchedNothing(_) => Ok(None),
-        WireAppendEntriesResult::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
-        WireAppendEntriesResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+    let response = match reply.result.ok_or(WireError("an empty append response"))? {
+        WireAppendResult::Matched(id) => Ok(Some(id.into())),
+        WireAppendResult::MatchedNothing(_) => Ok(None),
+        WireAppendResult::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
+        WireAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
     };
     let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
     Ok(RaftHeartbeatResponse { result: response, full, lease })
@@ -369,7 +369,7 @@ pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, 
 
 /// Encodes a RequestVote request, or a PreVote request if `pre_vote` is set.
 pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
-    WireRaftVoteRequest {
+    WireVoteRequest {
         vote: request.vote.into(),
         last: request.last_log_id.map(Into::into),
         transfer: request.leadership_transfer_from.is_some(),
@@ -383,8 +383,8 @@ pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
 ///
 /// `own` is the receiver's vote. A term has one leader, so a transfer comes from the receiver's leader exactly if the
 /// candidate asks for the next term. A delayed transfer from another term does not end that leader's lease.
-pub fn decode_vote(bytes: Bytes, own: RaftVote) -> Result<(VoteRequest<RaftTypes>, bool), RaftWireDecodeError> {
-    let message = WireRaftVoteRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not a vote"))?;
+pub fn decode_vote(bytes: Bytes, own: RaftVote) -> Result<(VoteRequest<RaftTypes>, bool), WireError> {
+    let message = WireVoteRequest::decode(bytes).map_err(|_| WireError("not a vote"))?;
     let mut request = VoteRequest::<RaftTypes>::new(message.vote.into(), message.last.map(Into::into));
     let is_next_term = own.leader_id.term.checked_add(1) == Some(request.vote.leader_id.term);
     if message.transfer && is_next_term {
@@ -395,7 +395,7 @@ pub fn decode_vote(bytes: Bytes, own: RaftVote) -> Result<(VoteRequest<RaftTypes
 
 /// Encodes the response to a vote request.
 pub fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
-    WireRaftVoteResponse {
+    WireVoteResponse {
         vote: response.vote.into(),
         last: response.last_log_id.map(Into::into),
         granted: response.vote_granted,
@@ -405,14 +405,14 @@ pub fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
 }
 
 /// Decodes the response to a vote request.
-pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<RaftTypes>, RaftWireDecodeError> {
-    let reply = WireRaftVoteResponse::decode(bytes).map_err(|_| RaftWireDecodeError("not a vote response"))?;
+pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<RaftTypes>, WireError> {
+    let reply = WireVoteResponse::decode(bytes).map_err(|_| WireError("not a vote response"))?;
     Ok(VoteResponse::new(RaftVote::from(reply.vote), reply.last.map(Into::into), reply.granted))
 }
 
 /// Encodes a leadership transfer request.
 pub fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Bytes {
-    WireLeadershipTransferRequest {
+    WireTransferRequest {
         from: (*request.from_leader()).into(),
         to: *request.to_node_id(),
         last: request.last_log_id().map(|id| (*id).into()),
@@ -422,29 +422,29 @@ pub fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Bytes {
 }
 
 /// Decodes a leadership transfer request.
-pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<RaftTypes>, RaftWireDecodeError> {
-    let message = WireLeadershipTransferRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not a transfer"))?;
+pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<RaftTypes>, WireError> {
+    let message = WireTransferRequest::decode(bytes).map_err(|_| WireError("not a transfer"))?;
     Ok(TransferLeaderRequest::new(message.from.into(), message.to, message.last.map(Into::into)))
 }
 
 /// Encodes a vote for storage, with a checksum.
 pub fn encode_stored_vote(vote: &RaftVote) -> Bytes {
-    encode_framed(&WireRaftVote::from(*vote))
+    encode_framed(&WireVote::from(*vote))
 }
 
 /// Decodes a stored vote and verifies its checksum.
-pub fn decode_stored_vote(bytes: &Bytes) -> Result<RaftVote, RaftWireDecodeError> {
-    Ok(decode_framed::<WireRaftVote>(bytes)?.into())
+pub fn decode_stored_vote(bytes: &Bytes) -> Result<RaftVote, WireError> {
+    Ok(decode_framed::<WireVote>(bytes)?.into())
 }
 
 /// Encodes a log id with a checksum.
 pub fn encode_log_id(id: &LogId) -> Bytes {
-    encode_framed(&WireRaftLogId::from(*id))
+    encode_framed(&WireLogId::from(*id))
 }
 
 /// Decodes a log id and verifies its checksum.
-pub fn decode_log_id(bytes: &Bytes) -> Result<LogId, RaftWireDecodeError> {
-    Ok(decode_framed::<WireRaftLogId>(bytes)?.into())
+pub fn decode_log_id(bytes: &Bytes) -> Result<LogId, WireError> {
+    Ok(decode_framed::<WireLogId>(bytes)?.into())
 }
 
 /// Encodes snapshot metadata with a checksum. `vote` is included when the snapshot is sent to another member.
@@ -458,7 +458,7 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta, vote: Option<&RaftVote>) -> Byt
 }
 
 /// Decodes snapshot metadata and the sender's vote, if there is one.
-pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftVote>), RaftWireDecodeError> {
+pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftVote>), WireError> {
     let header: RaftSnapshotHeader = decode_framed(bytes)?;
     let meta = SnapshotMeta {
         last_log_id: header.last.map(Into::into),
@@ -472,12 +472,12 @@ pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftV
 
 /// Encodes the response to an InstallSnapshot request.
 pub fn encode_snapshot_response(response: &SnapshotResponse<RaftTypes>) -> Bytes {
-    WireRaftVote::from(response.vote).encode_to_vec().into()
+    WireVote::from(response.vote).encode_to_vec().into()
 }
 
 /// Decodes the response to an InstallSnapshot request.
-pub fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<RaftTypes>, RaftWireDecodeError> {
-    let vote = WireRaftVote::decode(bytes).map_err(|_| RaftWireDecodeError("not a snapshot response"))?;
+pub fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<RaftTypes>, WireError> {
+    let vote = WireVote::decode(bytes).map_err(|_| WireError("not a snapshot response"))?;
     Ok(SnapshotResponse::new(vote.into()))
 }
 
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn entries_round_trip_and_corruption_is_detected() {
-        let batch = RaftCommandBatch::new(vec![Bytes::from_static(b"\x12\x00")]);
+        let batch = CommandBatch::new(vec![Bytes::from_static(b"\x12\x00")]);
         let cases = [
             RaftLogEntry { log_id: log_id(3, 7), payload: EntryPayload::Blank },
             RaftLogEntry { log_id: log_id(3, 8), payload: EntryPayload::Normal(batch) },
@@ -540,7 +540,7 @@ mod tests {
     fn stored_bytes_never_change() {
         let entry = RaftLogEntry {
             log_id: log_id(2, 5),
-            payload: EntryPayload::Normal(RaftCommandBatch(Bytes::from_static(b"x"))),
+            payload: EntryPayload::Normal(CommandBatch(Bytes::from_static(b"x"))),
         };
         assert_eq!(encode_entry(&entry).as_ref(), golden::ENTRY);
         assert_eq!(encode_stored_vote(&RaftVote::new_committed(2, 3)).as_ref(), golden::VOTE);

@@ -21,21 +21,20 @@ use openraft::EntryPayload;
 use state::{Command, RaftEntryId, Revision, State};
 
 use crate::Error;
-use crate::log::{RaftLogClusterAndMemberId, offline};
+use crate::log::{LogIdentity, offline};
 use crate::raft::types::{LogId, RaftMember, RaftMembership, RaftVote, SnapshotMeta, StoredMembership, log_id};
 use crate::raft::wire;
 use crate::state_machine::rows;
 use crate::state_machine::store::{self, APPLIED_META_KEY};
 use crate::storage::{
-    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksDbStorageBackend,
-    rocks::corrupt,
+    DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability, rocks::RocksDbBackend, rocks::corrupt,
 };
 
 /// Size of the rows written in one batch, in bytes.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// The data of a stopped member: its state with every log entry applied, whether committed or not.
-pub struct StoppedRaftMemberState {
+pub struct StoppedMember {
     /// The state after applying the whole log.
     pub state: State,
     /// Revision of the state on disk, before the remaining log entries were applied.
@@ -58,8 +57,8 @@ pub struct StoppedRaftMemberState {
 ///
 /// # Errors
 /// [`Error::Corrupt`] if the data is corrupt, and [`Error::Mismatch`] if it belongs to another member or cluster.
-pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedRaftMemberState, Error> {
-    read_offline_state_from(RocksDbStorageBackend::new().as_ref(), data_dir, cluster_id, member_id).map_err(|error| match error {
+pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedMember, Error> {
+    read_offline_state_from(RocksDbBackend::new().as_ref(), data_dir, cluster_id, member_id).map_err(|error| match error {
         Error::Corrupt(reason) => Error::Corrupt(format!(
             "{reason}. Nothing can begin from this member: take another survivor, or the newest snapshot (`hactl cluster snapshot \
              restore`)"
@@ -69,12 +68,12 @@ pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> 
 }
 
 fn read_offline_state_from(
-    storage: &dyn RaftStorageBackend,
+    storage: &dyn StorageBackend,
     data_dir: &Path,
     cluster_id: &str,
     member_id: u64,
-) -> Result<StoppedRaftMemberState, Error> {
-    let owner = RaftLogClusterAndMemberId { cluster_id: cluster_id.to_owned(), member_id };
+) -> Result<StoppedMember, Error> {
+    let owner = LogIdentity { cluster_id: cluster_id.to_owned(), member_id };
     let log = offline::inspect(storage, data_dir, &owner)?;
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current"))?;
@@ -105,7 +104,7 @@ fn read_offline_state_from(
     })?;
     let confirmed = log.committed.max(loaded.applied);
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    Ok(StoppedRaftMemberState {
+    Ok(StoppedMember {
         state,
         applied_revision,
         last_term: last.map_or(0, |id| id.leader_id.term),
@@ -117,7 +116,7 @@ fn read_offline_state_from(
     })
 }
 
-impl StoppedRaftMemberState {
+impl StoppedMember {
     /// Returns a log position whose term and index are higher than any that this member has seen.
     pub fn next_position(&self) -> RaftEntryId {
         RaftEntryId { term: self.last_term.max(self.vote_term) + 1, index: self.last_index + 1 }
@@ -127,7 +126,7 @@ impl StoppedRaftMemberState {
 /// Returns the members last recorded next to the databases of a stopped or corrupt member, or an empty list if that
 /// file is lost too. Blocks.
 pub fn members(data_dir: &Path) -> Vec<RaftMember> {
-    let recorded = store::members(RocksDbStorageBackend::new().as_ref(), data_dir);
+    let recorded = store::members(RocksDbBackend::new().as_ref(), data_dir);
     recorded
         .map(|recorded| recorded.membership().nodes().map(|(_, member)| member.clone()).collect())
         .unwrap_or_default()
@@ -135,7 +134,7 @@ pub fn members(data_dir: &Path) -> Vec<RaftMember> {
 
 /// The log position and revision at which a new epoch starts.
 #[derive(Clone, Copy, Debug)]
-pub struct RecoveryEpochStartPosition {
+pub struct EpochStart {
     /// Log position of the new epoch, after every entry that the state has seen.
     pub at: RaftEntryId,
     /// Amount added to the revision; at least [`state::EPOCH_REVISION_BUMP`].
@@ -152,19 +151,19 @@ pub fn start_new_epoch(
     cluster_id: &str,
     member: RaftMember,
     state: State,
-    beginning: RecoveryEpochStartPosition,
+    beginning: EpochStart,
     commands: &[Command],
 ) -> Result<State, Error> {
-    start_new_epoch_on(RocksDbStorageBackend::new(), data_dir, cluster_id, member, state, beginning, commands)
+    start_new_epoch_on(RocksDbBackend::new(), data_dir, cluster_id, member, state, beginning, commands)
 }
 
 fn start_new_epoch_on(
-    storage: Arc<dyn RaftStorageBackend>,
+    storage: Arc<dyn StorageBackend>,
     data_dir: &Path,
     cluster_id: &str,
     member: RaftMember,
     mut state: State,
-    RecoveryEpochStartPosition { at, revision_bump: ahead }: RecoveryEpochStartPosition,
+    EpochStart { at, revision_bump: ahead }: EpochStart,
     commands: &[Command],
 ) -> Result<State, Error> {
     state.skip(at);
@@ -174,7 +173,7 @@ fn start_new_epoch_on(
         }
     }
     state.discard_history(ahead);
-    let owner = RaftLogClusterAndMemberId { cluster_id: cluster_id.to_owned(), member_id: member.id };
+    let owner = LogIdentity { cluster_id: cluster_id.to_owned(), member_id: member.id };
     let position = log_id(at.term, at.index);
     let nodes = BTreeMap::from([(member.id, member.clone())]);
     let membership = RaftMembership::new(vec![BTreeSet::from([member.id])], nodes)
@@ -191,12 +190,7 @@ fn start_new_epoch_on(
 }
 
 /// Writes a complete state database next to the current one and then switches to it.
-fn write_state(
-    storage: &dyn RaftStorageBackend,
-    data_dir: &Path,
-    state: &State,
-    meta: &SnapshotMeta,
-) -> Result<(), Error> {
+fn write_state(storage: &dyn StorageBackend, data_dir: &Path, state: &State, meta: &SnapshotMeta) -> Result<(), Error> {
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current"))?.unwrap_or_default();
     let number: u64 = String::from_utf8_lossy(&current).trim().parse().unwrap_or(0);

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::storage::RaftStorageBackend;
+use crate::storage::StorageBackend;
 use crate::{Error, RaftMember};
 
 fn file(data_dir: &Path) -> PathBuf {
@@ -14,7 +14,7 @@ fn file(data_dir: &Path) -> PathBuf {
 }
 
 /// Returns `Error::Corrupt` with the recorded reason if this member is quarantined.
-pub fn check(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Result<(), Error> {
+pub fn check(storage: &dyn StorageBackend, data_dir: &Path) -> Result<(), Error> {
     match storage.read(&file(data_dir))? {
         None => Ok(()),
         Some(reason) => {
@@ -24,7 +24,7 @@ pub fn check(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Result<(), Er
 }
 
 /// Writes the quarantine marker and returns the reason followed by the remedy.
-pub fn mark(storage: &dyn RaftStorageBackend, data_dir: &Path, member: &RaftMember, reason: &str) -> String {
+pub fn mark(storage: &dyn StorageBackend, data_dir: &Path, member: &RaftMember, reason: &str) -> String {
     let reason = format!("{reason}. {}", remedy(data_dir, member));
     tracing::error!("this member is quarantined: {reason}");
     if check(storage, data_dir).is_ok()

@@ -26,14 +26,12 @@ use state::{ObjectChangeEvent, RaftEntryId, Revision, State, StateMachineCommand
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::log::retention::RaftLogRetentionTracker;
+use crate::log::retention::RetentionTracker;
 use crate::raft::commit_latency::CommitLatencyTracker;
-use crate::raft::types::{
-    LogId, RaftCommandBatch, RaftCommandBatchOutcomes, RaftTypes, SnapshotMeta, StoredMembership,
-};
+use crate::raft::types::{BatchOutcomes, CommandBatch, LogId, RaftTypes, SnapshotMeta, StoredMembership};
 use crate::raft::wire;
 use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore, SnapshotData};
-use crate::state_machine::store::{LoadedStateDatabase, StateDatabaseWriterHandle};
+use crate::state_machine::store::{LoadedStateDatabase, StateWriterHandle};
 use crate::storage::DatabaseWriteOp;
 
 /// Size of the applied entries, in bytes, after which their rows are passed to the state database.
@@ -45,27 +43,27 @@ const APPLY_TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// The position up to which the Raft log has been applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AppliedRaftLogPosition {
+pub struct AppliedPosition {
     /// The index after the last applied entry.
     pub next: u64,
     /// The term of the last applied entry.
     pub term: u64,
 }
 
-impl AppliedRaftLogPosition {
+impl AppliedPosition {
     fn from_log_id(id: Option<LogId>) -> Self {
         id.map_or(Self::default(), |id| Self { next: id.index + 1, term: id.leader_id.term })
     }
 }
 
 /// The applied state and its progress, shared between the Raft state machine and its readers.
-pub struct PublishedStateMachineState {
+pub struct PublishedState {
     /// The latest applied state.
     pub state: ArcSwap<State>,
     /// Revision of the latest applied state.
     pub revision: watch::Sender<Revision>,
     /// Log position of the latest applied state.
-    pub applied: watch::Sender<AppliedRaftLogPosition>,
+    pub applied: watch::Sender<AppliedPosition>,
     /// Notifies watchers of changed objects.
     pub hub: WatchNotificationHub,
     /// Bytes of log applied since the last snapshot began.
@@ -75,7 +73,7 @@ pub struct PublishedStateMachineState {
     /// Size of applied log entries, in bytes, after which a snapshot is due.
     pub snapshot_bytes: u64,
     /// The log entries that are retained after a snapshot.
-    retention: Mutex<RaftLogRetentionTracker>,
+    retention: Mutex<RetentionTracker>,
     /// Index of the last entry covered by the newest locally built snapshot.
     snapshot_upto: AtomicU64,
     snapshot_taken: tokio::sync::Notify,
@@ -93,14 +91,14 @@ pub struct PublishedStateMachineState {
 /// another member.
 const MAX_RECENT_HASHES: usize = 4096;
 
-impl PublishedStateMachineState {
+impl PublishedState {
     /// Publishes the state that was loaded from disk.
-    pub fn new(loaded: &LoadedStateDatabase, snapshot_bytes: u64, retention: RaftLogRetentionTracker) -> Self {
+    pub fn new(loaded: &LoadedStateDatabase, snapshot_bytes: u64, retention: RetentionTracker) -> Self {
         let known = VecDeque::from([(loaded.state.revision(), loaded.state.hash())]);
         Self {
             state: ArcSwap::from_pointee(loaded.state.clone()),
             revision: watch::Sender::new(loaded.state.revision()),
-            applied: watch::Sender::new(AppliedRaftLogPosition::from_log_id(loaded.applied)),
+            applied: watch::Sender::new(AppliedPosition::from_log_id(loaded.applied)),
             hub: WatchNotificationHub::default(),
             unsnapshotted: AtomicU64::new(0),
             snapshot_wanted: tokio::sync::Notify::new(),
@@ -156,7 +154,7 @@ impl PublishedStateMachineState {
         }
     }
 
-    fn retention(&self) -> MutexGuard<'_, RaftLogRetentionTracker> {
+    fn retention(&self) -> MutexGuard<'_, RetentionTracker> {
         self.retention.lock()
     }
 
@@ -183,8 +181,8 @@ pub struct ClusterStateMachine {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
-    published: Arc<PublishedStateMachineState>,
-    store: StateDatabaseWriterHandle,
+    published: Arc<PublishedState>,
+    store: StateWriterHandle,
     snapshots: Arc<RaftSnapshotStore>,
     rows: Vec<DatabaseWriteOp>,
     rows_bytes: usize,
@@ -194,8 +192,8 @@ impl ClusterStateMachine {
     /// Creates a state machine that continues from the state loaded from disk.
     pub fn new(
         loaded: LoadedStateDatabase,
-        published: Arc<PublishedStateMachineState>,
-        store: StateDatabaseWriterHandle,
+        published: Arc<PublishedState>,
+        store: StateWriterHandle,
         snapshots: Arc<RaftSnapshotStore>,
     ) -> Self {
         Self {
@@ -213,7 +211,7 @@ impl ClusterStateMachine {
     async fn apply_batch(
         &mut self,
         entry: RaftEntryId,
-        batch: &RaftCommandBatch,
+        batch: &CommandBatch,
     ) -> (Vec<StateMachineCommandOutcome>, Vec<Arc<ObjectChangeEvent>>) {
         let mut outcomes = Vec::new();
         let mut events = Vec::new();
@@ -244,7 +242,7 @@ impl ClusterStateMachine {
         if !events.is_empty() {
             published.hub.publish(events);
         }
-        published.applied.send_replace(AppliedRaftLogPosition::from_log_id(self.applied));
+        published.applied.send_replace(AppliedPosition::from_log_id(self.applied));
     }
 
     async fn write_rows(&mut self) -> io::Result<()> {
@@ -298,7 +296,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
             let bytes = wire::entry_len(&entry);
             let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
             self.state.skip(at);
-            let mut responses = RaftCommandBatchOutcomes::default();
+            let mut responses = BatchOutcomes::default();
             let mut events = Vec::new();
             match &entry.payload {
                 EntryPayload::Blank => {}
@@ -375,9 +373,9 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
 /// Builds a snapshot concurrently with the state machine. The state store's queue orders it between two applied
 /// batches.
 pub struct StateSnapshotBuilder {
-    store: StateDatabaseWriterHandle,
+    store: StateWriterHandle,
     snapshots: Arc<RaftSnapshotStore>,
-    published: Arc<PublishedStateMachineState>,
+    published: Arc<PublishedState>,
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for StateSnapshotBuilder {

@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use crate::Error;
 use crate::log::RaftLogStore;
-use crate::raft::transport::RaftPeerTransport;
+use crate::raft::transport::PeerTransport;
 use crate::raft::types::{LogId, RaftMember, StoredMembership};
 use crate::raft::wire;
 use crate::state_machine::snapshot::RaftSnapshotStore;
@@ -45,7 +45,7 @@ pub fn other_members(
 /// # Errors
 /// [`Error::Mismatch`] if a member reports that this one has been removed from the cluster.
 pub async fn fetch(
-    transport: &dyn RaftPeerTransport,
+    transport: &dyn PeerTransport,
     others: &[RaftMember],
     snapshots: &Arc<RaftSnapshotStore>,
     purged: LogId,
@@ -72,7 +72,7 @@ pub async fn fetch(
 }
 
 async fn fetch_from(
-    transport: &dyn RaftPeerTransport,
+    transport: &dyn PeerTransport,
     member: &RaftMember,
     snapshots: &Arc<RaftSnapshotStore>,
     purged: LogId,

@@ -23,8 +23,8 @@ use crate::log::RaftLogStore;
 use crate::raft::transport::RaftSnapshotChunk;
 use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta};
 use crate::raft::wire;
-use crate::state_machine::store::StateDatabaseWriterHandle;
-use crate::storage::RaftStorageBackend;
+use crate::state_machine::store::StateWriterHandle;
+use crate::storage::StorageBackend;
 
 /// Maximum size of the file data in one snapshot chunk, in bytes.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -34,7 +34,7 @@ const MAX_FILE_NAME_LEN: usize = 64;
 /// The directory of one complete snapshot. Once replaced by a newer snapshot, it is deleted when its last user drops
 /// it.
 pub struct RaftSnapshotDir {
-    storage: Arc<dyn RaftStorageBackend>,
+    storage: Arc<dyn StorageBackend>,
     dir: PathBuf,
     /// The last log id and the membership that the snapshot covers.
     pub meta: SnapshotMeta,
@@ -71,7 +71,7 @@ impl Drop for RaftSnapshotDir {
 
 /// Manages a member's Raft snapshots on disk. At most one of them is current.
 pub struct RaftSnapshotStore {
-    storage: Arc<dyn RaftStorageBackend>,
+    storage: Arc<dyn StorageBackend>,
     dir: PathBuf,
     current: Mutex<Option<SnapshotData>>,
     /// A snapshot that was found to be corrupt. It is deleted when a new one becomes current.
@@ -82,7 +82,7 @@ pub struct RaftSnapshotStore {
 
 impl RaftSnapshotStore {
     /// Finds the newest complete snapshot and removes all others. Blocks.
-    pub fn open(storage: Arc<dyn RaftStorageBackend>, data_dir: &Path) -> Result<Self, Error> {
+    pub fn open(storage: Arc<dyn StorageBackend>, data_dir: &Path) -> Result<Self, Error> {
         let dir = data_dir.join("snapshots");
         let mut newest: Option<SnapshotData> = None;
         for name in storage.directories(&dir)? {
@@ -155,7 +155,7 @@ impl RaftSnapshotStore {
     }
 
     /// Builds a snapshot from a checkpoint of the state database and makes it current.
-    pub async fn build(self: &Arc<Self>, store: &StateDatabaseWriterHandle) -> Result<RaftSnapshot, Error> {
+    pub async fn build(self: &Arc<Self>, store: &StateWriterHandle) -> Result<RaftSnapshot, Error> {
         let dir = self.fresh_dir(None);
         let meta = store.checkpoint(dir.join("data")).await?;
         let this = self.clone();
@@ -170,7 +170,7 @@ impl RaftSnapshotStore {
     pub async fn ensure_covers_state(
         self: &Arc<Self>,
         log: &RaftLogStore,
-        store: &StateDatabaseWriterHandle,
+        store: &StateWriterHandle,
         applied: Option<LogId>,
     ) -> Result<(), Error> {
         let covered = self.current().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -267,7 +267,7 @@ fn validate_chunk(chunk: &RaftSnapshotChunk, expected_offset: u64) -> Result<(),
 /// the receiver detects.
 pub fn chunks(snapshot: SnapshotData, vote: RaftVote) -> impl Stream<Item = RaftSnapshotChunk> + Send + 'static {
     let header = wire::encode_snapshot_meta(&snapshot.meta, Some(&vote));
-    let state = RaftSnapshotReadCursor { snapshot, header, files: None, file_index: 0, offset: 0 };
+    let state = ReadCursor { snapshot, header, files: None, file_index: 0, offset: 0 };
     futures::stream::unfold(Some(state), |state| async move {
         let cursor = state?;
         let executor = cursor.snapshot.storage.executor();
@@ -286,7 +286,7 @@ pub fn chunks(snapshot: SnapshotData, vote: RaftVote) -> impl Stream<Item = Raft
     })
 }
 
-struct RaftSnapshotReadCursor {
+struct ReadCursor {
     snapshot: SnapshotData,
     header: Bytes,
     files: Option<Vec<(String, u64)>>,
@@ -294,7 +294,7 @@ struct RaftSnapshotReadCursor {
     offset: u64,
 }
 
-impl RaftSnapshotReadCursor {
+impl ReadCursor {
     fn next(mut self) -> Result<Option<(RaftSnapshotChunk, Self)>, Error> {
         let dir = self.snapshot.data();
         let storage = self.snapshot.storage.clone();

@@ -29,7 +29,7 @@ use crate::raft::wire;
 use crate::state_machine::rows;
 use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore};
 use crate::storage::{
-    self, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::corrupt,
+    self, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, StorageBackend, WriteDurability, rocks::corrupt,
 };
 
 /// Maximum number of jobs waiting for the thread. Each stands for at most a few MiB of rows.
@@ -61,7 +61,7 @@ struct PendingStateRows {
 }
 
 /// A request to the thread. It writes the pending rows before every job, so `Write` only wakes it.
-enum StateDatabaseWriterJob {
+enum WriteJob {
     Write,
     Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
     Install { from: PathBuf, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
@@ -70,16 +70,16 @@ enum StateDatabaseWriterJob {
 
 /// Handle to the thread that writes the state database. Cheap to clone.
 #[derive(Clone)]
-pub struct StateDatabaseWriterHandle {
-    jobs: mpsc::Sender<StateDatabaseWriterJob>,
+pub struct StateWriterHandle {
+    jobs: mpsc::Sender<WriteJob>,
     pending: Arc<Mutex<PendingStateRows>>,
-    worker: Arc<Mutex<Option<storage::RaftStorageThreadHandle>>>,
+    worker: Arc<Mutex<Option<storage::WorkerHandle>>>,
     failure: watch::Receiver<Option<String>>,
     newest: u32,
 }
 
 /// The local data from which a corrupt state database can be rebuilt, provided that the Raft log is intact.
-pub struct StateDatabaseRebuildSources<'a> {
+pub struct RebuildSources<'a> {
     /// Whether the log still contains its very first entry.
     pub log_is_complete: bool,
     /// Id of the last purged entry. The log holds all later entries.
@@ -88,13 +88,13 @@ pub struct StateDatabaseRebuildSources<'a> {
     pub snapshots: &'a RaftSnapshotStore,
 }
 
-impl StateDatabaseWriterHandle {
+impl StateWriterHandle {
     /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is obsolete
     /// or newer than `newest`. Blocks.
     pub fn open(
-        storage: Arc<dyn RaftStorageBackend>,
+        storage: Arc<dyn StorageBackend>,
         data_dir: &Path,
-        rebuild: &StateDatabaseRebuildSources<'_>,
+        rebuild: &RebuildSources<'_>,
         newest: u32,
     ) -> Result<(Self, LoadedStateDatabase), Error> {
         let dir = data_dir.join("state");
@@ -129,7 +129,7 @@ impl StateDatabaseWriterHandle {
         let executor = storage.executor();
         let members = data_dir.join(MEMBERS_FILE);
         let pending = Arc::new(Mutex::new(PendingStateRows::default()));
-        let mut worker = StateDatabaseWriter {
+        let mut worker = StateWriter {
             pending: pending.clone(),
             storage,
             dir,
@@ -179,30 +179,30 @@ impl StateDatabaseWriterHandle {
             }
             pending.bytes = 0;
         }
-        self.send(StateDatabaseWriterJob::Write).await
+        self.send(WriteJob::Write).await
     }
 
     /// Creates a flushed checkpoint in `dir` that includes all writes queued so far.
     pub async fn checkpoint(&self, dir: PathBuf) -> Result<SnapshotMeta, Error> {
         let (done, outcome) = oneshot::channel();
-        self.send(StateDatabaseWriterJob::Checkpoint { dir, done }).await?;
+        self.send(WriteJob::Checkpoint { dir, done }).await?;
         outcome.await.map_err(|_| stopped())?
     }
 
     /// Replaces the database by a copy of the one in `from`.
     pub async fn install(&self, from: PathBuf) -> Result<LoadedStateDatabase, Error> {
         let (done, outcome) = oneshot::channel();
-        self.send(StateDatabaseWriterJob::Install { from, done }).await?;
+        self.send(WriteJob::Install { from, done }).await?;
         outcome.await.map_err(|_| stopped())?
     }
 
-    async fn send(&self, job: StateDatabaseWriterJob) -> Result<(), Error> {
+    async fn send(&self, job: WriteJob) -> Result<(), Error> {
         self.jobs.send(job).await.map_err(|_| stopped())
     }
 
     /// Stops the thread after the queued writes. Without `flush`, the database is left as after a crash.
     pub async fn close(&self, flush: bool) {
-        let _ = self.jobs.send(StateDatabaseWriterJob::Stop { flush }).await;
+        let _ = self.jobs.send(WriteJob::Stop { flush }).await;
         let worker = self.worker.lock().take();
         if let Some(worker) = worker {
             worker.join().await;
@@ -215,7 +215,7 @@ fn stopped() -> Error {
 }
 
 /// Reads the membership from the `members` file next to the database. Blocks.
-pub fn members(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Option<StoredMembership> {
+pub fn members(storage: &dyn StorageBackend, data_dir: &Path) -> Option<StoredMembership> {
     let bytes = storage.read(&data_dir.join(MEMBERS_FILE)).ok()??;
     // If this file is corrupt too, the caller falls back to the snapshot's membership.
     let (meta, _) = wire::decode_snapshot_meta(&bytes.into()).ok()?;
@@ -235,11 +235,11 @@ pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result
     Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
 }
 
-impl StateDatabaseRebuildSources<'_> {
+impl RebuildSources<'_> {
     /// Replaces the corrupt database with one rebuilt from the snapshot or from scratch.
     fn run(
         &self,
-        storage: &dyn RaftStorageBackend,
+        storage: &dyn StorageBackend,
         dir: &Path,
         damaged: &str,
         reason: String,
@@ -289,9 +289,9 @@ fn next_name(name: &str) -> String {
     (name.parse::<u64>().unwrap_or(0) + 1).to_string()
 }
 
-struct StateDatabaseWriter {
+struct StateWriter {
     pending: Arc<Mutex<PendingStateRows>>,
-    storage: Arc<dyn RaftStorageBackend>,
+    storage: Arc<dyn StorageBackend>,
     /// Path of `<data-dir>/state`.
     dir: PathBuf,
     current: String,
@@ -306,29 +306,29 @@ struct StateDatabaseWriter {
     evicted: rows::EvictedProposalOutcomes,
 }
 
-impl StateDatabaseWriter {
-    async fn run(mut self, mut queue: mpsc::Receiver<StateDatabaseWriterJob>) {
+impl StateWriter {
+    async fn run(mut self, mut queue: mpsc::Receiver<WriteJob>) {
         while let Some(job) = queue.recv().await {
             if let Err(error) = self.write_pending() {
                 self.fail(&error);
             }
             match job {
-                StateDatabaseWriterJob::Write => {}
-                StateDatabaseWriterJob::Checkpoint { dir, done } => {
+                WriteJob::Write => {}
+                WriteJob::Checkpoint { dir, done } => {
                     let outcome = self.checkpoint(&dir);
                     if let Err(error) = &outcome {
                         self.fail(error);
                     }
                     let _ = done.send(outcome);
                 }
-                StateDatabaseWriterJob::Install { from, done } => {
+                WriteJob::Install { from, done } => {
                     let outcome = self.install(&from);
                     if let Err(error) = &outcome {
                         self.fail(error);
                     }
                     let _ = done.send(outcome);
                 }
-                StateDatabaseWriterJob::Stop { flush } => {
+                WriteJob::Stop { flush } => {
                     if flush
                         && self.failed.borrow().is_none()
                         && let Err(error) = self.delete_evicted().and_then(|()| self.db.flush())

@@ -21,7 +21,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::storage::RaftStorageBackend;
+use crate::storage::StorageBackend;
 
 /// Interval between checks of the free disk space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,8 +36,8 @@ const SYNC_WINDOW: Duration = Duration::from_secs(60);
 const MAX_SYNC_SAMPLES: usize = 50;
 
 /// Tracks the free space, fsync latency and detected log corruption of a member's disk.
-pub struct RaftDiskHealthMonitor {
-    storage: Arc<dyn RaftStorageBackend>,
+pub struct DiskMonitor {
+    storage: Arc<dyn StorageBackend>,
     data_dir: PathBuf,
     /// Free space, in bytes, below which the disk counts as full. Zero disables the check.
     watermark: u64,
@@ -50,9 +50,9 @@ pub struct RaftDiskHealthMonitor {
     pub syncs: FsyncLatencyTracker,
 }
 
-impl RaftDiskHealthMonitor {
+impl DiskMonitor {
     /// Creates a monitor for `data_dir` that reports a full disk when fewer than `watermark` bytes are free.
-    pub fn new(storage: Arc<dyn RaftStorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
+    pub fn new(storage: Arc<dyn StorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
         Arc::new(Self {
             storage,
             data_dir: data_dir.to_path_buf(),
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn disk_is_full_below_the_watermark_and_recovers_with_hysteresis() {
         let sim = SimulatedDisk::new();
-        let disk = RaftDiskHealthMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20);
+        let disk = DiskMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20);
         let cases = [(81, false), (79, true), (81, true), (89, true), (90, false), (81, false), (0, true)];
         for (free, full) in cases {
             sim.set_free(free << 20);

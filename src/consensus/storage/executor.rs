@@ -18,7 +18,7 @@ pub enum BlockingExecutor {
 }
 
 /// Join handle of a long-running storage worker.
-pub enum RaftStorageThreadHandle {
+pub enum WorkerHandle {
     /// A worker on a dedicated thread.
     Thread(JoinHandle<()>),
     /// A worker that runs as a Tokio task.
@@ -43,18 +43,18 @@ impl BlockingExecutor {
         self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<RaftStorageThreadHandle, Error> {
+    ) -> Result<WorkerHandle, Error> {
         Ok(match self {
             Self::Threads => {
                 let thread = std::thread::Builder::new().name(name.into());
-                RaftStorageThreadHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
+                WorkerHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
             }
-            Self::Tasks => RaftStorageThreadHandle::Task(task::spawn(name, work)),
+            Self::Tasks => WorkerHandle::Task(task::spawn(name, work)),
         })
     }
 }
 
-impl RaftStorageThreadHandle {
+impl WorkerHandle {
     /// Waits until the worker has finished.
     pub async fn join(self) {
         // Ignore the result: a panic has already been printed.

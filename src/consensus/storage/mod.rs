@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::Error;
 
-pub use executor::{BlockingExecutor, RaftStorageThreadHandle};
+pub use executor::{BlockingExecutor, WorkerHandle};
 
 /// One operation of an atomic write batch on a key-value database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub trait KeyValueDatabase: Send + Sync + 'static {
 pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool, Error> + 'a;
 
 /// A file of a few bytes that is overwritten in place.
-pub trait OverwriteInPlaceFile: Send + 'static {
+pub trait InPlaceFile: Send + 'static {
     /// Returns the contents of the file, or `None` if it is empty.
     fn load(&self) -> Result<Option<Vec<u8>>, Error>;
     /// Overwrites the beginning of the file with `bytes`.
@@ -90,7 +90,7 @@ pub trait OverwriteInPlaceFile: Send + 'static {
 }
 
 /// The disk of a Raft member: key-value databases, small files and directories.
-pub trait RaftStorageBackend: Send + Sync + 'static {
+pub trait StorageBackend: Send + Sync + 'static {
     /// Returns the executor on which this backend's blocking calls must run.
     fn executor(&self) -> BlockingExecutor {
         BlockingExecutor::Threads
@@ -98,7 +98,7 @@ pub trait RaftStorageBackend: Send + Sync + 'static {
     /// Opens or creates the database in `dir`.
     fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error>;
     /// Opens or creates a small file that is overwritten in place.
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error>;
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error>;
     /// Reads a whole small file. Returns `None` if it does not exist.
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error>;
     /// Replaces a small file atomically and durably.

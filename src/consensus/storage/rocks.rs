@@ -25,8 +25,7 @@ use rocksdb::{
 };
 
 use super::{
-    DatabaseWriteOp, KeyValueDatabase, OverwriteInPlaceFile, RaftDatabaseKind, RaftStorageBackend, ScanVisitor,
-    WriteDurability, wal,
+    DatabaseWriteOp, InPlaceFile, KeyValueDatabase, RaftDatabaseKind, ScanVisitor, StorageBackend, WriteDurability, wal,
 };
 use crate::Error;
 
@@ -58,17 +57,17 @@ const SYNC_BYTES: u64 = 512 << 10;
 const MAX_OPEN_FILES: i32 = 64;
 
 /// The RocksDB storage backend. There is one per process, and its databases share a block cache.
-pub struct RocksDbStorageBackend {
+pub struct RocksDbBackend {
     cache: Cache,
 }
 
-impl Default for RocksDbStorageBackend {
+impl Default for RocksDbBackend {
     fn default() -> Self {
         Self { cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES) }
     }
 }
 
-impl RocksDbStorageBackend {
+impl RocksDbBackend {
     /// Creates a backend with an empty block cache.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
@@ -163,7 +162,7 @@ impl RocksDatabase {
     }
 }
 
-impl RaftStorageBackend for RocksDbStorageBackend {
+impl StorageBackend for RocksDbBackend {
     fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         fs::create_dir_all(dir)?;
         // Without `CURRENT`, RocksDB would silently create an empty database.
@@ -181,13 +180,13 @@ impl RaftStorageBackend for RocksDbStorageBackend {
         Ok(Arc::new(RocksDatabase { db, dir: dir.to_path_buf(), purpose }))
     }
 
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error> {
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
         let new = !path.exists();
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if new && let Some(dir) = path.parent() {
             base::fs::sync(dir)?;
         }
-        Ok(Box::new(OsOverwriteInPlaceFile { file }))
+        Ok(Box::new(OsFile { file }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
@@ -383,11 +382,11 @@ impl KeyValueDatabase for RocksDatabase {
     }
 }
 
-struct OsOverwriteInPlaceFile {
+struct OsFile {
     file: fs::File,
 }
 
-impl OverwriteInPlaceFile for OsOverwriteInPlaceFile {
+impl InPlaceFile for OsFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         let len = self.file.metadata()?.len() as usize;
         let mut bytes = vec![0; len];

@@ -24,8 +24,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
-    BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, OverwriteInPlaceFile, RaftDatabaseKind, RaftStorageBackend,
-    ScanVisitor, WriteDurability,
+    BlockingExecutor, DatabaseWriteOp, InPlaceFile, KeyValueDatabase, RaftDatabaseKind, ScanVisitor, StorageBackend,
+    WriteDurability,
 };
 use crate::Error;
 
@@ -53,7 +53,7 @@ pub struct SimulatedDisk {
 
 /// A kind of disk operation at which a simulated power failure can be scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SimDiskOperationKind {
+pub enum DiskOperation {
     /// A batch is written to a database.
     Write(RaftDatabaseKind),
     /// A small file is overwritten in place and synced, such as the watermark before the log is truncated.
@@ -68,7 +68,7 @@ pub enum SimDiskOperationKind {
 
 /// A simulated power failure that is scheduled for a future disk operation.
 struct ScheduledPowerCut {
-    at: SimDiskOperationKind,
+    at: DiskOperation,
     /// Number of operations of kind `at` that succeed before the countdown starts.
     skip: u64,
     /// Number of operations of any kind that succeed during the countdown.
@@ -100,14 +100,14 @@ struct SimDiskState {
     unsynced: BTreeSet<PathBuf>,
     /// Files that were not synced at the last power failure.
     torn: Vec<PathBuf>,
-    cells: BTreeMap<PathBuf, SimSyncedAndUnsyncedFileData>,
+    cells: BTreeMap<PathBuf, FileData>,
 }
 
 struct SimDatabaseContents {
     purpose: RaftDatabaseKind,
     durable: SimulatedRows,
     /// The batches written since the last sync.
-    unsynced: Vec<Vec<RefCountedDatabaseWriteOp>>,
+    unsynced: Vec<Vec<SharedWriteOp>>,
     /// The durable rows with the unsynced batches applied, which readers see.
     current: SimulatedRows,
     /// Rows that cannot be read any more.
@@ -122,13 +122,13 @@ fn is_content(key: &Bytes) -> bool {
 
 /// A database write whose key and value are reference-counted.
 #[derive(Clone)]
-enum RefCountedDatabaseWriteOp {
+enum SharedWriteOp {
     Put(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(Bytes, Bytes),
 }
 
-impl From<DatabaseWriteOp> for RefCountedDatabaseWriteOp {
+impl From<DatabaseWriteOp> for SharedWriteOp {
     fn from(write: DatabaseWriteOp) -> Self {
         match write {
             DatabaseWriteOp::Put(key, value) => Self::Put(key.into(), value.into()),
@@ -139,7 +139,7 @@ impl From<DatabaseWriteOp> for RefCountedDatabaseWriteOp {
 }
 
 #[derive(Clone, Default)]
-struct SimSyncedAndUnsyncedFileData {
+struct FileData {
     durable: Option<Vec<u8>>,
     current: Option<Vec<u8>>,
 }
@@ -154,10 +154,10 @@ impl SimDatabaseContents {
 
     /// Misdirects one write of the batch, if that was requested and is possible. Readers see the correct data until the
     /// next crash.
-    fn misdirect(&mut self, batch: &mut [RefCountedDatabaseWriteOp]) {
+    fn misdirect(&mut self, batch: &mut [SharedWriteOp]) {
         let Some(number) = self.misdirect_seed else { return };
         let puts = batch.iter_mut().filter_map(|change| match change {
-            RefCountedDatabaseWriteOp::Put(key, _) if is_content(key) => Some(key),
+            SharedWriteOp::Put(key, _) if is_content(key) => Some(key),
             _ => None,
         });
         let mut puts: Vec<&mut Bytes> = puts.collect();
@@ -250,7 +250,7 @@ impl SimulatedDisk {
     /// Schedules a power failure: after `pass` operations of kind `at`, the next one starts a countdown of `then`
     /// operations of any kind. The operation after that fails, and existing handles stop working. Call
     /// [`Self::crash_keeping`] afterwards to discard the unsynced data.
-    pub fn schedule_power_cut(&self, at: SimDiskOperationKind, pass: u64, then: u64) {
+    pub fn schedule_power_cut(&self, at: DiskOperation, pass: u64, then: u64) {
         self.lock().scheduled_cut = Some(ScheduledPowerCut { at, skip: pass, countdown: then, counting: false });
     }
 
@@ -377,7 +377,7 @@ impl SimDiskState {
     }
 
     /// Counts an operation towards the scheduled power failure, and returns an error if the power fails now.
-    fn check_power(&mut self, action: SimDiskOperationKind) -> Result<(), Error> {
+    fn check_power(&mut self, action: DiskOperation) -> Result<(), Error> {
         let Some(scheduled) = &mut self.scheduled_cut else { return Ok(()) };
         if !scheduled.counting {
             if scheduled.at != action {
@@ -403,14 +403,14 @@ fn power_cut() -> Error {
     Error::Storage("the power was cut".into())
 }
 
-struct SimKeyValueDatabase {
+struct SimDatabase {
     sim: SimulatedDisk,
     dir: PathBuf,
     incarnation: u64,
     purpose: RaftDatabaseKind,
 }
 
-impl SimKeyValueDatabase {
+impl SimDatabase {
     fn with<T>(&self, action: impl FnOnce(&mut SimDiskState) -> Result<T, Error>) -> Result<T, Error> {
         let mut disk = self.sim.lock();
         if disk.incarnation != self.incarnation {
@@ -437,22 +437,22 @@ impl SimKeyValueDatabase {
     }
 }
 
-fn apply(rows: &mut SimulatedRows, changes: Vec<RefCountedDatabaseWriteOp>) {
+fn apply(rows: &mut SimulatedRows, changes: Vec<SharedWriteOp>) {
     for change in changes {
         match change {
-            RefCountedDatabaseWriteOp::Put(key, value) => {
+            SharedWriteOp::Put(key, value) => {
                 rows.insert(key, value);
             }
-            RefCountedDatabaseWriteOp::Delete(key) => {
+            SharedWriteOp::Delete(key) => {
                 rows.remove(&key);
             }
-            RefCountedDatabaseWriteOp::DeleteRange(from, to) if from < to => {
+            SharedWriteOp::DeleteRange(from, to) if from < to => {
                 let gone: Vec<Bytes> = rows.range(from..to).map(|(key, _)| key.clone()).collect();
                 for key in gone {
                     rows.remove(&key);
                 }
             }
-            RefCountedDatabaseWriteOp::DeleteRange(..) => {}
+            SharedWriteOp::DeleteRange(..) => {}
         }
     }
 }
@@ -461,19 +461,18 @@ fn unreadable(dir: &Path) -> Error {
     super::rocks::corrupt(dir, "a block does not have its checksum")
 }
 
-impl KeyValueDatabase for SimKeyValueDatabase {
+impl KeyValueDatabase for SimDatabase {
     fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let slow = self.with(|disk| {
             if disk.out_of_space {
                 return Err(Error::Storage("no space left on device".into()));
             }
-            disk.check_power(SimDiskOperationKind::Write(self.purpose))?;
+            disk.check_power(DiskOperation::Write(self.purpose))?;
             let slow = disk.sync_latency;
             let table = self.table(disk)?;
-            let changes: Vec<RefCountedDatabaseWriteOp> =
-                writes.into_iter().map(RefCountedDatabaseWriteOp::from).collect();
+            let changes: Vec<SharedWriteOp> = writes.into_iter().map(SharedWriteOp::from).collect();
             for change in &changes {
-                if let RefCountedDatabaseWriteOp::Put(key, _) | RefCountedDatabaseWriteOp::Delete(key) = change {
+                if let SharedWriteOp::Put(key, _) | SharedWriteOp::Delete(key) = change {
                     table.damaged.remove(key);
                 }
             }
@@ -537,7 +536,7 @@ impl KeyValueDatabase for SimKeyValueDatabase {
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         self.with(|disk| {
-            disk.check_power(SimDiskOperationKind::Checkpoint)?;
+            disk.check_power(DiskOperation::Checkpoint)?;
             self.sync(disk)?;
             let rows = encode(&self.table(disk)?.current);
             let path = dir.join(ROWS_FILE);
@@ -573,13 +572,13 @@ fn decode(mut bytes: &[u8]) -> SimulatedRows {
     rows
 }
 
-struct SimOverwriteInPlaceFile {
+struct SimFile {
     sim: SimulatedDisk,
     path: PathBuf,
     incarnation: u64,
 }
 
-impl OverwriteInPlaceFile for SimOverwriteInPlaceFile {
+impl InPlaceFile for SimFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.sim.lock_mounted()?.cells.get(&self.path).and_then(|cell| cell.current.clone()))
     }
@@ -590,7 +589,7 @@ impl OverwriteInPlaceFile for SimOverwriteInPlaceFile {
             return Err(power_cut());
         }
         if durability == WriteDurability::Synced {
-            disk.check_power(SimDiskOperationKind::OverwriteInPlace)?;
+            disk.check_power(DiskOperation::OverwriteInPlace)?;
         }
         let cell = disk.cells.entry(self.path.clone()).or_default();
         cell.current = Some(bytes.to_vec());
@@ -601,7 +600,7 @@ impl OverwriteInPlaceFile for SimOverwriteInPlaceFile {
     }
 }
 
-impl RaftStorageBackend for SimulatedDisk {
+impl StorageBackend for SimulatedDisk {
     fn executor(&self) -> BlockingExecutor {
         self.executor
     }
@@ -623,12 +622,12 @@ impl RaftStorageBackend for SimulatedDisk {
         }
         let incarnation = disk.incarnation;
         drop(disk);
-        Ok(Arc::new(SimKeyValueDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
+        Ok(Arc::new(SimDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
     }
 
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error> {
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
         let incarnation = self.lock_mounted()?.incarnation;
-        Ok(Box::new(SimOverwriteInPlaceFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
+        Ok(Box::new(SimFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
@@ -637,7 +636,7 @@ impl RaftStorageBackend for SimulatedDisk {
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
         let mut disk = self.lock_mounted()?;
-        disk.check_power(SimDiskOperationKind::Replace)?;
+        disk.check_power(DiskOperation::Replace)?;
         disk.files.insert(path.to_path_buf(), bytes.to_vec());
         Ok(())
     }
@@ -674,7 +673,7 @@ impl RaftStorageBackend for SimulatedDisk {
 
     fn append(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
         let mut disk = self.lock_mounted()?;
-        disk.check_power(SimDiskOperationKind::Append)?;
+        disk.check_power(DiskOperation::Append)?;
         disk.files.entry(path.to_path_buf()).or_default().extend(bytes);
         disk.unsynced.insert(path.to_path_buf());
         Ok(())
@@ -761,7 +760,7 @@ mod tests {
         let open = |sim: &SimulatedDisk| sim.mount().database(dir, RaftDatabaseKind::Log).expect("a database");
         let db = open(&sim);
         let mounted = sim.mount();
-        sim.schedule_power_cut(SimDiskOperationKind::Write(RaftDatabaseKind::Log), 1, 1);
+        sim.schedule_power_cut(DiskOperation::Write(RaftDatabaseKind::Log), 1, 1);
         let hits = sim.power_cuts();
         sim.replace(Path::new("/f"), b"not aimed at").expect("replaced");
         for number in [1, 2] {
@@ -772,7 +771,7 @@ mod tests {
         assert!(!sim.cancel_power_cut(), "it has hit");
         sim.crash();
         assert_eq!(keys(open(&sim).as_ref()), [1, 2]);
-        sim.schedule_power_cut(SimDiskOperationKind::OverwriteInPlace, 0, 0);
+        sim.schedule_power_cut(DiskOperation::OverwriteInPlace, 0, 0);
         assert!(sim.cancel_power_cut());
         open(&sim).write(row(4), WriteDurability::Synced).expect("written");
     }

@@ -17,8 +17,8 @@ use state::{
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftPeerTransport, RaftSnapshotChunk};
-use crate::storage::{RaftStorageBackend, rocks::RocksDbStorageBackend, sim::SimulatedDisk};
+use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, PeerTransport, RaftSnapshotChunk};
+use crate::storage::{StorageBackend, rocks::RocksDbBackend, sim::SimulatedDisk};
 use crate::{
     Config, Error, RaftMember, RaftMemberHandle, RaftPeerService, start_on_current_runtime, start_with_storage,
 };
@@ -28,7 +28,7 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The in-memory network between test members, with partitions and latency.
 #[derive(Default)]
-pub struct InMemoryRaftTestNetwork {
+pub struct TestNetwork {
     peers: Mutex<BTreeMap<u64, (RaftPeerService, Handle)>>,
     cut: Mutex<BTreeSet<u64>>,
     /// The round trip between two members, by their ids in ascending order.
@@ -36,7 +36,7 @@ pub struct InMemoryRaftTestNetwork {
     changed: tokio::sync::Notify,
 }
 
-impl InMemoryRaftTestNetwork {
+impl TestNetwork {
     fn reach(&self, from: u64, to: u64) -> Result<(RaftPeerService, Handle), Status> {
         let cut = self.cut.lock();
         let peers = self.peers.lock();
@@ -89,12 +89,12 @@ impl InMemoryRaftTestNetwork {
     }
 }
 
-struct InMemoryRaftPeerTransport {
-    net: Arc<InMemoryRaftTestNetwork>,
+struct TestTransport {
+    net: Arc<TestNetwork>,
     from: u64,
 }
 
-impl InMemoryRaftPeerTransport {
+impl TestTransport {
     async fn call<T: Send + 'static, F>(
         &self,
         to: &RaftMember,
@@ -151,7 +151,7 @@ impl InMemoryRaftPeerTransport {
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for InMemoryRaftPeerTransport {
+impl PeerTransport for TestTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.vote(body).await }).await
     }
@@ -203,7 +203,7 @@ impl RaftPeerTransport for InMemoryRaftPeerTransport {
 }
 
 #[derive(Clone, Copy)]
-pub enum RealOrSimulatedDisk {
+pub enum TestDisk {
     Real,
     Sim,
     /// A simulated disk, with the members running as tasks on the test's runtime, whose clock may be paused.
@@ -212,10 +212,10 @@ pub enum RealOrSimulatedDisk {
 
 /// A Raft cluster for tests: members 1 to n, each with its own data directory and, if simulated, its own disk.
 pub struct RaftTestCluster {
-    pub net: Arc<InMemoryRaftTestNetwork>,
+    pub net: Arc<TestNetwork>,
     pub members: BTreeMap<u64, RaftMemberHandle>,
     pub sims: BTreeMap<u64, SimulatedDisk>,
-    disk: RealOrSimulatedDisk,
+    disk: TestDisk,
     dir: tempfile::TempDir,
     starts: u64,
     pub tune: fn(&mut Config),
@@ -227,7 +227,7 @@ pub fn member(id: u64) -> RaftMember {
 
 impl RaftTestCluster {
     /// Creates a cluster without starting any member.
-    pub fn new(disk: RealOrSimulatedDisk) -> Self {
+    pub fn new(disk: TestDisk) -> Self {
         Self {
             net: Arc::default(),
             members: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl RaftTestCluster {
     }
 
     /// Starts a cluster of `n` voters.
-    pub async fn with_voters(n: u64, disk: RealOrSimulatedDisk) -> Self {
+    pub async fn with_voters(n: u64, disk: TestDisk) -> Self {
         let mut cluster = Self::new(disk);
         cluster.start(1).await.expect("starts");
         cluster.members[&1].initialize().await.expect("the first member");
@@ -273,17 +273,15 @@ impl RaftTestCluster {
 
     pub async fn start(&mut self, id: u64) -> Result<(), Error> {
         let config = self.config(id);
-        let storage: Arc<dyn RaftStorageBackend> = match self.disk {
-            RealOrSimulatedDisk::Real => RocksDbStorageBackend::new(),
-            RealOrSimulatedDisk::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
-            RealOrSimulatedDisk::Tasks => {
-                Arc::new(self.sims.entry(id).or_insert_with(SimulatedDisk::non_blocking).clone())
-            }
+        let storage: Arc<dyn StorageBackend> = match self.disk {
+            TestDisk::Real => RocksDbBackend::new(),
+            TestDisk::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
+            TestDisk::Tasks => Arc::new(self.sims.entry(id).or_insert_with(SimulatedDisk::non_blocking).clone()),
         };
-        let link = Arc::new(InMemoryRaftPeerTransport { net: self.net.clone(), from: id });
+        let link = Arc::new(TestTransport { net: self.net.clone(), from: id });
         let consensus = match self.disk {
-            RealOrSimulatedDisk::Real | RealOrSimulatedDisk::Sim => start_with_storage(config, link, storage).await?,
-            RealOrSimulatedDisk::Tasks => start_on_current_runtime(config, link, storage).await?,
+            TestDisk::Real | TestDisk::Sim => start_with_storage(config, link, storage).await?,
+            TestDisk::Tasks => start_on_current_runtime(config, link, storage).await?,
         };
         self.net.set_peers(id, Some((consensus.peers(), consensus.runtime().clone())));
         self.members.insert(id, consensus);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 
 use super::cluster::{TEST_TIMEOUT, accepted, create, key, put};
-use super::{RaftTestCluster, RealOrSimulatedDisk};
+use super::{RaftTestCluster, TestDisk};
 use crate::Error;
-use crate::storage::{RaftDatabaseKind, RaftStorageBackend as _};
+use crate::storage::{RaftDatabaseKind, StorageBackend as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 impl RaftTestCluster {
@@ -40,7 +40,7 @@ fn another(than: u64) -> u64 {
 /// After a failed log sync no acknowledged write is lost, and the member recovers by itself when the disk does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     cluster.sims[&leader].fail_syncs(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
@@ -57,7 +57,7 @@ async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_that_returns_early_reopens_the_storage() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let follower = another(cluster.leader().await);
 
     cluster.members[&follower].inner().tasks.essential("short", async {});
@@ -72,7 +72,7 @@ async fn a_task_that_returns_early_reopens_the_storage() {
 /// Corruption in purged entries matters too: startup does not read them, but every compaction does and fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_corruption_found_at_run_time_quarantines_the_member() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     cluster.sims[&leader].report_corruption(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
@@ -87,7 +87,7 @@ async fn log_corruption_found_at_run_time_quarantines_the_member() {
 async fn a_snapshot_that_fills_the_disk_is_aborted() {
     use crate::raft::transport::RaftSnapshotChunk;
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -126,7 +126,7 @@ async fn a_snapshot_that_fills_the_disk_is_aborted() {
     });
     let rejected = peers.snapshot(chunks.boxed()).await.expect_err("no room");
     assert!(rejected.message().contains("full disk"), "{rejected}");
-    let left = crate::storage::RaftStorageBackend::directories(&of_the_test, &cluster.data_dir(1).join("snapshots"))
+    let left = crate::storage::StorageBackend::directories(&of_the_test, &cluster.data_dir(1).join("snapshots"))
         .expect("readable");
     assert_eq!(left, Vec::<String>::new(), "nothing of it stays");
 }
@@ -134,7 +134,7 @@ async fn a_snapshot_that_fills_the_disk_is_aborted() {
 /// Running out of space at any point must cause neither a panic nor a false acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_recover_from_a_full_disk_with_all_acknowledged_writes() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let mut acknowledged = Vec::new();
     for round in 0..3 {
         for id in 1..=3 {
@@ -181,7 +181,7 @@ async fn members_recover_from_a_full_disk_with_all_acknowledged_writes() {
 /// Nothing is written to `state/` after its first failed write, and the log retains the entries that the state lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_database_is_reopened_after_a_failed_write() {
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -218,7 +218,7 @@ async fn the_state_database_is_reopened_after_a_failed_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -265,7 +265,7 @@ async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_rejected_while_a_majority_of_disks_is_full() {
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -353,7 +353,7 @@ fn damage(dir: &Path, name: &str) {
 /// Returns a cleanly stopped single member with a state on disk, and its state hash. If `purged`, the start of its log
 /// is purged.
 async fn stopped(purged: bool) -> (RaftTestCluster, u128) {
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Real);
+    let mut cluster = RaftTestCluster::new(TestDisk::Real);
     if purged {
         cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     }
@@ -408,7 +408,7 @@ async fn a_state_that_cannot_be_rebuilt_quarantines_the_member() {
 
 /// Returns a cluster of three and the id of a cleanly stopped member whose log has been purged.
 async fn three_with_one_stopped() -> (RaftTestCluster, u64) {
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Real);
+    let mut cluster = RaftTestCluster::new(TestDisk::Real);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -528,7 +528,7 @@ async fn a_lost_log_quarantines_the_member_even_with_healthy_peers() {
 /// Models a member whose state differs from the majority's, in any Raft role.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quarantined_member_neither_serves_nor_leads() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     accepted(cluster.replica(leader).propose(create("before")).await);
     cluster.members[&leader].quarantine("it differs").await;

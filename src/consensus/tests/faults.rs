@@ -7,12 +7,12 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::cluster::{accepted, create, key, put};
-use super::{RaftTestCluster, RealOrSimulatedDisk};
+use super::{RaftTestCluster, TestDisk};
 use crate::Error;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_write_is_lost_with_the_leader() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (1..=3u64)
@@ -63,7 +63,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deposed_leader_writes_nothing_and_reads_nothing() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let old = cluster.leader().await;
     let term = cluster.wait_for_leadership(old, "leads", |leadership| leadership.leading.is_some()).await.term;
     let early = cluster.replica(old).propose_as_leader(term - 1, create("early")).await;
@@ -92,7 +92,7 @@ async fn a_deposed_leader_writes_nothing_and_reads_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_write_fails_as_unavailable_and_is_never_applied() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     for id in &others {
@@ -110,7 +110,7 @@ async fn without_a_quorum_a_write_fails_as_unavailable_and_is_never_applied() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_pending_at_a_lost_leader_completes_at_the_next() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     let other = if leader == 1 { 2 } else { 1 };
     let mut metrics = cluster.members[&leader].inner().raft.metrics();
@@ -131,7 +131,7 @@ async fn a_write_pending_at_a_lost_leader_completes_at_the_next() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_cut_on_all_members_loses_nothing_acknowledged() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     for n in 0..50 {
         accepted(cluster.replica(n % 3 + 1).propose(create(&format!("thing-{n}"))).await);
     }
@@ -155,7 +155,7 @@ async fn a_power_cut_on_all_members_loses_nothing_acknowledged() {
 /// Apply does not wait for this member's own disk, so its state may be flushed before its log is synced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_state_that_a_power_cut_left_ahead_of_the_log_is_covered_by_a_snapshot() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     let follower = if leader == 1 { 2 } else { 1 };
     cluster.sims[&follower].set_sync_latency(Duration::from_secs(3));
@@ -182,7 +182,7 @@ async fn a_state_that_a_power_cut_left_ahead_of_the_log_is_covered_by_a_snapshot
 /// Heartbeat responses do not wait for the disk: writes are slow, but the leader keeps its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sync_slower_than_the_election_timeout_causes_no_election() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     let before = cluster.wait_for_leadership(leader, "leads", |leadership| leadership.leading.is_some()).await;
     for sim in cluster.sims.values() {
@@ -204,7 +204,7 @@ async fn a_sync_slower_than_the_election_timeout_causes_no_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_of_another_member_or_cluster_is_rejected() {
-    let mut cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     cluster.kill(1).await;
     cluster.tune = |config| config.member.id = 2;
     let rejected = cluster.start(1).await;
@@ -216,7 +216,7 @@ async fn a_directory_of_another_member_or_cluster_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_does_not_confirm_a_transfer_to_itself() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Tasks).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Tasks).await;
     let leader = cluster.leader().await;
     cluster.members[&leader].request_leader_transfer(leader).await.expect("it leads already");
 

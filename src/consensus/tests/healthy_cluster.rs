@@ -3,13 +3,13 @@
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::cluster::{accepted, create, key, member, put};
-use super::{RaftTestCluster, RealOrSimulatedDisk};
+use super::{RaftTestCluster, TestDisk};
 use crate::raft::transport::MembershipChange;
 use crate::{Error, RaftMember, RaftRole};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_is_visible_locally_and_to_every_linearizable_read() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     for id in [1, 2, 3] {
         let name = format!("by-{id}");
         let outcome = accepted(cluster.replica(id).propose(create(&name)).await);
@@ -38,7 +38,7 @@ async fn a_write_is_visible_locally_and_to_every_linearizable_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_proposal_is_applied_once() {
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let mut command = create("once");
     command.proposal = vec![7; 16].into();
     let first = accepted(cluster.replica(2).propose(command.clone()).await);
@@ -50,7 +50,7 @@ async fn a_repeated_proposal_is_applied_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_member_has_the_same_state() {
-    let mut cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     for round in 0..3 {
         for n in 0..20 {
             accepted(cluster.replica(1).propose(put(&format!("thing-{n}"), &round.to_string())).await);
@@ -73,7 +73,7 @@ async fn a_restarted_member_has_the_same_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_member_catches_up_from_a_snapshot_after_the_log_is_purged() {
-    for disk in [RealOrSimulatedDisk::Real, RealOrSimulatedDisk::Sim] {
+    for disk in [TestDisk::Real, TestDisk::Sim] {
         let mut cluster = RaftTestCluster::new(disk);
         cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (50, 10);
         cluster.start(1).await.expect("starts");
@@ -108,7 +108,7 @@ async fn the_log_is_bounded_by_count_and_by_bytes() {
     let by_bytes: fn(&mut crate::Config) = |config| config.snapshot_bytes = 10 * ENTRY as u64;
     // The limit is the entries written until a snapshot is due, plus those retained after it.
     for (what, tune, most) in [("count", by_count, 20 + 5), ("bytes", by_bytes, 10 + 5)] {
-        let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Real);
+        let mut cluster = RaftTestCluster::new(TestDisk::Real);
         cluster.tune = tune;
         cluster.start(1).await.expect("starts");
         cluster.members[&1].initialize().await.expect("the first member");
@@ -148,7 +148,7 @@ async fn the_log_is_bounded_by_count_and_by_bytes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_and_members_are_added_and_removed() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     let follower = if leader == 1 { 2 } else { 1 };
     cluster.members[&leader].transfer_leader(follower).await.expect("transfer");
@@ -175,7 +175,7 @@ async fn leadership_is_transferred_and_members_are_added_and_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_leader_completes_an_interrupted_membership_change() {
     use openraft::ChangeMembers;
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     // Write only the first of the two entries: the joint membership of the old and the new voters. openraft needs
     // it for two new voters, and earlier builds wrote it for every change.
@@ -208,7 +208,7 @@ async fn the_next_leader_completes_an_interrupted_membership_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_address_is_updated_and_a_removal_that_loses_quorum_is_rejected() {
-    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
 
@@ -236,7 +236,7 @@ async fn a_member_stops_at_an_unsupported_state_version() {
         ops: vec![StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) }],
         ..Command::default()
     };
-    let mut cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     accepted(cluster.replica(1).propose(raise(state::VERSION)).await);
     accepted(cluster.replica(1).propose(create("before")).await);
     let replica = cluster.replica(1);
@@ -262,7 +262,7 @@ async fn a_member_stops_at_an_obsolete_state_version() {
     use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
     let raise = op::OpKind::RaiseVersion(RaiseStateVersionOp { version: state::OLDEST_VERSION - 1 });
     let raise = Command { ops: vec![StoreTransactionOp { kind: Some(raise) }], ..Command::default() };
-    let mut cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     let replica = cluster.replica(1);
     let proposal = tokio::spawn(async move { replica.propose(raise).await });
 
@@ -277,7 +277,7 @@ async fn a_member_stops_at_an_obsolete_state_version() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_a_snapshot_of_an_unsupported_state_version() {
     use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (50, 10);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -305,7 +305,7 @@ async fn compaction_frees_disk_space_while_writes_continue() {
     use rand::{RngCore as _, SeedableRng as _};
     use state::{Command, CompactHistoryOp, StoreTransactionOp, op};
     use std::os::unix::fs::MetadataExt as _;
-    let cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     // Text that does not compress.
     let mut noise = || (0..1_000).map(|_| format!("{:016x}", random.next_u64())).collect::<String>();
@@ -354,7 +354,7 @@ async fn compaction_frees_disk_space_while_writes_continue() {
 #[tokio::test(start_paused = true)]
 async fn membership_changes_do_not_busy_loop_during_a_leadership_transfer() {
     const MAX_METRICS_CHANGES: usize = 5_000;
-    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Tasks).await;
+    let cluster = RaftTestCluster::with_voters(3, TestDisk::Tasks).await;
     let leader = cluster.leader().await;
     let to = leader % 3 + 1;
     let inner = cluster.members[&leader].inner();

@@ -10,9 +10,9 @@ use rand::{Rng as _, SeedableRng as _};
 use state::{Command, CompactHistoryOp, Precondition, RaftEntryId, Revision, State, StoreTransactionOp, codec, op};
 
 use super::cluster::{TEST_TIMEOUT, create, key, member, put};
-use super::{RaftTestCluster, RealOrSimulatedDisk};
+use super::{RaftTestCluster, TestDisk};
 use crate::log::offline;
-use crate::storage::{RaftDatabaseKind, RaftStorageBackend};
+use crate::storage::{RaftDatabaseKind, StorageBackend};
 
 const STEPS: usize = 160;
 /// Id of the member that retains its whole log. The others purge almost all of theirs and depend on snapshots.
@@ -39,7 +39,7 @@ fn random_command(random: &mut StdRng, now: Revision) -> Command {
 }
 
 /// Replays a stopped member's whole log on an empty state. Returns the final state and the state at each revision.
-fn replay_log(storage: &dyn RaftStorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
+fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
     let mut state = State::default();
     let mut roots = BTreeMap::new();
     offline::entries(storage, data_dir, None, &mut |entry| {
@@ -59,7 +59,7 @@ fn replay_log(storage: &dyn RaftStorageBackend, data_dir: &Path) -> (State, BTre
 }
 
 /// Returns the rows in the state database of a stopped member.
-fn rows(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn rows(storage: &dyn StorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current")).expect("read").expect("a name");
     let dir = dir.join(String::from_utf8_lossy(&current).trim());
@@ -81,7 +81,7 @@ async fn wait_for_witness(cluster: &RaftTestCluster) {
 
 async fn check_random_history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| {
         // Member 4 takes no snapshots either, so any that it has was sent to it.
         (config.snapshot_entries, config.keep_entries) =

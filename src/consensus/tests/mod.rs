@@ -10,4 +10,4 @@ mod invariants;
 mod openraft_suite;
 mod slow_links;
 
-use cluster::{RaftTestCluster, RealOrSimulatedDisk};
+use cluster::{RaftTestCluster, TestDisk};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{accepted, put};
-use super::{RaftTestCluster, RealOrSimulatedDisk};
+use super::{RaftTestCluster, TestDisk};
 
 const LAN_FAILOVER: Duration = Duration::from_millis(500);
 
@@ -23,7 +23,7 @@ fn set_links(cluster: &RaftTestCluster, near: u64, far: u64) {
 /// Starts three members that join over links with the given round-trip times. Member 1 is the leader.
 async fn cluster(seed: u64, near: u64, far: u64) -> RaftTestCluster {
     crate::seed_thread(seed);
-    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Tasks);
+    let mut cluster = RaftTestCluster::new(TestDisk::Tasks);
     cluster.tune = |config| {
         let defaults = crate::Config::new("/", "", config.member.clone(), 0);
         config.heartbeat_ms = defaults.heartbeat_ms;

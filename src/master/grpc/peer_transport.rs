@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensus::raft::transport::{ForwardedProposalOutcomes, MembershipChange};
-use consensus::{RaftMember, RaftPeerTransport, RaftSnapshotChunk};
+use consensus::{PeerTransport, RaftMember, RaftSnapshotChunk};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ fn classify_error(status: Status) -> Status {
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for GrpcPeerTransport {
+impl PeerTransport for GrpcPeerTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         let response = self
             .client(to, RaftPeerTrafficClass::Heartbeat)

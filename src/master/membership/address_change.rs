@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{RaftMember, RaftMemberHandle, RaftPeerTransport as _};
+use consensus::{PeerTransport as _, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
 use replica::ReplicatedStoreHandle;
 use rpc::peer::RaftPeerClientPool;

@@ -31,7 +31,7 @@ use crate::storage::records::{self, RaftMemberRecord};
 use crate::{Error, sessions};
 
 pub use consensus::RaftMember;
-pub use consensus::recovery::StoppedRaftMemberState;
+pub use consensus::recovery::StoppedMember;
 
 /// An upper bound on the number of revisions that a cluster can create per second.
 const MAX_REVISIONS_PER_SECOND: u64 = 100_000;
@@ -166,7 +166,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         &header.cluster_id,
         member,
         state,
-        recovery::RecoveryEpochStartPosition { at, revision_bump: ahead },
+        recovery::EpochStart { at, revision_bump: ahead },
         &commands,
     )?;
     let file =
@@ -214,7 +214,7 @@ fn register_local_node(
 ///
 /// # Errors
 /// Fails if the directory belongs to another member or is corrupt.
-pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedRaftMemberState, Error> {
+pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedMember, Error> {
     Ok(recovery::read_offline_state(data_dir, cluster_id, member_id)?)
 }
 
@@ -252,7 +252,7 @@ pub fn recover(
     data_dir: &Path,
     epoch: u64,
     member: RaftMember,
-    offline: StoppedRaftMemberState,
+    offline: StoppedMember,
     cluster_id: &str,
     lifetimes: &CertificateLifetimes,
 ) -> Result<ClusterRecoverySummary, Error> {
@@ -273,8 +273,7 @@ pub fn recover(
         files::PEER,
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
     )?;
-    let beginning =
-        recovery::RecoveryEpochStartPosition { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
+    let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
     commands.extend(assume_leases_extended(&offline.state, now)?);
     let member_id = member.id;
@@ -320,7 +319,7 @@ pub struct PreRecoveryPeerProbeResult {
 pub fn probe_other_members<'a>(
     data_dir: &'a Path,
     me: &'a RaftPeerCertSubject,
-    offline: &'a StoppedRaftMemberState,
+    offline: &'a StoppedMember,
     lifetimes: &'a CertificateLifetimes,
 ) -> BoxFuture<'a, Result<Vec<PreRecoveryPeerProbeResult>, Error>> {
     Box::pin(async move {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{RaftMember, RaftMemberHandle, RaftMemberReplicationProgress, RaftPeerTransport};
+use consensus::{MemberProgress, PeerTransport, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
 use replica::ReplicatedStoreHandle;
 use rpc::peer::RaftPeerClientPool;
@@ -76,7 +76,7 @@ impl Promoter {
             self.consensus.initialize().await?;
             self.register_first_member().await?;
         }
-        let current: Option<RaftMemberReplicationProgress> =
+        let current: Option<MemberProgress> =
             self.consensus.members().into_iter().find(|known| known.member.id == own.id);
         match current {
             Some(known) if known.member != own => Ok(self.consensus.add_learner(own).await?),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::task;
-use consensus::{RaftMemberHandle, RaftMemberReplicationProgress};
+use consensus::{MemberProgress, RaftMemberHandle};
 use control::object::header::NodeHeader;
 use objects::meta;
 use replica::ReplicatedStoreHandle;
@@ -45,8 +45,8 @@ impl Exporter {
 }
 
 /// Exports the gauges of Raft's members. `leader` is this master's id, if it leads.
-fn export_members(members: &[RaftMemberReplicationProgress], leader: Option<u64>) {
-    let responds = |member: &&RaftMemberReplicationProgress| {
+fn export_members(members: &[MemberProgress], leader: Option<u64>) {
+    let responds = |member: &&MemberProgress| {
         let is_recent = member.last_contact.is_some_and(|age| age < CONTACT_TIMEOUT);
         leader.is_some_and(|leader| member.member.id == leader || is_recent)
     };

@@ -286,7 +286,7 @@ impl Reporter {
     }
 }
 
-fn disk_status(status: &consensus::LocalRaftMemberStatus, state: &State) -> pb::DiskStatus {
+fn disk_status(status: &consensus::RaftStatus, state: &State) -> pb::DiskStatus {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let syncs = status.syncs.unwrap_or_default();
     pb::DiskStatus {
@@ -306,7 +306,7 @@ fn disk_status(status: &consensus::LocalRaftMemberStatus, state: &State) -> pb::
 
 /// Describes a slow disk if the median fsync time of the last minute exceeds `limit`. Every write waits for the fsync
 /// of a quorum.
-fn slow_disk_problem(status: &consensus::LocalRaftMemberStatus, limit: Duration) -> Option<String> {
+fn slow_disk_problem(status: &consensus::RaftStatus, limit: Duration) -> Option<String> {
     let syncs = status.syncs.filter(|syncs| syncs.p50 > limit)?;
     Some(format!(
         "has a slow disk: {} syncs in the last minute took {:.0?} at the median and {:.0?} at most, and the limit is \

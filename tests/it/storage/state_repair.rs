@@ -3,9 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use consensus::storage::{
-    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksDbStorageBackend,
-};
+use consensus::storage::{DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability, rocks::RocksDbBackend};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
 use state::{Key, StateFromRowsLoader, StoreTransactionOp, codec};
@@ -101,7 +99,7 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
 
 /// Deletes an object from the state of a stopped master, bypassing its Raft log.
 fn diverge(data_dir: &Path, object: &str) {
-    let storage = RocksDbStorageBackend::new();
+    let storage = RocksDbBackend::new();
     let db = storage.database(&current_state_db(data_dir), RaftDatabaseKind::State).expect("the database");
     let mut restore = StateFromRowsLoader::new();
     db.scan(codec::START, codec::END, &mut |key, value| {

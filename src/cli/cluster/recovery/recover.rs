@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
-use master::membership::epoch::{self, PreRecoveryPeerProbeResult, StoppedRaftMemberState};
+use master::membership::epoch::{self, PreRecoveryPeerProbeResult, StoppedMember};
 use rpc::pki::{CertificateLifetimes, RaftPeerCertSubject};
 
 use super::{next_steps, replace};
@@ -92,7 +92,7 @@ impl ClusterRecoverArgs {
         installation: &InstalledMachineConfig,
         role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
-    ) -> Result<StoppedRaftMemberState> {
+    ) -> Result<StoppedMember> {
         let interrupted = epoch::is_recovery_interrupted(data_dir);
 
         let progress = ProgressLine::start("reading this member's data");
@@ -173,7 +173,7 @@ impl ClusterRecoverArgs {
 }
 
 /// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
-fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[PreRecoveryPeerProbeResult]) -> Result<()> {
+fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PreRecoveryPeerProbeResult]) -> Result<()> {
     let alive: Vec<&str> =
         others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
     // The others may already be a majority; with this member started, they certainly are.
@@ -198,7 +198,7 @@ fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[PreR
 fn describe(
     installation: &InstalledMachineConfig,
     role: &InstalledMasterConfig,
-    survey: &StoppedRaftMemberState,
+    survey: &StoppedMember,
     others: &[PreRecoveryPeerProbeResult],
 ) -> String {
     let mut text = format!(
@@ -267,7 +267,7 @@ async fn recover(
     data_dir: &Path,
     mut installation: InstalledMachineConfig,
     role: &InstalledMasterConfig,
-    survey: StoppedRaftMemberState,
+    survey: StoppedMember,
     lifetimes: CertificateLifetimes,
 ) -> Result<()> {
     let progress = ProgressLine::start("recovering");
