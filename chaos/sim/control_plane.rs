@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use ::control::object::encryption::{EncryptionError, SecretEncryptor};
-use ::control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
+use ::control::{SeedGenerator, Services};
 use apiserver::{
     HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest, StreamError,
     StreamOpener,
@@ -130,14 +130,14 @@ impl SimControlPlane {
         let replica = &consensus.replica();
         let addresses = cluster.master_ids();
         let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
-        let settings = Arc::new(ControllerAndAdmissionConfig {
+        let settings = Arc::new(Services {
             settings: ::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() },
-            ..ControllerAndAdmissionConfig::default()
+            ..Services::default()
         });
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
         let heartbeats = NodeHeartbeats::default();
-        let seeds = Arc::new(ReconcileRandomSeedGenerator::new(random.next_u64()));
+        let seeds = Arc::new(SeedGenerator::new(random.next_u64()));
         let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
         let trust = watch::Sender::new(pb::Trust::default());
         let sessions = NodeSessionManager::new(NodeSessionDependencies {

@@ -30,7 +30,7 @@ pub struct Config {
     /// The replicated store that serves all reads and writes.
     pub replica: ReplicatedStoreHandle,
     /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
-    pub settings: Arc<control::ControllerAndAdmissionConfig>,
+    pub settings: Arc<control::Services>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
     pub streams: Arc<dyn StreamOpener>,
     /// Sends requests to aggregated API servers.

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use control::ReconcileRandomSeedGenerator;
+use control::SeedGenerator;
 use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use control::object::encryption::{self, SecretEncryptor};
 use futures::future::BoxFuture;
@@ -65,7 +65,7 @@ pub struct ApiServer {
     pub workers: Arc<WorkerPool>,
     /// The counters and latency histograms of completed requests.
     pub request_metrics: RequestMetrics,
-    seeds: ReconcileRandomSeedGenerator,
+    seeds: SeedGenerator,
     /// Decides whether a user may make a request.
     pub authorizer: RequestAuthorizer,
     /// How recent the state is against which long-running requests are checked.
@@ -119,7 +119,7 @@ impl ApiServer {
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
             node_events: KeyedRateLimiter::new(NODE_EVENT_RATE),
             request_metrics: RequestMetrics::default(),
-            seeds: ReconcileRandomSeedGenerator::new(config.seed),
+            seeds: SeedGenerator::new(config.seed),
             authorizer: RequestAuthorizer::default(),
             freshness: Mutex::default(),
             config,

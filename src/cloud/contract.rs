@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use control::cloud::model::{
     CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInstancePool, CloudInventory,
-    CloudLoadBalancer, CloudLoadBalancerSettings, CloudMachineSpec, CloudNetwork, DesiredCloudResource,
-    LoadBalancerListener, PodCidrRoute,
+    CloudLoadBalancer, CloudMachineSpec, CloudNetwork, DesiredCloudResource, LoadBalancerListener,
+    LoadBalancerSettings, PodCidrRoute,
 };
 
 use crate::{CloudProvider, Result, retry_transient};
@@ -151,7 +151,7 @@ impl ContractTest<'_> {
             ..first.clone()
         };
         let inner = CloudLoadBalancer {
-            options: CloudLoadBalancerSettings { internal: true, ..CloudLoadBalancerSettings::default() },
+            options: LoadBalancerSettings { internal: true, ..LoadBalancerSettings::default() },
             ..first.clone()
         };
         let [first, then, inner] = [first, then, inner].map(DesiredCloudResource::Balancer);

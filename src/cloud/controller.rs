@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use base::backoff;
 use control::ReconcileContext;
-use control::admission::AdmittedCommandsAndRejections;
-use control::cloud::boot::{self, JoinTokenAllowedMachines};
-use control::cloud::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use control::admission::AdmittedBatches;
+use control::cloud::boot::{self, AllowedMachines};
+use control::cloud::journal::{self, CloudResourcePhase, JournalEntry};
 use control::cloud::masters::{self, ObservedMasterHealth};
 use control::cloud::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInstancePool, DesiredCloudResource,
@@ -20,7 +20,7 @@ use control::cloud::model::{
 };
 use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
-use control::{PreAdmissionWriteBatch, admission};
+use control::{WriteBatch, admission};
 use futures::StreamExt as _;
 use replica::{ReplicatedStoreHandle, Term};
 use state::{Command, Revision, State};
@@ -56,7 +56,7 @@ pub trait CloudControllerDependencies: Send + Sync {
     /// Returns the join token of a pool or machine. All masters derive the same token.
     fn join_token(&self, owner: &str) -> rpc::token::JoinToken;
     /// Makes the join tokens of these pools and machines valid, and those of all others invalid.
-    async fn set_pending_joins(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>);
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, AllowedMachines>);
     /// Deletes the records of instances that once joined and have since ended. `listed` names those that exist.
     async fn prune_joined_instances(&self, listed: BTreeSet<String>);
 }
@@ -75,14 +75,10 @@ enum TaskResult {
     List(i64, Vec<String>, Result<Vec<CloudInstance>>),
     Members(Vec<ObservedMasterHealth>),
     Shape(String, Result<MachineTypeInfo>),
-    Effect(String, Box<CloudResourceStateEntry>, Result<CloudAssignedAttributes>),
+    Effect(String, Box<JournalEntry>, Result<CloudAssignedAttributes>),
 }
 
-async fn admit(
-    intents: Vec<PreAdmissionWriteBatch>,
-    state: Arc<State>,
-    mut cx: ReconcileContext,
-) -> AdmittedCommandsAndRejections {
+async fn admit(intents: Vec<WriteBatch>, state: Arc<State>, mut cx: ReconcileContext) -> AdmittedBatches {
     admission::admit_all(intents, "cloud-controller", &state, &mut cx).await
 }
 
@@ -90,7 +86,7 @@ async fn admit(
 async fn propose_admitted(
     replica: &ReplicatedStoreHandle,
     (term, time_ms): (Term, i64),
-    admitted: AdmittedCommandsAndRejections,
+    admitted: AdmittedBatches,
 ) -> bool {
     for rejection in &admitted.rejections {
         tracing::info!(%rejection, "admission rejected a write of the cloud controller; will retry");
@@ -142,7 +138,7 @@ pub struct CloudController {
     /// Backoff for all cloud requests, after throttling or an authentication failure.
     global_backoff: RetryState,
     /// The last attempted version of each effect, with the time of the attempt in Unix milliseconds.
-    last_attempts: BTreeMap<String, (CloudResourceStateEntry, i64)>,
+    last_attempts: BTreeMap<String, (JournalEntry, i64)>,
     /// The request count at the start of the drift check that is in flight, if any.
     drift_check_start_count: Option<u64>,
     next_drift_check_ms: i64,
@@ -268,14 +264,14 @@ impl CloudController {
 
     /// Admits and proposes the intents, and returns whether all were applied. A rejected or lost write is planned again
     /// later.
-    async fn propose(&self, intents: Vec<PreAdmissionWriteBatch>) -> bool {
+    async fn propose(&self, intents: Vec<WriteBatch>) -> bool {
         let admitted = admit(intents, self.replica.local_state(), self.host.context()).await;
         propose_admitted(&self.replica, (self.term, self.host.context().now_ms()), admitted).await
     }
 
     /// Like [`Self::propose`], but leaves an intent that waits for an admission webhook to a task of its own. Until
     /// that ends, further intents for the same object are dropped.
-    async fn propose_or_defer(&mut self, intents: Vec<PreAdmissionWriteBatch>) {
+    async fn propose_or_defer(&mut self, intents: Vec<WriteBatch>) {
         while let Some(ended) = self.deferred_writes.try_join_next() {
             if let Err(error) = ended {
                 tracing::error!(%error, "a write of the cloud controller panicked; will retry");
@@ -284,7 +280,7 @@ impl CloudController {
         self.deferred_keys.retain(|_, task| !task.is_finished());
         let state = self.replica.local_state();
         let mut cx = self.host.context();
-        let mut ready = AdmittedCommandsAndRejections::default();
+        let mut ready = AdmittedBatches::default();
         let stamp = (self.term, cx.now_ms());
         for intent in intents {
             let key = intent.keys().next().cloned().unwrap_or_default();
@@ -404,7 +400,7 @@ impl CloudController {
         }
     }
 
-    fn start_effect(&mut self, name: String, effect: CloudResourceStateEntry) {
+    fn start_effect(&mut self, name: String, effect: JournalEntry) {
         let provider = self.provider.clone();
         let mut resource = effect.resource.clone();
         if let DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }) =
@@ -473,7 +469,7 @@ impl CloudController {
     async fn record_outcome(
         &mut self,
         name: &str,
-        tried: &CloudResourceStateEntry,
+        tried: &JournalEntry,
         outcome: Result<CloudAssignedAttributes>,
         cx: &ReconcileContext,
     ) -> Option<CloudError> {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use control::cloud::CloudSettings;
-use control::cloud::annotations::CloudLoadBalancerCapabilities;
+use control::cloud::annotations::LoadBalancerCapabilities;
 use control::cloud::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,
     MachineTypeInfo,
@@ -30,7 +30,7 @@ pub(crate) static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor 
     needs_project: false,
     variable_prefixes: &[],
     location_defaults: |_| CloudLocationDefaults::default(),
-    load_balancer_rules: CloudLoadBalancerCapabilities::COMMON,
+    load_balancer_rules: LoadBalancerCapabilities::COMMON,
     connect: |settings, calls| Ok(Arc::new(ExternalProvider::new(settings, calls)?)),
     identity: None,
     metadata: None,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use control::cloud::CloudSettings;
-use control::cloud::annotations::CloudLoadBalancerCapabilities;
+use control::cloud::annotations::LoadBalancerCapabilities;
 use control::cloud::model::CloudErrorKind;
 
 use crate::agent::CloudMetadataService;
@@ -44,7 +44,7 @@ pub struct CloudProviderDescriptor {
     /// Returns the location that the provider's own command-line tools would use in this environment.
     pub location_defaults: fn(&CloudEnvironmentVariables) -> CloudLocationDefaults<'_>,
     /// The Service annotations that the provider supports, and the limits of its load balancers.
-    pub load_balancer_rules: CloudLoadBalancerCapabilities,
+    pub load_balancer_rules: LoadBalancerCapabilities,
     /// Creates the client that manages the provider's resources.
     pub(crate) connect: Constructor<Result<Arc<dyn CloudProvider>>>,
     /// Creates the provider's scheme for instance identity proofs, if it has one.

@@ -189,7 +189,7 @@ pub enum BackendError {
 }
 
 /// Calls admission and conversion webhooks. It is registered in
-/// [`crate::ControllerAndAdmissionConfig`].
+/// [`crate::Services`].
 #[async_trait::async_trait]
 pub trait WebhookClient: fmt::Debug + Send + Sync {
     /// Posts a request, and returns the body of a 2xx response. The future may be polled on any thread, and dropping it

@@ -2,7 +2,7 @@
 //!
 //! | Budget | Enforced by |
 //! |---|---|
-//! | commands and bytes that one reconcile writes | `SizeLimitedWriteBatches`, while the plan is built |
+//! | commands and bytes that one reconcile writes | `LimitedWrites`, while the plan is built |
 //! | bytes of related objects that one reconcile keeps parsed | `readable_count` |
 //! | size of a command, and of an object that a controller grows | `check`, when the plan is admitted |
 //! | a namespace's share of the store | [`check_share`], for controllers and API clients |
@@ -11,7 +11,7 @@
 
 use state::{Command, PutObjectOp, Record, State, op};
 
-use crate::PreAdmissionWriteBatch;
+use crate::WriteBatch;
 use crate::object::record::MAX_OBJECT_BYTES;
 
 /// The number of commands after which a plan is full.
@@ -32,7 +32,7 @@ const MIN_SHARE_BYTES: u64 = 8 << 20;
 
 /// The budget that a write exceeds. The messages hold no current figures, so that Events with them are aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteLimitExceededError {
+pub enum BudgetExceeded {
     /// A controller's command is too large for one Raft entry.
     #[error("one change would write more than {MAX_COMMAND_BYTES} bytes")]
     CommandTooLarge,
@@ -55,12 +55,12 @@ pub enum WriteLimitExceededError {
 /// The intents of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
 #[derive(Debug, Default)]
-pub struct SizeLimitedWriteBatches {
-    list: Vec<PreAdmissionWriteBatch>,
+pub struct LimitedWrites {
+    list: Vec<WriteBatch>,
     bytes: u64,
 }
 
-impl SizeLimitedWriteBatches {
+impl LimitedWrites {
     /// Returns whether the plan's budget is used up. The controller should then stop building intents; its key is
     /// requeued immediately.
     pub fn is_full(&self) -> bool {
@@ -73,12 +73,12 @@ impl SizeLimitedWriteBatches {
     }
 
     /// Adds an intent unless the list is full.
-    pub fn push(&mut self, intent: PreAdmissionWriteBatch) {
+    pub fn push(&mut self, intent: WriteBatch) {
         self.extend([intent]);
     }
 
     /// Adds intents until the list is full.
-    pub fn extend(&mut self, intents: impl IntoIterator<Item = PreAdmissionWriteBatch>) {
+    pub fn extend(&mut self, intents: impl IntoIterator<Item = WriteBatch>) {
         let mut intents = intents.into_iter();
         while !self.is_full()
             && let Some(intent) = intents.next()
@@ -88,40 +88,40 @@ impl SizeLimitedWriteBatches {
     }
 
     /// Adds the write of the reconciled object's own status, even to a full list, so that users see the progress.
-    pub fn push_status(&mut self, intent: Option<PreAdmissionWriteBatch>) {
-        self.bytes += intent.as_ref().map_or(0, PreAdmissionWriteBatch::bytes);
+    pub fn push_status(&mut self, intent: Option<WriteBatch>) {
+        self.bytes += intent.as_ref().map_or(0, WriteBatch::bytes);
         self.list.extend(intent);
     }
 }
 
-impl std::ops::Deref for SizeLimitedWriteBatches {
-    type Target = [PreAdmissionWriteBatch];
+impl std::ops::Deref for LimitedWrites {
+    type Target = [WriteBatch];
 
-    fn deref(&self) -> &[PreAdmissionWriteBatch] {
+    fn deref(&self) -> &[WriteBatch] {
         &self.list
     }
 }
 
-impl FromIterator<PreAdmissionWriteBatch> for SizeLimitedWriteBatches {
-    fn from_iter<I: IntoIterator<Item = PreAdmissionWriteBatch>>(intents: I) -> Self {
+impl FromIterator<WriteBatch> for LimitedWrites {
+    fn from_iter<I: IntoIterator<Item = WriteBatch>>(intents: I) -> Self {
         let mut all = Self::default();
         all.extend(intents);
         all
     }
 }
 
-impl IntoIterator for SizeLimitedWriteBatches {
-    type Item = PreAdmissionWriteBatch;
-    type IntoIter = std::vec::IntoIter<PreAdmissionWriteBatch>;
+impl IntoIterator for LimitedWrites {
+    type Item = WriteBatch;
+    type IntoIter = std::vec::IntoIter<WriteBatch>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.into_iter()
     }
 }
 
-impl<'a> IntoIterator for &'a SizeLimitedWriteBatches {
-    type Item = &'a PreAdmissionWriteBatch;
-    type IntoIter = std::slice::Iter<'a, PreAdmissionWriteBatch>;
+impl<'a> IntoIterator for &'a LimitedWrites {
+    type Item = &'a WriteBatch;
+    type IntoIter = std::slice::Iter<'a, WriteBatch>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.iter()
@@ -160,8 +160,8 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// size.
 ///
 /// # Errors
-/// [`WriteLimitExceededError::ShareUsedUp`] if the write would exceed the share.
-pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), WriteLimitExceededError> {
+/// [`BudgetExceeded::ShareUsedUp`] if the write would exceed the share.
+pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceeded> {
     let namespace = put.key.namespace.as_str();
     let quota = state.quota();
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
@@ -176,16 +176,16 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), WriteLimitExc
     if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
         return Ok(());
     }
-    Err(WriteLimitExceededError::ShareUsedUp { namespace: namespace.to_owned(), quota })
+    Err(BudgetExceeded::ShareUsedUp { namespace: namespace.to_owned(), quota })
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.
 ///
 /// # Errors
 /// Returns the first limit that is exceeded.
-pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteLimitExceededError> {
+pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetExceeded> {
     if command_bytes(command) > MAX_COMMAND_BYTES {
-        return Err(WriteLimitExceededError::CommandTooLarge);
+        return Err(BudgetExceeded::CommandTooLarge);
     }
     puts(command).try_for_each(|put| {
         let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
@@ -195,7 +195,7 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteLimitEx
             if is_deletion { usize::MAX } else { limit }
         });
         if put.body.len() + put.managed_fields.len() > allowed {
-            return Err(WriteLimitExceededError::ObjectTooLarge(put.key.resource.clone()));
+            return Err(BudgetExceeded::ObjectTooLarge(put.key.resource.clone()));
         }
         check_share(state, put)
     })

@@ -18,7 +18,7 @@ use state::{Key, Record, State};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 pub(crate) const GROUP: &str = "policy";
 pub(crate) const BUDGETS: &str = "poddisruptionbudgets";
@@ -50,7 +50,7 @@ pub fn decrement_budget(
     key: &Key,
     pod: &Record,
     cx: &ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, EvictionError> {
+) -> Result<Option<WriteBatch>, EvictionError> {
     let header = PodHeader::new(pod);
     if header.is_pending() || !header.is_active() {
         return Ok(None);

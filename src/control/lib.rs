@@ -28,7 +28,7 @@ use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::write;
-pub use crate::object::write::PreAdmissionWriteBatch;
+pub use crate::object::write::WriteBatch;
 
 pub mod admission;
 pub mod aggregation;
@@ -116,7 +116,7 @@ impl Default for Settings {
 ///
 /// A master builds it once, with every service. Configuration holds only [`Settings`].
 #[derive(Clone, Debug, Default)]
-pub struct ControllerAndAdmissionConfig {
+pub struct Services {
     /// The settings in effect.
     pub settings: Settings,
     /// Encrypts Secrets at rest; `None` in tests and simulations that store nothing.
@@ -133,7 +133,7 @@ pub struct ControllerAndAdmissionConfig {
     pub kind_registry: Arc<registry::KindRegistry>,
 }
 
-impl Deref for ControllerAndAdmissionConfig {
+impl Deref for Services {
     type Target = Settings;
 
     fn deref(&self) -> &Settings {
@@ -141,13 +141,13 @@ impl Deref for ControllerAndAdmissionConfig {
     }
 }
 
-impl DerefMut for ControllerAndAdmissionConfig {
+impl DerefMut for Services {
     fn deref_mut(&mut self) -> &mut Settings {
         &mut self.settings
     }
 }
 
-impl ControllerAndAdmissionConfig {
+impl Services {
     /// Returns a copy with which writes skip admission webhooks and policies. It is for the writes on which a node's
     /// session or the recovery of a cluster depends.
     #[must_use]
@@ -161,9 +161,9 @@ impl ControllerAndAdmissionConfig {
 /// A context advances its seed by a fixed increment. This generator uses a different increment, so that sequences of
 /// thousands of draws do not overlap within 10¹⁵ contexts.
 #[derive(Debug)]
-pub struct ReconcileRandomSeedGenerator(AtomicU64);
+pub struct SeedGenerator(AtomicU64);
 
-impl ReconcileRandomSeedGenerator {
+impl SeedGenerator {
     const STEP: u64 = 0xa076_1d64_78bd_642f;
 
     /// Creates a generator whose first seed is `first`.
@@ -186,7 +186,7 @@ pub struct ReconcileContext {
     /// State of the pseudo-random generator for UIDs and name suffixes.
     pub seed: u64,
     /// The cluster-wide settings for controllers and admission.
-    pub settings: Arc<ControllerAndAdmissionConfig>,
+    pub settings: Arc<Services>,
     /// The kinds that are served in the state that is reconciled.
     pub kinds: Arc<ServedKindSet>,
     /// The write of this key's previous plan that admission has just rejected, if any.
@@ -197,7 +197,7 @@ pub struct ReconcileContext {
 
 impl ReconcileContext {
     /// Creates a reconcile context for a state from the current time, a random seed and the cluster settings.
-    pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<ControllerAndAdmissionConfig>) -> Self {
+    pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<Services>) -> Self {
         Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None, index_cache: None }
     }
 
@@ -249,7 +249,7 @@ impl ReconcileContext {
 pub struct ReconcilePlan {
     /// The writes to make, most important first, because those beyond the budget are left to the next reconciliation.
     /// Each intent is admitted and proposed separately and has its own outcome.
-    pub writes: budget::SizeLimitedWriteBatches,
+    pub writes: budget::LimitedWrites,
     /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_after: Option<Duration>,
 }
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn contexts_generate_distinct_random_numbers() {
-        let seeds = ReconcileRandomSeedGenerator::new(7);
+        let seeds = SeedGenerator::new(7);
         let state = State::default();
         let mut drawn = std::collections::BTreeSet::new();
         for _ in 0..2000 {

@@ -5,7 +5,7 @@ use std::task::Poll;
 
 use base64::Engine;
 use bytes::Bytes;
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookRequest};
 use control::object::record;
 use objects::kinds::builtin::{MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_WEBHOOK_CONFIGURATION};
@@ -45,8 +45,8 @@ pub struct FakePodAdmissionWebhooks {
 
 impl FakePodAdmissionWebhooks {
     /// Returns default settings that call these webhooks.
-    pub fn settings(self) -> ControllerAndAdmissionConfig {
-        ControllerAndAdmissionConfig { webhook_client: Some(Arc::new(self)), ..ControllerAndAdmissionConfig::default() }
+    pub fn settings(self) -> Services {
+        Services { webhook_client: Some(Arc::new(self)), ..Services::default() }
     }
 }
 

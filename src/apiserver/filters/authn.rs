@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use control::auth::authorizer::{UNAUTHENTICATED_GROUP, UserIdentity};
 use control::auth::bootstrap_tokens;
-use control::auth::tokens::{self, ISSUER, InvalidTokenError, ServiceAccountTokenClaims, TokenAuthenticationResult};
+use control::auth::tokens::{self, ISSUER, InvalidTokenError, TokenAuthenticationResult, TokenClaims};
 use http::{HeaderMap, StatusCode, header};
 use serde_json::json;
 use state::State;
@@ -158,7 +158,7 @@ fn verify_service_account_token(
     let payload = keys.verify(token, state).ok_or_else(|| {
         InvalidTokenError::InCurrentState("the token is not signed by a key of this cluster".to_owned())
     })?;
-    let claims: ServiceAccountTokenClaims = serde_json::from_slice(&payload)
+    let claims: TokenClaims = serde_json::from_slice(&payload)
         .map_err(|_| InvalidTokenError::Permanent("the token has no valid ServiceAccount claims".to_owned()))?;
     tokens::authenticate(&claims, audiences, state, now)
 }

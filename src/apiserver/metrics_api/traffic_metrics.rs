@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use control::network::traffic::{self, METRICS, NodeToPodTrafficRate};
+use control::network::traffic::{self, METRICS, PodTrafficRate};
 use http::{HeaderMap, StatusCode};
 use objects::quantity::Quantity;
 use objects::selector::LabelSelector;
@@ -51,7 +51,7 @@ pub async fn serve(
     let rates = server.config.usages.traffic(&request.namespace, reads_bytes).await;
     let is_counted = !(reads_bytes && rates.as_ref().is_some_and(|rates| rates.lacks_bytes));
     let flows = rates.map(|rates| rates.flows);
-    let mut by_name: BTreeMap<&str, Vec<&NodeToPodTrafficRate>> = BTreeMap::new();
+    let mut by_name: BTreeMap<&str, Vec<&PodTrafficRate>> = BTreeMap::new();
     for flow in flows.iter().flatten().filter(|flow| traffic::selects(&services, &flow.service)) {
         by_name.entry(if resource == "pods" { &flow.pod } else { &flow.service }).or_default().push(flow);
     }

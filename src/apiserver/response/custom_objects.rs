@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::admission::poll_once;
 use control::backend::Flow;
 use control::object::{quarantine, record};
@@ -24,7 +24,7 @@ use crate::workers::{WorkerHandle, record_bytes};
 
 /// Reads the stored objects of one custom resource in one version.
 pub struct CustomObjectReader {
-    settings: Arc<ControllerAndAdmissionConfig>,
+    settings: Arc<Services>,
     replica: ReplicatedStoreHandle,
     resource: Arc<CustomResource>,
     /// The kind of the requested version.

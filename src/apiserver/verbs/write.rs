@@ -6,8 +6,7 @@ use std::sync::atomic::Ordering;
 
 use control::admission::dynamic::{AdmissionRequestOptions, GroupVersion};
 use control::admission::{
-    self, AdmissionError, AdmissionOperation, ApiWriteAdmissionContext, WriteAdmissionError, WriteOrigin,
-    WriteUnderAdmission,
+    self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission,
 };
 use control::budget;
 use control::object::encryption;
@@ -218,7 +217,7 @@ pub async fn admit_with_options(
         call.warnings.add(meta::remove_duplicate_owners(object));
     }
     let seed = cx.next_random();
-    let client = ApiWriteAdmissionContext {
+    let client = WriteContext {
         field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
         uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
         url_name: &call.resource.name,

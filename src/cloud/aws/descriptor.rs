@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationKind::{
+use control::cloud::annotations::AnnotationKind::{
     Certificate, CrossZone, HealthInterval, HealthPath, Internal, OneOf, ProxyProtocol, TlsPorts, Type,
 };
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
+use control::cloud::annotations::{AnnotationKind, LoadBalancerCapabilities};
 
 use super::AwsProvider;
 use crate::agent::{CloudMetadataClient, CloudMetadataService};
@@ -21,7 +21,7 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     needs_project: false,
     variable_prefixes: &["AWS_"],
     location_defaults,
-    load_balancer_rules: CloudLoadBalancerCapabilities {
+    load_balancer_rules: LoadBalancerCapabilities {
         annotations: ANNOTATIONS,
         reserved_prefixes: &["service.beta.kubernetes.io/aws-"],
         needs_node_ports: true,
@@ -33,7 +33,7 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     metadata: Some(&AwsMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
+const ANNOTATIONS: &[(&str, AnnotationKind)] = &[
     ("service.beta.kubernetes.io/aws-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/aws-load-balancer-scheme", Internal(["internal", "internet-facing"])),
     // `external` selects the AWS Load Balancer Controller, whose load balancers are internal unless a scheme is set.

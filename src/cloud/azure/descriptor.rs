@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationKind::{
+use control::cloud::annotations::AnnotationKind::{
     Address, DnsLabel, HealthInterval, HealthPath, IdleMinutes, Internal,
 };
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
+use control::cloud::annotations::{AnnotationKind, LoadBalancerCapabilities};
 use control::object::json::{items, text};
 
 use super::AzureProvider;
@@ -26,17 +26,17 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
         project: environment.first(&["AZURE_SUBSCRIPTION_ID"]),
         endpoint: None,
     },
-    load_balancer_rules: CloudLoadBalancerCapabilities {
+    load_balancer_rules: LoadBalancerCapabilities {
         annotations: ANNOTATIONS,
         reserved_prefixes: &["service.beta.kubernetes.io/azure-"],
-        ..CloudLoadBalancerCapabilities::COMMON
+        ..LoadBalancerCapabilities::COMMON
     },
     connect: |settings, calls| Ok(Arc::new(AzureProvider::new(settings, calls))),
     identity: Some(|settings, calls| Arc::new(AzureProvider::new(settings, calls))),
     metadata: Some(&AzureMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
+const ANNOTATIONS: &[(&str, AnnotationKind)] = &[
     ("service.beta.kubernetes.io/azure-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/azure-load-balancer-ipv4", Address),
     ("service.beta.kubernetes.io/azure-load-balancer-health-probe-request-path", HealthPath),

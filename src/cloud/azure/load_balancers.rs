@@ -3,7 +3,7 @@
 //! with the frontend address as their destination.
 
 use control::cloud::model::{
-    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, LoadBalancerListener,
+    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener, LoadBalancerSettings,
 };
 use control::object::json::{count, items, list, text};
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ fn replace(whole: &mut Value, path: &str, prefix: &str, mut desired: Vec<Value>)
 
 impl AzureProvider {
     /// Returns the ID of the shared Azure load balancer that holds the named frontend.
-    fn shared_balancer_id(&self, name: &str, options: &CloudLoadBalancerSettings) -> String {
+    fn shared_balancer_id(&self, name: &str, options: &LoadBalancerSettings) -> String {
         let is_api = name == control::cloud::masters::api_name(&self.settings);
         let suffix = if is_api {
             "api"
@@ -79,7 +79,7 @@ impl AzureProvider {
     }
 
     /// Returns the properties of a load balancer frontend, and its address if it is public.
-    async fn frontend(&self, name: &str, options: &CloudLoadBalancerSettings) -> Result<(Value, Option<String>)> {
+    async fn frontend(&self, name: &str, options: &LoadBalancerSettings) -> Result<(Value, Option<String>)> {
         let given = Some(&options.address).filter(|address| !address.is_empty());
         if options.internal {
             let method = if given.is_some() { "Static" } else { "Dynamic" };

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationKind::{GlobalAccess, Internal, OneOf};
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
+use control::cloud::annotations::AnnotationKind::{GlobalAccess, Internal, OneOf};
+use control::cloud::annotations::{AnnotationKind, LoadBalancerCapabilities};
 
 use super::GcpProvider;
 use crate::Result;
@@ -19,16 +19,13 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     needs_project: true,
     variable_prefixes: &["GOOGLE_", "GCE_METADATA_", "CLOUDSDK_API_ENDPOINT_OVERRIDES_"],
     location_defaults,
-    load_balancer_rules: CloudLoadBalancerCapabilities {
-        annotations: ANNOTATIONS,
-        ..CloudLoadBalancerCapabilities::COMMON
-    },
+    load_balancer_rules: LoadBalancerCapabilities { annotations: ANNOTATIONS, ..LoadBalancerCapabilities::COMMON },
     connect: |settings, calls| Ok(Arc::new(GcpProvider::new(settings, calls))),
     identity: Some(|settings, calls| Arc::new(GcpProvider::new(settings, calls))),
     metadata: Some(&GcpMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
+const ANNOTATIONS: &[(&str, AnnotationKind)] = &[
     ("networking.gke.io/load-balancer-type", Internal(["Internal", "External"])),
     ("cloud.google.com/load-balancer-type", Internal(["Internal", "External"])),
     ("networking.gke.io/internal-load-balancer-allow-global-access", GlobalAccess),

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use control::cloud::model::{
-    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, CloudTrafficTargetInstance,
-    LoadBalancerListener,
+    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener, LoadBalancerSettings,
+    TargetInstance,
 };
 use control::object::json::text;
 use serde_json::{Value, json};
@@ -78,7 +78,7 @@ impl GcpProvider {
     }
 
     /// Ensures the network endpoint group for the targets in one zone and returns its URL.
-    async fn ensure_endpoints(&self, name: &str, zone: &str, targets: &[CloudTrafficTargetInstance]) -> Result<String> {
+    async fn ensure_endpoints(&self, name: &str, zone: &str, targets: &[TargetInstance]) -> Result<String> {
         let group =
             json!({"networkEndpointType": "GCE_VM_IP", "network": self.network(), "subnetwork": self.subnetwork()});
         let group =
@@ -115,7 +115,7 @@ impl GcpProvider {
         &self,
         name: &str,
         listener: &LoadBalancerListener,
-        options: &CloudLoadBalancerSettings,
+        options: &LoadBalancerSettings,
         address: &str,
         backends: &[Value],
     ) -> Result<()> {

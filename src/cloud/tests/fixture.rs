@@ -54,7 +54,7 @@ struct FakeDependencies(AtomicI64);
 impl CloudControllerDependencies for FakeDependencies {
     fn context(&self) -> ReconcileContext {
         let now_ms = self.0.fetch_add(1, Relaxed);
-        let mut settings = control::ControllerAndAdmissionConfig::default();
+        let mut settings = control::Services::default();
         settings.network.mode = "cloud".into();
         ReconcileContext::new(
             &state::State::default(),
@@ -73,7 +73,7 @@ impl CloudControllerDependencies for FakeDependencies {
     fn join_token(&self, owner: &str) -> rpc::token::JoinToken {
         rpc::token::JoinToken::derive("", owner, String::new())
     }
-    async fn set_pending_joins(&self, _: BTreeMap<String, boot::JoinTokenAllowedMachines>) {}
+    async fn set_pending_joins(&self, _: BTreeMap<String, boot::AllowedMachines>) {}
     async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
 }
 
@@ -193,7 +193,7 @@ impl Fixture {
         self.write(control::object::write::create(("", resource), object, &mut self.clock.context())).await;
     }
 
-    async fn write(&self, intent: control::PreAdmissionWriteBatch) {
+    async fn write(&self, intent: control::WriteBatch) {
         let command = control::admission::admit_now(intent, &self.replica.local_state(), &self.clock.context());
         assert_eq!(self.replica.propose(command.unwrap()).await.unwrap().rejection, None);
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use control::cloud::journal;
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, CloudLoadBalancerSettings, DesiredCloudResource,
-    LoadBalancerListener, PodCidrRoute,
+    CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, DesiredCloudResource, LoadBalancerListener,
+    LoadBalancerSettings, PodCidrRoute,
 };
 use control::object::json::items;
 use serde_json::{Value, json};
@@ -264,7 +264,7 @@ async fn aws_has_application_load_balancers() {
     let (_, nodes) = rig.provision(1).await;
     let before = outline(rig.server_state().await);
     let balancer = DesiredCloudResource::Balancer(CloudLoadBalancer {
-        options: CloudLoadBalancerSettings { application: true, ..CloudLoadBalancerSettings::default() },
+        options: LoadBalancerSettings { application: true, ..LoadBalancerSettings::default() },
         listeners: vec![LoadBalancerListener { health_path: "/".into(), sticky: true, ..listener("TCP", 80) }],
         targets: vec![nodes[0].target()],
     });

@@ -33,15 +33,15 @@ use objects::{FieldError, Kind};
 use serde_json::Value;
 use state::State;
 
-use crate::ControllerAndAdmissionConfig;
+use crate::Services;
 use crate::auth::authorizer::UserIdentity;
 
 pub(crate) use default_classes::default_storage_class;
 pub use dynamic::AdmissionStatus;
 pub use pipeline::{
-    AdmittedCommandsAndRejections, ApiWriteAdmissionContext, ReconcilePlanAdmissionResult, WriteAdmissionError,
-    WriteAdmissionRejection, WriteBatchAuthor, WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent,
-    admit_now, admit_plan, check_quota, check_size, controller_user, encode, poll_once,
+    AdmittedBatches, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor, WriteContext,
+    WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
+    controller_user, encode, poll_once,
 };
 pub use resource_quota::quota_exceeded_message;
 
@@ -89,7 +89,7 @@ pub struct AdmissionRequest<'a> {
     /// The seed for random choices, such as a Service's cluster IP.
     pub seed: u64,
     /// The cluster settings that plugins depend on.
-    pub settings: &'a ControllerAndAdmissionConfig,
+    pub settings: &'a Services,
 }
 
 /// The reason why an admission plugin, policy or webhook rejects a write.
@@ -136,7 +136,7 @@ impl From<objects::quarantine::Quarantined> for AdmissionError {
 
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AdmissionWarningsAndAnnotations {
+pub struct AdmissionOutput {
     /// Warnings for the client. Those of the built-in plugins are dropped if the write is rejected.
     pub warnings: Vec<String>,
     /// Annotations for the request's audit event.
@@ -154,10 +154,10 @@ struct AdmissionPlugin {
     /// The API groups and resources that the plugin applies to. Empty means all resources.
     resources: &'static [(&'static str, &'static str)],
     operations: &'static [AdmissionOperation],
-    handler: MutateOrValidateFn,
+    handler: PluginFn,
 }
 
-enum MutateOrValidateFn {
+enum PluginFn {
     Mutate(MutatingAdmissionFn),
     /// Derives values from the finished object, such as a Service's addresses, so it runs after the mutating webhooks.
     Finish(MutatingAdmissionFn),
@@ -173,181 +173,181 @@ static PLUGINS: &[AdmissionPlugin] = &[
         name: "namespace lifecycle",
         resources: &[],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(namespace_lifecycle::require_active),
+        handler: PluginFn::Mutate(namespace_lifecycle::require_active),
     },
     AdmissionPlugin {
         name: "namespace identity",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(namespace_lifecycle::set_label_and_finalizer),
+        handler: PluginFn::Mutate(namespace_lifecycle::set_label_and_finalizer),
     },
     AdmissionPlugin {
         name: "limit defaults",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(limit_ranger::apply_defaults),
+        handler: PluginFn::Mutate(limit_ranger::apply_defaults),
     },
     AdmissionPlugin {
         name: "service account",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(pods::service_account),
+        handler: PluginFn::Mutate(pods::service_account),
     },
     AdmissionPlugin {
         name: "node taints",
         resources: &[("", "nodes")],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(nodes::taint_not_ready),
+        handler: PluginFn::Mutate(nodes::taint_not_ready),
     },
     AdmissionPlugin {
         name: "priority",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(priority_class::resolve_pod_priority),
+        handler: PluginFn::Mutate(priority_class::resolve_pod_priority),
     },
     AdmissionPlugin {
         name: "default tolerations",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(pods::default_tolerations),
+        handler: PluginFn::Mutate(pods::default_tolerations),
     },
     AdmissionPlugin {
         name: "pod topology labels",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(pods::topology_labels),
+        handler: PluginFn::Mutate(pods::topology_labels),
     },
     AdmissionPlugin {
         name: "default storage class",
         resources: &[PVCS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(default_classes::set_default_storage_class),
+        handler: PluginFn::Mutate(default_classes::set_default_storage_class),
     },
     AdmissionPlugin {
         name: "storage protection",
         resources: &[PVCS, ("", "persistentvolumes"), crate::storage::csi::ATTRIBUTES_CLASSES],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(storage::add_protection_finalizer),
+        handler: PluginFn::Mutate(storage::add_protection_finalizer),
     },
     AdmissionPlugin {
         name: "volume phase time",
         resources: &[("", "persistentvolumes")],
         operations: &[Update],
-        handler: MutateOrValidateFn::Mutate(storage::set_phase_transition_time),
+        handler: PluginFn::Mutate(storage::set_phase_transition_time),
     },
     AdmissionPlugin {
         name: "at most once",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(pods::at_most_once),
+        handler: PluginFn::Mutate(pods::at_most_once),
     },
     AdmissionPlugin {
         name: "runtime class",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(runtime_class::apply_runtime_class),
+        handler: PluginFn::Mutate(runtime_class::apply_runtime_class),
     },
     AdmissionPlugin {
         name: "default ingress class",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create],
-        handler: MutateOrValidateFn::Mutate(default_classes::set_default_ingress_class),
+        handler: PluginFn::Mutate(default_classes::set_default_ingress_class),
     },
     AdmissionPlugin {
         name: "ingress claims",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Finish(ingresses::record_claims),
+        handler: PluginFn::Finish(ingresses::record_claims),
     },
     AdmissionPlugin {
         name: "service addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Finish(services::allocate),
+        handler: PluginFn::Finish(services::allocate),
     },
     AdmissionPlugin {
         name: "certificate conditions",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Update],
-        handler: MutateOrValidateFn::Mutate(certificates::default_condition_times),
+        handler: PluginFn::Mutate(certificates::default_condition_times),
     },
     AdmissionPlugin {
         name: "namespace protection",
         resources: &[("", "namespaces")],
         operations: &[Delete],
-        handler: MutateOrValidateFn::Validate(namespace_lifecycle::reject_system_deletion),
+        handler: PluginFn::Validate(namespace_lifecycle::reject_system_deletion),
     },
     AdmissionPlugin {
         name: "limits",
         resources: &[PODS, PVCS],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(limit_ranger::validate),
+        handler: PluginFn::Validate(limit_ranger::validate),
     },
     AdmissionPlugin {
         name: "node restriction",
         resources: &[],
         operations: &[Create, Update, Delete],
-        handler: MutateOrValidateFn::Validate(node_restriction::restrict),
+        handler: PluginFn::Validate(node_restriction::restrict),
     },
     AdmissionPlugin {
         name: "pod security labels",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(pod_security::validate_labels),
+        handler: PluginFn::Validate(pod_security::validate_labels),
     },
     AdmissionPlugin {
         name: "pod security",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(pod_security::enforce),
+        handler: PluginFn::Validate(pod_security::enforce),
     },
     AdmissionPlugin {
         name: "default priority",
         resources: &[("scheduling.k8s.io", "priorityclasses")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(priority_class::reject_second_default),
+        handler: PluginFn::Validate(priority_class::reject_second_default),
     },
     AdmissionPlugin {
         name: "external addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(services::validate_external_ips),
+        handler: PluginFn::Validate(services::validate_external_ips),
     },
     AdmissionPlugin {
         name: "claim resize",
         resources: &[PVCS],
         operations: &[Update],
-        handler: MutateOrValidateFn::Validate(storage::validate_resize),
+        handler: PluginFn::Validate(storage::validate_resize),
     },
     AdmissionPlugin {
         name: "claims in use",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Validate(storage::validate_claim_access),
+        handler: PluginFn::Validate(storage::validate_claim_access),
     },
     AdmissionPlugin {
         name: "overhead",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Validate(runtime_class::validate_overhead),
+        handler: PluginFn::Validate(runtime_class::validate_overhead),
     },
     AdmissionPlugin {
         name: "device admin access",
         resources: &[("resource.k8s.io", "resourceclaims"), ("resource.k8s.io", "resourceclaimtemplates")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Validate(device_claims::restrict_admin_access),
+        handler: PluginFn::Validate(device_claims::restrict_admin_access),
     },
     AdmissionPlugin {
         name: "certificate subject",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Validate(certificates::restrict_subject),
+        handler: PluginFn::Validate(certificates::restrict_subject),
     },
     AdmissionPlugin {
         name: "quota",
         resources: &[PODS],
         operations: &[Create],
-        handler: MutateOrValidateFn::Validate(resource_quota::require_limited_resources),
+        handler: PluginFn::Validate(resource_quota::require_limited_resources),
     },
 ];
 
@@ -374,7 +374,7 @@ pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), A
 /// Runs the mutating plugins that follow the mutating policies and webhooks.
 fn finish_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let MutateOrValidateFn::Finish(handler) = &plugin.handler
+        if let PluginFn::Finish(handler) = &plugin.handler
             && plugin.handles(request)
         {
             handler(request, state)?;
@@ -386,7 +386,7 @@ fn finish_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<
 /// Runs the mutating plugins that precede the mutating policies and webhooks.
 fn begin_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let MutateOrValidateFn::Mutate(handler) = &plugin.handler
+        if let PluginFn::Mutate(handler) = &plugin.handler
             && plugin.handles(request)
         {
             handler(request, state)?;
@@ -401,7 +401,7 @@ fn begin_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(
 /// Returns the first plugin's rejection.
 pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let MutateOrValidateFn::Validate(handler) = &plugin.handler
+        if let PluginFn::Validate(handler) = &plugin.handler
             && plugin.handles(request)
         {
             handler(request, state)?;
@@ -411,7 +411,7 @@ pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 }
 
 /// Returns the warnings and audit annotations for the mutated object.
-pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionWarningsAndAnnotations {
+pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionOutput {
     let mut diagnostics = pod_security::diagnostics(request, state);
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));

@@ -7,7 +7,7 @@ use state::{Key, Record, State};
 use super::{RemoteApiService, endpoints};
 use crate::backend::{BackendError, ServiceReference};
 use crate::object::{json, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// The `Available` condition of an APIService, without its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl ApiServiceAvailability {
 
     /// Returns the intent to store this condition in an APIService, or `None` if it is stored already or the
     /// APIService is unreadable.
-    pub fn write(&self, key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    pub fn write(&self, key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
         let mut object = record::parse(current).ok()?;
         let status = if self.is_available { "True" } else { "False" };
         let old = json::condition(&object, "Available").filter(|old| old["status"] == status);

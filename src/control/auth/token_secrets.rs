@@ -13,9 +13,7 @@ use objects::typed::{self, text};
 use state::{Key, State};
 
 use crate::auth::authorizer::UserIdentity;
-use crate::auth::tokens::{
-    self, MAX_EXPIRATION_SECONDS, ServiceAccountTokenClaims, TokenBoundObject, TokenRequestParams,
-};
+use crate::auth::tokens::{self, MAX_EXPIRATION_SECONDS, TokenBoundObject, TokenClaims, TokenRequestParams};
 
 /// The type of a Secret that holds a long-lived ServiceAccount token.
 pub const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
@@ -24,11 +22,11 @@ const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 
 /// The action that a ServiceAccount token Secret needs.
 #[derive(Debug, PartialEq)]
-pub enum ServiceAccountTokenSecretAction {
+pub enum TokenSecretAction {
     /// No action: the Secret has a valid token, or none can be issued now.
     Nothing,
     /// Sign a token with these claims and write it to the Secret.
-    IssueToken(Box<ServiceAccountTokenClaims>),
+    IssueToken(Box<TokenClaims>),
     /// Delete the Secret, because its ServiceAccount no longer exists.
     Delete,
 }
@@ -42,27 +40,27 @@ pub fn token(secret: &Secret) -> &str {
 /// Decides what a token Secret needs. `current_claims` are the claims of its token, if a key of this cluster signed it.
 pub fn reconcile(
     secret: &Secret,
-    current_claims: Option<&ServiceAccountTokenClaims>,
+    current_claims: Option<&TokenClaims>,
     state: &State,
     now: Timestamp,
     id: String,
-) -> ServiceAccountTokenSecretAction {
+) -> TokenSecretAction {
     let annotation = |key| typed::annotation(&secret.metadata, key).unwrap_or_default();
     let account = annotation(ACCOUNT_NAME_ANNOTATION);
     let uid = annotation(ACCOUNT_UID_ANNOTATION);
     let namespace = text(&secret.metadata.namespace);
     let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
     if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {
-        return ServiceAccountTokenSecretAction::Delete;
+        return TokenSecretAction::Delete;
     }
-    let is_bound_to_secret = |claims: &&ServiceAccountTokenClaims| {
+    let is_bound_to_secret = |claims: &&TokenClaims| {
         claims.names.secret.as_ref().is_some_and(|secret_of| secret_of.uid == text(&secret.metadata.uid))
     };
     if current_claims
         .filter(is_bound_to_secret)
         .is_some_and(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
     {
-        return ServiceAccountTokenSecretAction::Nothing;
+        return TokenSecretAction::Nothing;
     }
     let bound = TokenBoundObject {
         api_version: "v1".to_owned(),
@@ -82,13 +80,11 @@ pub fn reconcile(
     let issued = tokens::issue(&request, &UserIdentity::default(), state, now, id).ok();
     issued
         .filter(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
-        .map_or(ServiceAccountTokenSecretAction::Nothing, |claims| {
-            ServiceAccountTokenSecretAction::IssueToken(claims.into())
-        })
+        .map_or(TokenSecretAction::Nothing, |claims| TokenSecretAction::IssueToken(claims.into()))
 }
 
 /// Writes the token, the CA certificate, the namespace and the ServiceAccount's UID into a Secret.
-pub fn populate(secret: &mut Secret, token: &str, claims: &ServiceAccountTokenClaims, root_ca_pem: &str) {
+pub fn populate(secret: &mut Secret, token: &str, claims: &TokenClaims, root_ca_pem: &str) {
     typed::set_annotation(&mut secret.metadata, ACCOUNT_UID_ANNOTATION, &claims.names.serviceaccount.uid);
     for (key, value) in [("token", token), ("ca.crt", root_ca_pem), ("namespace", &claims.names.namespace)] {
         secret.data.get_or_insert_default().insert(key.to_owned(), ByteString(value.into()));
@@ -112,23 +108,20 @@ mod tests {
             let key = world.create("", "secrets", json!({"type": SECRET_TYPE, "metadata": metadata}));
             crate::object::record::decode::<Secret>(world.state.get(&key).expect("there")).expect("a Secret")
         });
-        let need =
-            |world: &ControllerTestHarness, secret: &Secret, current_claims: Option<&ServiceAccountTokenClaims>| {
-                reconcile(secret, current_claims, &world.state, world.now, "id".into())
-            };
-        let ServiceAccountTokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else {
-            panic!("it needs a token")
+        let need = |world: &ControllerTestHarness, secret: &Secret, current_claims: Option<&TokenClaims>| {
+            reconcile(secret, current_claims, &world.state, world.now, "id".into())
         };
+        let TokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else { panic!("it needs a token") };
         assert_eq!(claims.sub, "system:serviceaccount:default:ci");
         let mut full = secret.clone();
         populate(&mut full, "a.b.c", &claims, "PEM");
         assert_eq!((token(&secret), token(&full)), ("", "a.b.c"));
-        assert_eq!(need(&world, &full, Some(&claims)), ServiceAccountTokenSecretAction::Nothing);
+        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Nothing);
         assert!(
-            matches!(need(&world, &other, Some(&claims)), ServiceAccountTokenSecretAction::IssueToken(_)),
+            matches!(need(&world, &other, Some(&claims)), TokenSecretAction::IssueToken(_)),
             "one copied from another Secret"
         );
         world.delete(&account);
-        assert_eq!(need(&world, &full, Some(&claims)), ServiceAccountTokenSecretAction::Delete);
+        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Delete);
     }
 }

@@ -38,7 +38,7 @@ const EXTRA_KEY_PREFIX: &str = "authentication.kubernetes.io/";
 
 /// The JWT claims of a ServiceAccount token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceAccountTokenClaims {
+pub struct TokenClaims {
     /// The audiences for which the token is valid.
     pub aud: Vec<String>,
     /// The expiry time, in seconds since the Unix epoch.
@@ -64,21 +64,21 @@ pub struct KubernetesTokenClaims {
     /// The namespace of the ServiceAccount.
     pub namespace: String,
     /// The ServiceAccount that the token authenticates as.
-    pub serviceaccount: TokenClaimObjectRef,
+    pub serviceaccount: ObjectRef,
     /// The pod that the token is bound to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<TokenClaimObjectRef>,
+    pub pod: Option<ObjectRef>,
     /// The Secret that the token is bound to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret: Option<TokenClaimObjectRef>,
+    pub secret: Option<ObjectRef>,
     /// The Node that the token is bound to, or the node of the bound pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<TokenClaimObjectRef>,
+    pub node: Option<ObjectRef>,
 }
 
 /// The name and UID of an object that a token's claims refer to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenClaimObjectRef {
+pub struct ObjectRef {
     /// The name of the referenced object.
     pub name: String,
     /// The UID that the object had when the token was issued.
@@ -180,7 +180,7 @@ pub fn issue(
     state: &State,
     now: Timestamp,
     id: String,
-) -> Result<ServiceAccountTokenClaims, TokenIssueError> {
+) -> Result<TokenClaims, TokenIssueError> {
     let TokenRequestParams { namespace, service_account: account, expiration_seconds: seconds, .. } = request;
     let key = Key::new("", "serviceaccounts", namespace.as_str(), account.as_str());
     let account_record = state.get(&key).ok_or(TokenIssueError::NotFound(key))?;
@@ -200,7 +200,7 @@ pub fn issue(
     }
     let audiences = if request.audiences.is_empty() { vec![ISSUER.to_owned()] } else { request.audiences.clone() };
     let iat = now.as_second();
-    Ok(ServiceAccountTokenClaims {
+    Ok(TokenClaims {
         aud: audiences,
         exp: iat.saturating_add(*seconds),
         iat,
@@ -212,8 +212,8 @@ pub fn issue(
     })
 }
 
-fn object_ref(name: &str, record: &Record) -> TokenClaimObjectRef {
-    TokenClaimObjectRef { name: name.to_owned(), uid: record.header.uid.clone() }
+fn object_ref(name: &str, record: &Record) -> ObjectRef {
+    ObjectRef { name: name.to_owned(), uid: record.header.uid.clone() }
 }
 
 fn check_expiration(seconds: i64) -> Result<(), TokenIssueError> {
@@ -259,7 +259,7 @@ fn bind(names: &mut KubernetesTokenClaims, bound: &TokenBoundObject, state: &Sta
             let node = record.header.node.as_str();
             names.node = (!node.is_empty()).then(|| {
                 let uid = state.get(&Key::node(node)).map(|node| node.header.uid.clone()).unwrap_or_default();
-                TokenClaimObjectRef { name: node.to_owned(), uid }
+                ObjectRef { name: node.to_owned(), uid }
             });
         }
         "secrets" => names.secret = found,
@@ -353,7 +353,7 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
 /// # Errors
 /// Fails if the token is expired, has the wrong issuer or audience, or refers to an object that no longer exists.
 pub fn authenticate(
-    claims: &ServiceAccountTokenClaims,
+    claims: &TokenClaims,
     audiences: &[String],
     state: &State,
     now: Timestamp,
@@ -381,7 +381,7 @@ pub fn authenticate(
     if claims.sub != service_account_username(namespace, &serviceaccount.name) {
         return invalid("the token's subject does not match its ServiceAccount");
     }
-    let require = |resource: &str, name: &TokenClaimObjectRef| check_exists(state, resource, namespace, name, now);
+    let require = |resource: &str, name: &ObjectRef| check_exists(state, resource, namespace, name, now);
     require("serviceaccounts", serviceaccount)?;
     if let Some(pod) = pod {
         require("pods", pod)?;
@@ -400,7 +400,7 @@ fn check_exists(
     state: &State,
     resource: &str,
     namespace: &str,
-    named: &TokenClaimObjectRef,
+    named: &ObjectRef,
     now: Timestamp,
 ) -> Result<(), InvalidTokenError> {
     let key = Key::new("", resource, namespace, named.name.as_str());
@@ -415,7 +415,7 @@ fn check_exists(
     Err(InvalidTokenError::InCurrentState(format!("the token is bound to {resource} {name:?}, which has been deleted")))
 }
 
-fn user_from_claims(claims: &ServiceAccountTokenClaims) -> UserIdentity {
+fn user_from_claims(claims: &TokenClaims) -> UserIdentity {
     let KubernetesTokenClaims { namespace, serviceaccount, pod, node, .. } = &claims.names;
     let groups = vec![SERVICE_ACCOUNTS_GROUP.to_owned(), format!("{SERVICE_ACCOUNTS_GROUP}:{namespace}")];
     let mut extra = BTreeMap::new();
@@ -487,7 +487,7 @@ mod tests {
         }
     }
 
-    fn issued(world: &ControllerTestHarness, wanted: &TokenRequestParams) -> ServiceAccountTokenClaims {
+    fn issued(world: &ControllerTestHarness, wanted: &TokenRequestParams) -> TokenClaims {
         issue(wanted, &UserIdentity::default(), &world.state, at(0), "id".into()).expect("issued")
     }
 
@@ -501,7 +501,7 @@ mod tests {
         assert_eq!(text["exp"], 1_800_003_600);
         assert_eq!(text["kubernetes.io"]["pod"], json!({"name": "p", "uid": uid(&world, "pods", "p")}));
         assert_eq!(text["kubernetes.io"]["node"], json!({"name": "node-1", "uid": uid(&world, "nodes", "node-1")}));
-        let read: ServiceAccountTokenClaims = serde_json::from_value(text).expect("claims");
+        let read: TokenClaims = serde_json::from_value(text).expect("claims");
         let holder = authenticate(&read, &[], &world.state, at(1)).expect("valid");
         assert_eq!(holder.user.name, "system:serviceaccount:default:app");
         assert_eq!(holder.user.uid, uid(&world, "serviceaccounts", "app"));
@@ -569,11 +569,10 @@ mod tests {
 
     #[test]
     fn a_token_is_invalid_after_expiry_or_deletion_of_its_objects() {
-        let check =
-            |claims: &ServiceAccountTokenClaims, audiences: &[&str], world: &ControllerTestHarness, second: i64| {
-                let audiences: Vec<String> = audiences.iter().map(|audience| (*audience).to_owned()).collect();
-                authenticate(claims, &audiences, &world.state, at(second)).map(|holder| holder.audiences)
-            };
+        let check = |claims: &TokenClaims, audiences: &[&str], world: &ControllerTestHarness, second: i64| {
+            let audiences: Vec<String> = audiences.iter().map(|audience| (*audience).to_owned()).collect();
+            authenticate(claims, &audiences, &world.state, at(second)).map(|holder| holder.audiences)
+        };
         let mut world = world();
         let plain = issued(&world, &token_request(None));
         let for_others =
@@ -591,9 +590,9 @@ mod tests {
             );
         }
         assert_eq!(check(&for_others, &["b", "c"], &world, 0), Ok(vec!["b".to_owned()]));
-        let foreign = ServiceAccountTokenClaims { iss: "https://other".into(), ..plain.clone() };
+        let foreign = TokenClaims { iss: "https://other".into(), ..plain.clone() };
         assert!(matches!(check(&foreign, &[], &world, 0), Err(InvalidTokenError::Permanent(_))));
-        let forged = ServiceAccountTokenClaims { sub: "system:serviceaccount:kube-system:app".into(), ..plain.clone() };
+        let forged = TokenClaims { sub: "system:serviceaccount:kube-system:app".into(), ..plain.clone() };
         assert!(matches!(check(&forged, &[], &world, 0), Err(InvalidTokenError::Permanent(_))));
         for (claims, resource, name) in [(&pod, "pods", "p"), (&secret, "secrets", "s"), (&node, "nodes", "node-2")] {
             assert!(check(claims, &[], &world, 0).is_ok());

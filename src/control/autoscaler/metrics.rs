@@ -22,7 +22,7 @@ use super::behavior::HpaScalingBehavior;
 use super::remote::{RemoteMetricError, RemoteMetricResult, RemoteMetricSamples};
 use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
-use crate::network::traffic::{self, NodeToPodTrafficRate};
+use crate::network::traffic::{self, PodTrafficRate};
 use crate::object::header::PodHeader;
 use crate::object::record;
 
@@ -90,7 +90,7 @@ pub enum HpaMetricError {
 }
 
 /// The workload that an autoscaler scales, with the samples needed to evaluate its metrics.
-pub struct HpaScaleTargetWithMetrics<'a> {
+pub struct TargetMetrics<'a> {
     /// The cluster state in which the autoscaler is reconciled.
     pub state: &'a State,
     /// Namespace of the autoscaler and its target.
@@ -118,7 +118,7 @@ pub struct HpaReplicaRecommendation {
 }
 
 /// One pod's contribution to an autoscaler metric, in thousandths of the metric's unit.
-struct HpaPodMetricSample {
+struct PodMetric {
     used: Option<f64>,
     /// The pod's usage if it were exactly at the target.
     target: f64,
@@ -128,7 +128,7 @@ struct HpaPodMetricSample {
 }
 
 /// The result of comparing the samples of all pods with their targets.
-struct HpaPodMetricsEvaluation {
+struct Evaluation {
     /// The recommended replica count.
     replicas: i64,
     /// The ratio of the measured pods' usage to their target.
@@ -165,7 +165,7 @@ pub fn describe_value(spec: &MetricSpec) -> String {
     }
 }
 
-impl HpaScaleTargetWithMetrics<'_> {
+impl TargetMetrics<'_> {
     /// Evaluates one entry of `spec.metrics`, with the `remote` samples if an installed server provides it.
     ///
     /// # Errors
@@ -245,14 +245,14 @@ impl HpaScaleTargetWithMetrics<'_> {
                 && (!header.is_ready() || header.ready_since_ms().unwrap_or(0) + WARM_UP_MS > self.now_ms);
             let usage = remote.map_or(self.samples.usage.get(&pod.header.uid), |remote| remote.usage.get(&key.name));
             let containers = usage.into_iter().flatten();
-            samples.push(HpaPodMetricSample {
+            samples.push(PodMetric {
                 used: containers.filter(|usage| is_included(&usage.name)).map(milli_used).reduce(|a, b| a + b),
                 target: target_value,
                 assumed: target_value.max(whole),
                 is_starting: header.is_pending() || (resource == "cpu" && is_cold),
             });
         }
-        let HpaPodMetricsEvaluation { replicas, ratio, average } = self.per_pod(&samples)?;
+        let Evaluation { replicas, ratio, average } = self.per_pod(&samples)?;
         let average_value = match resource {
             "cpu" => from_milli(average),
             _ => Some(ApiQuantity(Quantity::from_bytes((average / 1e3) as i128).to_string())),
@@ -261,8 +261,8 @@ impl HpaScaleTargetWithMetrics<'_> {
         Ok((replicas, MetricValueStatus { average_value, average_utilization, value: None }))
     }
 
-    fn per_pod(&self, samples: &[HpaPodMetricSample]) -> Result<HpaPodMetricsEvaluation, HpaMetricError> {
-        let sum = |used: &dyn Fn(&HpaPodMetricSample) -> Option<f64>| {
+    fn per_pod(&self, samples: &[PodMetric]) -> Result<Evaluation, HpaMetricError> {
+        let sum = |used: &dyn Fn(&PodMetric) -> Option<f64>| {
             let counted = samples.iter().filter_map(|sample| Some((used(sample)?, sample.target)));
             counted.fold((0.0, 0.0, 0.0), |(all, targets, pods), (used, target_value)| {
                 (all + used, targets + target_value, pods + 1.0)
@@ -285,15 +285,11 @@ impl HpaScaleTargetWithMetrics<'_> {
             true => desired.max(self.replicas),
             false => desired.min(self.replicas),
         };
-        Ok(HpaPodMetricsEvaluation { replicas, ratio: used / target_value, average: used / pods })
+        Ok(Evaluation { replicas, ratio: used / target_value, average: used / pods })
     }
 
     /// Returns the flows that match a traffic metric's selector. `service` is the name of its described object.
-    fn flows(
-        &self,
-        metric: &MetricIdentifier,
-        service: Option<&str>,
-    ) -> Result<Vec<&NodeToPodTrafficRate>, HpaMetricError> {
+    fn flows(&self, metric: &MetricIdentifier, service: Option<&str>) -> Result<Vec<&PodTrafficRate>, HpaMetricError> {
         let name = metric.name.as_str();
         if !traffic::METRICS.contains(&name) {
             return Err(HpaMetricError::UnknownMetric(name.to_owned()));
@@ -336,14 +332,14 @@ impl HpaScaleTargetWithMetrics<'_> {
         remote: Option<&RemoteMetricSamples>,
     ) -> Result<MetricReading, HpaMetricError> {
         let values = remote.map(|remote| BTreeMap::from_iter(remote.values.iter().cloned()));
-        let mut by_pod = BTreeMap::<&str, Vec<&NodeToPodTrafficRate>>::new();
+        let mut by_pod = BTreeMap::<&str, Vec<&PodTrafficRate>>::new();
         if remote.is_none() {
             self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
         }
         let target_value = positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
         let samples = self.pods.iter().map(|(key, pod)| {
             let flows = by_pod.remove(key.name.as_str()).unwrap_or_default();
-            HpaPodMetricSample {
+            PodMetric {
                 used: match &values {
                     Some(values) => values.get(&key.name).copied(),
                     None => traffic::measure(&metric.name, flows).map(|used| used as f64),
@@ -353,7 +349,7 @@ impl HpaScaleTargetWithMetrics<'_> {
                 is_starting: !PodHeader::new(pod).is_ready(),
             }
         });
-        let HpaPodMetricsEvaluation { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
+        let Evaluation { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
         Ok((replicas, MetricValueStatus { average_value: from_milli(average), ..MetricValueStatus::default() }))
     }
 

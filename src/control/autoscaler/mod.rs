@@ -22,13 +22,13 @@ use objects::typed::{self, DecodeError, TypedApiObject, items};
 use objects::{Kind, meta};
 use state::{Key, Record, State};
 
-use crate::network::traffic::NodeToPodTrafficRate;
+use crate::network::traffic::PodTrafficRate;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{AutoscalerHeader, PodHeader};
 use crate::object::{event, query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 use behavior::{HpaScaleHistory, HpaScalingBehavior};
-use metrics::{HpaReplicaRecommendation, HpaScaleTargetWithMetrics};
+use metrics::{HpaReplicaRecommendation, TargetMetrics};
 use remote::RemoteMetricResult;
 
 /// API group and resource name of HorizontalPodAutoscalers.
@@ -56,16 +56,16 @@ pub struct HpaMetricSamples {
     /// The resource usage of each pod's containers, by pod UID.
     pub usage: BTreeMap<String, Vec<ContainerResourceUsage>>,
     /// Service traffic by namespace; `None` if no proxy has reported yet.
-    pub traffic: Option<BTreeMap<String, Vec<NodeToPodTrafficRate>>>,
+    pub traffic: Option<BTreeMap<String, Vec<PodTrafficRate>>>,
 }
 
 /// Reconciles HorizontalPodAutoscalers, and keeps what it has to remember about each one by UID.
 #[derive(Debug, Default)]
-pub struct HpaController(BTreeMap<String, HpaStateBetweenReconciles>);
+pub struct HpaController(BTreeMap<String, HpaState>);
 
 /// The in-memory state of one HorizontalPodAutoscaler.
 #[derive(Debug, Default)]
-struct HpaStateBetweenReconciles {
+struct HpaState {
     /// The recent recommendations and scale events; `None` until the target has been found.
     history: Option<HpaScaleHistory>,
     /// The time of the last status update in milliseconds since the Unix epoch.
@@ -74,7 +74,7 @@ struct HpaStateBetweenReconciles {
 
 /// The reason why an autoscaler cannot scale its target.
 #[derive(Debug, thiserror::Error)]
-enum HpaScaleTargetError {
+enum TargetError {
     /// The named kind is unknown or has no scale subresource.
     #[error("a {0} cannot be scaled")]
     NotScalable(String),
@@ -104,7 +104,7 @@ struct SingleHpaReconciler<'a> {
     status: HorizontalPodAutoscalerStatus,
     cx: &'a mut ReconcileContext,
     /// The writes to apply atomically with the autoscaler's status update.
-    writes: PreAdmissionWriteBatch,
+    writes: WriteBatch,
 }
 
 impl HpaController {
@@ -124,7 +124,7 @@ impl HpaController {
         key: &Key,
         samples: &HpaMetricSamples,
         cx: &mut ReconcileContext,
-    ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+    ) -> Result<Option<WriteBatch>, DecodeError> {
         self.reconcile_with_remote(state, key, samples, &[], cx)
     }
 
@@ -140,7 +140,7 @@ impl HpaController {
         samples: &HpaMetricSamples,
         remote: &[Option<RemoteMetricResult>],
         cx: &mut ReconcileContext,
-    ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+    ) -> Result<Option<WriteBatch>, DecodeError> {
         let Some(current) = state.get(key).filter(|current| current.header.deletion_ms == 0) else { return Ok(None) };
         let memory = self.0.entry(current.header.uid.clone()).or_default();
         let mut autoscaler: TypedApiObject<HorizontalPodAutoscaler> = record::read(current)?;
@@ -152,7 +152,7 @@ impl HpaController {
             remote,
             status: before.clone(),
             cx,
-            writes: PreAdmissionWriteBatch::default(),
+            writes: WriteBatch::default(),
         };
         sync.scale(&mut memory.history, samples);
         let SingleHpaReconciler { status, writes, .. } = sync;
@@ -170,7 +170,7 @@ impl HpaController {
 }
 
 impl<'a> SingleHpaReconciler<'a> {
-    fn add_write(&mut self, intent: Option<PreAdmissionWriteBatch>) {
+    fn add_write(&mut self, intent: Option<WriteBatch>) {
         self.writes = std::mem::take(&mut self.writes).and(intent);
     }
 
@@ -201,22 +201,22 @@ impl<'a> SingleHpaReconciler<'a> {
         i64::from(spec.min_replicas.unwrap_or(1))..=i64::from(spec.max_replicas)
     }
 
-    fn find_target(&self) -> Result<HpaTargetObject<'a>, HpaScaleTargetError> {
+    fn find_target(&self) -> Result<HpaTargetObject<'a>, TargetError> {
         let reference = &self.autoscaler.spec.scale_target_ref;
         let kind = self.cx.kinds.scale_target(reference.api_version.as_deref().unwrap_or(""), &reference.kind);
-        let kind = kind.ok_or_else(|| HpaScaleTargetError::NotScalable(reference.kind.clone()))?;
+        let kind = kind.ok_or_else(|| TargetError::NotScalable(reference.kind.clone()))?;
         let key = record::key(kind, self.namespace, &reference.name);
-        let not_found = || HpaScaleTargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
+        let not_found = || TargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
         let current = self.state.get(&key).ok_or_else(not_found)?;
         let target = Some((reference.kind.as_str(), reference.name.as_str()));
         let all = self.state.list(AUTOSCALERS.0, AUTOSCALERS.1, Some(self.namespace));
         let competing = all.filter(|(_, autoscaler)| AutoscalerHeader::new(autoscaler).target() == target);
         let names = Vec::from_iter(competing.map(|(key, _)| key.name.clone()));
         if names.len() > 1 {
-            return Err(HpaScaleTargetError::Ambiguous(names));
+            return Err(TargetError::Ambiguous(names));
         }
         let kind = self.stored_version(kind, current);
-        let kind = kind.ok_or_else(|| HpaScaleTargetError::NotScalable(reference.kind.clone()))?;
+        let kind = kind.ok_or_else(|| TargetError::NotScalable(reference.kind.clone()))?;
         Ok(HpaTargetObject { key, current, kind })
     }
 
@@ -260,7 +260,7 @@ impl<'a> SingleHpaReconciler<'a> {
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
-        let target = HpaScaleTargetWithMetrics { state, namespace, replicas, pods, behavior, samples, now_ms };
+        let target = TargetMetrics { state, namespace, replicas, pods, behavior, samples, now_ms };
         let history = history.get_or_insert_with(|| {
             HpaScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms)
         });
@@ -300,7 +300,7 @@ impl<'a> SingleHpaReconciler<'a> {
 
     /// Returns the highest replica count that any metric recommends, with the reason for the rescale Event. Returns
     /// `None` if a metric is missing and the others do not ask for at least the current replicas.
-    fn recommend(&mut self, target: &HpaScaleTargetWithMetrics<'_>) -> Option<(i64, String)> {
+    fn recommend(&mut self, target: &TargetMetrics<'_>) -> Option<(i64, String)> {
         const UNABLE: &str = "the HPA was unable to compute the replica count";
         const FAILED: &str = "FailedComputeMetricsReplicas";
         let autoscaler = self.autoscaler;
@@ -348,12 +348,7 @@ impl<'a> SingleHpaReconciler<'a> {
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
-    fn normalize(
-        &mut self,
-        target: &HpaScaleTargetWithMetrics<'_>,
-        history: &mut HpaScaleHistory,
-        recommendation: i64,
-    ) -> i64 {
+    fn normalize(&mut self, target: &TargetMetrics<'_>, history: &mut HpaScaleHistory, recommendation: i64) -> i64 {
         use std::cmp::Ordering::{Equal, Greater, Less};
         let stable = history.stabilize(&target.behavior, target.replicas, recommendation, target.now_ms);
         let allowed = history.limit(&target.behavior, target.replicas, stable, target.now_ms);

@@ -42,7 +42,7 @@ impl HpaFixture {
         let mut cx = self.world.cx();
         let each = load / pods.len().max(1) as f64;
         let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
-        let flows = served.map(|pod| NodeToPodTrafficRate {
+        let flows = served.map(|pod| PodTrafficRate {
             namespace: "default".into(),
             service: "web".into(),
             pod,

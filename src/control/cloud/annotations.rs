@@ -1,5 +1,5 @@
 //! Parses a Service's load balancer configuration from its spec and from the annotations that are customary on each
-//! cloud. Each provider lists its annotations in its [`CloudLoadBalancerCapabilities`].
+//! cloud. Each provider lists its annotations in its [`LoadBalancerCapabilities`].
 //!
 //! **Invariant:** an annotation that looks like a supported one but is not understood is an error. A misspelled
 //! `internal` must not create a public load balancer.
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use objects::typed::{items, text};
 
 use super::load_balancers::MAX_PORTS;
-use super::model::{CloudLoadBalancerSettings, HEALTH_PORT, LoadBalancerListener};
+use super::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerSettings};
 
 /// Maximum edit distance from a known annotation name at which a name counts as a misspelling.
 const MAX_TYPO_DISTANCE: usize = 3;
@@ -23,18 +23,18 @@ const MAX_SOURCE_RANGES: usize = 1000;
 /// The annotation prefix that is reserved for load balancers on every provider.
 const COMMON_PREFIX: &str = "hactl.io/load-balancer";
 /// The annotations that every provider supports.
-const COMMON_ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
-    ("hactl.io/load-balancer-name", LoadBalancerAnnotationKind::SharedName),
-    ("hactl.io/load-balancer-internal", LoadBalancerAnnotationKind::Internal(BOOLEANS)),
-    ("service.beta.kubernetes.io/load-balancer-source-ranges", LoadBalancerAnnotationKind::SourceRanges),
+const COMMON_ANNOTATIONS: &[(&str, AnnotationKind)] = &[
+    ("hactl.io/load-balancer-name", AnnotationKind::SharedName),
+    ("hactl.io/load-balancer-internal", AnnotationKind::Internal(BOOLEANS)),
+    ("service.beta.kubernetes.io/load-balancer-source-ranges", AnnotationKind::SourceRanges),
 ];
 const BOOLEANS: [&str; 2] = ["true", "false"];
 
 /// The Service annotations that one cloud provider supports, and the limits of its load balancers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CloudLoadBalancerCapabilities {
+pub struct LoadBalancerCapabilities {
     /// The provider's own annotations, by name.
-    pub annotations: &'static [(&'static str, LoadBalancerAnnotationKind)],
+    pub annotations: &'static [(&'static str, AnnotationKind)],
     /// The annotation prefixes under which an unknown name is an error.
     pub reserved_prefixes: &'static [&'static str],
     /// Whether the provider's load balancers send traffic to node ports, so that every port needs one.
@@ -45,7 +45,7 @@ pub struct CloudLoadBalancerCapabilities {
     pub no_fixed_address_reason: Option<&'static str>,
 }
 
-impl CloudLoadBalancerCapabilities {
+impl LoadBalancerCapabilities {
     /// The rules of a provider that has no annotations or limits of its own.
     pub const COMMON: Self = Self {
         annotations: &[],
@@ -59,7 +59,7 @@ impl CloudLoadBalancerCapabilities {
 /// The property of a load balancer that a Service annotation sets, with the syntax of its value. Keywords are compared
 /// without regard to case.
 #[derive(Clone, Copy, Debug)]
-pub enum LoadBalancerAnnotationKind {
+pub enum AnnotationKind {
     /// The name under which Services of one namespace share a load balancer.
     SharedName,
     /// The first keyword makes the load balancer internal, the second public. If annotations disagree, internal wins.
@@ -115,7 +115,7 @@ pub enum LoadBalancerSpecError {
         /// The first 100 bytes of its value.
         value: String,
         /// The rule that the value breaks.
-        problem: LoadBalancerAnnotationValueError,
+        problem: ValueError,
     },
     /// The name of an annotation (first) is close to a supported one (second).
     #[error("annotation {0}: is not known; did you mean {1}?")]
@@ -145,7 +145,7 @@ pub enum LoadBalancerSpecError {
 
 /// The rule that the value of a load balancer annotation breaks.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadBalancerAnnotationValueError {
+pub enum ValueError {
     /// The value is none of these keywords.
     #[error("must be {}", .0.join(" or "))]
     NotOneOf(Vec<&'static str>),
@@ -169,13 +169,13 @@ pub struct LoadBalancerSpec {
     /// Name of a shared load balancer. Services of one namespace with the same non-empty name share it.
     pub shared_name: String,
     /// Options that apply to the whole load balancer.
-    pub options: CloudLoadBalancerSettings,
+    pub options: LoadBalancerSettings,
     /// One listener for each port of the Service.
     pub listeners: Vec<LoadBalancerListener>,
 }
 
 #[derive(Default)]
-struct LoadBalancerAnnotationParser {
+struct AnnotationParser {
     spec: LoadBalancerSpec,
     listener_template: LoadBalancerListener,
     /// Names or numbers of the ports on which TLS is terminated; all ports if empty.
@@ -188,36 +188,27 @@ struct LoadBalancerAnnotationParser {
 }
 
 /// Checks text that is stored in the journal, once for each port, and sent to the provider.
-fn printable(value: &str) -> Result<String, LoadBalancerAnnotationValueError> {
+fn printable(value: &str) -> Result<String, ValueError> {
     let is_printable = value.len() <= MAX_VALUE_BYTES && value.bytes().all(|byte| byte.is_ascii_graphic());
-    is_printable.then(|| value.to_owned()).ok_or(LoadBalancerAnnotationValueError::NotPrintable)
+    is_printable.then(|| value.to_owned()).ok_or(ValueError::NotPrintable)
 }
 
 /// Returns whether a value is the first of the keywords, provided that it is one of them.
-fn is_first_choice(value: &str, keywords: &[&'static str]) -> Result<bool, LoadBalancerAnnotationValueError> {
+fn is_first_choice(value: &str, keywords: &[&'static str]) -> Result<bool, ValueError> {
     let found = keywords.iter().position(|keyword| keyword.eq_ignore_ascii_case(value));
-    found.map(|index| index == 0).ok_or_else(|| LoadBalancerAnnotationValueError::NotOneOf(keywords.to_vec()))
+    found.map(|index| index == 0).ok_or_else(|| ValueError::NotOneOf(keywords.to_vec()))
 }
 
-fn number(value: &str, min: u32, max: u32) -> Result<u32, LoadBalancerAnnotationValueError> {
-    value
-        .parse()
-        .ok()
-        .filter(|number| (min..=max).contains(number))
-        .ok_or(LoadBalancerAnnotationValueError::OutOfRange(min, max))
+fn number(value: &str, min: u32, max: u32) -> Result<u32, ValueError> {
+    value.parse().ok().filter(|number| (min..=max).contains(number)).ok_or(ValueError::OutOfRange(min, max))
 }
 
 fn list(value: &str) -> Vec<String> {
     value.split_terminator(',').map(|one| one.trim().to_owned()).collect()
 }
 
-impl LoadBalancerAnnotationParser {
-    fn read(
-        &mut self,
-        rules: &CloudLoadBalancerCapabilities,
-        name: &str,
-        value: &str,
-    ) -> Result<(), LoadBalancerSpecError> {
+impl AnnotationParser {
+    fn read(&mut self, rules: &LoadBalancerCapabilities, name: &str, value: &str) -> Result<(), LoadBalancerSpecError> {
         let distance_to = |known: &str| match name.len().abs_diff(known.len()) {
             0..=MAX_TYPO_DISTANCE => strsim::levenshtein(name, known),
             too_far => too_far,
@@ -236,44 +227,39 @@ impl LoadBalancerAnnotationParser {
         }
     }
 
-    fn apply(
-        &mut self,
-        name: &'static str,
-        meaning: LoadBalancerAnnotationKind,
-        value: &str,
-    ) -> Result<(), LoadBalancerAnnotationValueError> {
+    fn apply(&mut self, name: &'static str, meaning: AnnotationKind, value: &str) -> Result<(), ValueError> {
         let options = &mut self.spec.options;
         let listener = &mut self.listener_template;
         match meaning {
-            LoadBalancerAnnotationKind::SharedName => self.spec.shared_name = value.into(),
-            LoadBalancerAnnotationKind::Internal(keywords) => {
+            AnnotationKind::SharedName => self.spec.shared_name = value.into(),
+            AnnotationKind::Internal(keywords) => {
                 options.internal |= is_first_choice(value, &keywords)?;
                 self.has_scheme = true;
             }
-            LoadBalancerAnnotationKind::SourceRanges => listener.sources = list(value),
-            LoadBalancerAnnotationKind::Type { application, network, internal_by_default } => {
+            AnnotationKind::SourceRanges => listener.sources = list(value),
+            AnnotationKind::Type { application, network, internal_by_default } => {
                 options.application = is_first_choice(value, &[application, network, internal_by_default])?;
                 self.is_internal_by_default = value.eq_ignore_ascii_case(internal_by_default);
             }
-            LoadBalancerAnnotationKind::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
-            LoadBalancerAnnotationKind::Certificate => listener.certificate = printable(value)?,
-            LoadBalancerAnnotationKind::TlsPorts => {
+            AnnotationKind::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
+            AnnotationKind::Certificate => listener.certificate = printable(value)?,
+            AnnotationKind::TlsPorts => {
                 (self.tls_ports, self.tls_ports_annotation) = (list(value), name);
                 if self.tls_ports.len() > MAX_PORTS {
-                    return Err(LoadBalancerAnnotationValueError::TooManyPorts);
+                    return Err(ValueError::TooManyPorts);
                 }
             }
-            LoadBalancerAnnotationKind::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
-            LoadBalancerAnnotationKind::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
-            LoadBalancerAnnotationKind::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
-            LoadBalancerAnnotationKind::HealthPath if !value.starts_with('/') => {
-                return Err(LoadBalancerAnnotationValueError::RelativePath);
+            AnnotationKind::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
+            AnnotationKind::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
+            AnnotationKind::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
+            AnnotationKind::HealthPath if !value.starts_with('/') => {
+                return Err(ValueError::RelativePath);
             }
-            LoadBalancerAnnotationKind::HealthPath => listener.health_path = printable(value)?,
-            LoadBalancerAnnotationKind::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
-            LoadBalancerAnnotationKind::Address => options.address = value.into(),
-            LoadBalancerAnnotationKind::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
-            LoadBalancerAnnotationKind::DnsLabel => options.dns_label = printable(value)?,
+            AnnotationKind::HealthPath => listener.health_path = printable(value)?,
+            AnnotationKind::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
+            AnnotationKind::Address => options.address = value.into(),
+            AnnotationKind::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
+            AnnotationKind::DnsLabel => options.dns_label = printable(value)?,
         }
         Ok(())
     }
@@ -311,12 +297,12 @@ fn names_port(entry: &str, port: &ServicePort) -> bool {
 /// # Errors
 /// Names the first invalid annotation or field.
 pub fn parse_service(
-    rules: &CloudLoadBalancerCapabilities,
+    rules: &LoadBalancerCapabilities,
     service: &Service,
 ) -> Result<LoadBalancerSpec, LoadBalancerSpecError> {
     let no_spec = ServiceSpec::default();
     let metadata = &service.metadata;
-    let mut parser = LoadBalancerAnnotationParser::default();
+    let mut parser = AnnotationParser::default();
     let spec = service.spec.as_ref().unwrap_or(&no_spec);
     parser.spec.options.address = text(&spec.load_balancer_ip).into();
     parser.listener_template.service = format!("{}/{}", text(&metadata.namespace), text(&metadata.name));
@@ -349,7 +335,7 @@ pub fn parse_service(
 
 /// Returns the first field of the Service that the load balancer cannot support, with the reason.
 fn unsupported_field(
-    rules: &CloudLoadBalancerCapabilities,
+    rules: &LoadBalancerCapabilities,
     spec: &LoadBalancerSpec,
 ) -> Option<(&'static str, &'static str)> {
     let LoadBalancerSpec { options, listeners, .. } = spec;

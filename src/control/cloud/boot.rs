@@ -49,7 +49,7 @@ pub(super) fn is_usable(user_data: &str, install: &CloudInitInstallFiles, observ
 
 /// The machines that one cloud join token currently admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JoinTokenAllowedMachines {
+pub struct AllowedMachines {
     /// Whether the machines join as masters rather than as nodes.
     pub master: bool,
     /// Whether the machines must prove their instance identity.
@@ -59,8 +59,8 @@ pub struct JoinTokenAllowedMachines {
 }
 
 /// Returns the machines that may join now, keyed by the name of the pool or master machine that the token belongs to.
-pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeMap<String, JoinTokenAllowedMachines> {
-    let mut all = BTreeMap::<_, JoinTokenAllowedMachines>::new();
+pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeMap<String, AllowedMachines> {
+    let mut all = BTreeMap::<_, AllowedMachines>::new();
     let requires_identity = CloudClusterSpec::from_state(state).is_some_and(|spec| spec.instance_identity);
     for (name, (instance, since_ms)) in &observed.instances {
         let master = instance.pool.is_empty();
@@ -71,8 +71,7 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
         };
         let owner = if master { name } else { &instance.pool };
         let is_new = !has_joined && !instance.stopping && observed.listed_ms - since_ms < super::JOIN_TIMEOUT_MS;
-        let effect =
-            is_new.then(|| journal::get(state, owner)).flatten().filter(journal::CloudResourceStateEntry::is_wanted);
+        let effect = is_new.then(|| journal::get(state, owner)).flatten().filter(journal::JournalEntry::is_wanted);
         let Some(
             DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }),
         ) = effect.map(|one| one.resource)
@@ -81,11 +80,7 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
         };
         // Once instance identity is required, tokens that were sufficient on their own stop working.
         if machine.instance_identity || !requires_identity {
-            let none = JoinTokenAllowedMachines {
-                master,
-                instance_identity: machine.instance_identity,
-                names: BTreeSet::new(),
-            };
+            let none = AllowedMachines { master, instance_identity: machine.instance_identity, names: BTreeSet::new() };
             all.entry(owner.clone()).or_insert(none).names.insert(name.clone());
         }
     }

@@ -22,7 +22,7 @@ use objects::quantity;
 use objects::typed::{self, TypedApiObject, text};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use super::journal::{self, CloudResourcePhase, JournalEntry};
 use super::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use super::spec::NamespaceCloudResourceLimits;
 use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
@@ -31,27 +31,27 @@ use crate::node::placement;
 use crate::node::taints::is_out_of_service;
 use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
 use crate::object::write;
-use crate::storage::{self, CLAIMS, VolumeClaimSharingMode};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::storage::{self, CLAIMS, SharingMode};
+use crate::{ReconcileContext, WriteBatch};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
 /// The number and total size of one namespace's disks.
 #[derive(Clone, Copy, Default)]
-struct NamespaceCloudDiskUsage {
+struct DiskUsage {
     disks: u64,
     gib: u64,
 }
 
 /// Keeps the cloud disks of each namespace within its [`NamespaceCloudResourceLimits`].
-struct NamespaceCloudDiskBudget {
+struct DiskBudget {
     limits: NamespaceCloudResourceLimits,
-    usage: BTreeMap<String, NamespaceCloudDiskUsage>,
+    usage: BTreeMap<String, DiskUsage>,
 }
 
-impl NamespaceCloudDiskBudget {
-    fn new(state: &State, known: &BTreeMap<String, CloudResourceStateEntry>) -> Self {
-        let mut usage = BTreeMap::<_, NamespaceCloudDiskUsage>::new();
+impl DiskBudget {
+    fn new(state: &State, known: &BTreeMap<String, JournalEntry>) -> Self {
+        let mut usage = BTreeMap::<_, DiskUsage>::new();
         for effect in known.values().filter(|effect| effect.phase != CloudResourcePhase::Removed) {
             // A retained disk outlives its claim, and still counts.
             let from_volume = || {
@@ -61,16 +61,16 @@ impl NamespaceCloudDiskBudget {
             let namespace = state.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
             if let (DesiredCloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
                 let used = usage.entry(namespace).or_default();
-                *used = NamespaceCloudDiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
+                *used = DiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
             }
         }
         Self { limits: NamespaceCloudResourceLimits::from_state(state), usage }
     }
 
     /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
-    fn reserve(&mut self, claim: &PersistentVolumeClaim, more: NamespaceCloudDiskUsage) -> Result<(), CloudError> {
+    fn reserve(&mut self, claim: &PersistentVolumeClaim, more: DiskUsage) -> Result<(), CloudError> {
         let used = self.usage.entry(text(&claim.metadata.namespace).to_owned()).or_default();
-        let total = NamespaceCloudDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
+        let total = DiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
         if more.disks > 0 && total.disks > self.limits.disks {
             return Err(NamespaceCloudResourceLimits::exceeded("disks", self.limits.disks));
         }
@@ -82,14 +82,10 @@ impl NamespaceCloudDiskBudget {
     }
 }
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let known = journal::all(state, "disk");
     let mut writes = Vec::new();
-    let mut budget = NamespaceCloudDiskBudget::new(state, &known);
+    let mut budget = DiskBudget::new(state, &known);
     for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
         let name = format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid));
         let Some(claim) = read_or_warn::<PersistentVolumeClaim>(state, current, &mut writes, cx) else { continue };
@@ -128,7 +124,7 @@ pub(super) fn reconcile(
                     Some(None) => continue,
                     claim => claim.flatten(),
                 };
-                let disk_volume = CloudDiskPersistentVolume { state, observed, name, effect, disk, key: &key, current };
+                let disk_volume = DiskVolume { state, observed, name, effect, disk, key: &key, current };
                 disk_volume.reconcile(volume, claim, &users, &mut budget, cx)
             }
             None if !effect.is_wanted() || is_awaited => None,
@@ -159,24 +155,24 @@ fn gib(claim: &PersistentVolumeClaim) -> u32 {
 fn provision_claim(
     state: &State,
     observed: &ObservedCloudState,
-    (name, effect): (&str, Option<&CloudResourceStateEntry>),
+    (name, effect): (&str, Option<&JournalEntry>),
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
-    budget: &mut NamespaceCloudDiskBudget,
+    budget: &mut DiskBudget,
     cx: &mut ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, CloudError> {
+) -> Result<Option<WriteBatch>, CloudError> {
     let Some(mut effect) = effect.cloned() else {
         let disk = disk_for_claim(state, observed, claim, class)?;
         if let Some(disk) = &disk {
-            budget.reserve(claim, NamespaceCloudDiskUsage { disks: 1, gib: disk.gib.into() })?;
+            budget.reserve(claim, DiskUsage { disks: 1, gib: disk.gib.into() })?;
         }
         return Ok(disk.and_then(|disk| {
             journal::put(
                 state,
                 name,
-                &CloudResourceStateEntry {
+                &JournalEntry {
                     owner: text(&claim.metadata.uid).into(),
-                    ..CloudResourceStateEntry::new(DesiredCloudResource::Disk(disk), cx)
+                    ..JournalEntry::new(DesiredCloudResource::Disk(disk), cx)
                 },
             )
         }));
@@ -214,7 +210,7 @@ fn disk_for_claim(
             format!("parameters.{other} of StorageClass {}: the only one is type", text(&class.metadata.name));
         return Err(CloudErrorKind::Invalid.with_message(message));
     }
-    if VolumeClaimSharingMode::from_claim(claim) == VolumeClaimSharingMode::Any {
+    if SharingMode::from_claim(claim) == SharingMode::Any {
         return Err(
             CloudErrorKind::Invalid.with_message("spec.accessModes: a disk is ReadWriteOnce or ReadWriteOncePod")
         );
@@ -238,25 +234,25 @@ fn disk_for_claim(
 }
 
 /// A PersistentVolume together with its cloud disk and that disk's journal entry.
-struct CloudDiskPersistentVolume<'a> {
+struct DiskVolume<'a> {
     state: &'a State,
     observed: &'a ObservedCloudState,
     name: &'a str,
-    effect: &'a CloudResourceStateEntry,
+    effect: &'a JournalEntry,
     disk: &'a CloudDisk,
     key: &'a Key,
     current: &'a Record,
 }
 
-impl CloudDiskPersistentVolume<'_> {
+impl DiskVolume<'_> {
     fn reconcile(
         &self,
         mut volume: TypedApiObject<PersistentVolume>,
         claim: Option<TypedApiObject<PersistentVolumeClaim>>,
         users: &BTreeMap<Key, &str>,
-        budget: &mut NamespaceCloudDiskBudget,
+        budget: &mut DiskBudget,
         cx: &mut ReconcileContext,
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         let Self { state, name, effect, key, current, .. } = *self;
         let bound_to = storage::bound_uid(&volume);
         let deletes = claim.is_none() && !bound_to.is_empty() && storage::reclaim_policy(&volume) == "Delete";
@@ -281,7 +277,7 @@ impl CloudDiskPersistentVolume<'_> {
                 || typed::annotation(&volume.metadata, ATTACHED).is_some_and(|devices| !devices.is_empty()));
         disk.gib =
             claim.as_deref().filter(|_| is_in_place).map_or(0, gib).max(capacity_gib.try_into().unwrap_or(disk.gib));
-        let growth = NamespaceCloudDiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
+        let growth = DiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
         if let Some(claim) = &claim
             && let Err(problem) = budget.reserve(claim, growth)
         {

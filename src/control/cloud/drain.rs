@@ -16,7 +16,7 @@ use objects::typed::{PartialObjectMetadata, TypedApiObject, annotation, remove_a
 use state::{Key, Record, State};
 
 use super::model::CloudInstance;
-use super::node_groups::{self, CloudInstancePoolState, PoolsByName, sum_over_group};
+use super::node_groups::{self, PoolState, PoolsByName, sum_over_group};
 use super::spec::CloudClusterSpec;
 use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
 use crate::controllers::storage::provision;
@@ -24,7 +24,7 @@ use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction, storage};
+use crate::{ReconcileContext, WriteBatch, eviction, storage};
 
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -101,15 +101,15 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
 }
 
 /// A Node of a node group, with its cloud instance and its pool.
-struct CloudNodeGroupMember<'a> {
+struct GroupMember<'a> {
     state: &'a State,
-    pool_state: &'a CloudInstancePoolState<'a>,
+    pool_state: &'a PoolState<'a>,
     instance: &'a CloudInstance,
     current: &'a Record,
     object: TypedApiObject<Node>,
 }
 
-impl CloudNodeGroupMember<'_> {
+impl GroupMember<'_> {
     fn group(&self) -> &str {
         &self.pool_state.effect.owner
     }
@@ -128,7 +128,7 @@ impl CloudNodeGroupMember<'_> {
         annotation(&self.object.metadata, SUCCESSORS)?.parse().ok()
     }
 
-    fn edit(&self, cx: &ReconcileContext, change: impl FnOnce(&mut Node)) -> Option<PreAdmissionWriteBatch> {
+    fn edit(&self, cx: &ReconcileContext, change: impl FnOnce(&mut Node)) -> Option<WriteBatch> {
         let mut node = self.object.clone();
         change(node.edit());
         write::update_spec(&Key::node(&self.instance.name), self.current, &mut node.changed()?, cx)
@@ -155,7 +155,7 @@ impl CloudNodeGroupMember<'_> {
         })
     }
 
-    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
         let tainted = self.edit(cx, |node| {
             set_taint(node, TAINT, true);
             set_annotation(&mut node.metadata, DRAINED_SINCE, cx.time());
@@ -165,7 +165,7 @@ impl CloudNodeGroupMember<'_> {
         Some(tainted.and(event::record_normal_event(self.state, self.object.raw(), source, &message, cx)))
     }
 
-    fn cancel_drain(&self, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    fn cancel_drain(&self, cx: &ReconcileContext) -> Option<WriteBatch> {
         let keys = [SUCCESSORS, DRAINED_SINCE, IDLE_SINCE];
         // Most nodes have nothing to cancel, and are not copied.
         if !is_draining(self.current) && keys.iter().all(|key| annotation(&self.object.metadata, key).is_none()) {
@@ -177,7 +177,7 @@ impl CloudNodeGroupMember<'_> {
         })
     }
 
-    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
         event::warn_once(
             self.state,
             self.object.raw(),
@@ -189,7 +189,7 @@ impl CloudNodeGroupMember<'_> {
 
     /// Evicts the node's pods. Of several pods under one PodDisruptionBudget only the first eviction is applied; the
     /// others are rejected and retried in a later reconcile.
-    fn evict(&self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
+    fn evict(&self, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         let evict = |(key, pod): (&Key, &Record)| match eviction::decrement_budget(self.state, key, pod, cx) {
             Ok(charge) => {
                 Some(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))?.and(charge))
@@ -202,8 +202,8 @@ impl CloudNodeGroupMember<'_> {
         self.evictable_pods().filter_map(evict).collect()
     }
 
-    fn terminate(&self, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-        let mut pool_state = CloudInstancePoolState {
+    fn terminate(&self, cx: &ReconcileContext) -> Option<WriteBatch> {
+        let mut pool_state = PoolState {
             effect: self.pool_state.effect.clone(),
             pool: self.pool_state.pool.clone(),
             instances: Vec::new(),
@@ -213,18 +213,14 @@ impl CloudNodeGroupMember<'_> {
     }
 }
 
-struct NodeScaleDownPlanner<'a> {
+struct ScaleDownPlanner<'a> {
     state: &'a State,
     spec: &'a CloudClusterSpec,
     fleet: &'a PoolsByName<'a>,
-    nodes: Vec<CloudNodeGroupMember<'a>>,
+    nodes: Vec<GroupMember<'a>>,
 }
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let Some(spec) = &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list()) else {
         return Vec::new();
     };
@@ -236,10 +232,10 @@ pub(super) fn reconcile(
             let Some(current) = state.get(&Key::node(&instance.name)) else { continue };
             // A damaged Node may be the one that is being drained, so no other is drained meanwhile.
             let Some(object) = read_or_warn(state, current, &mut writes, cx) else { return writes };
-            nodes.push(CloudNodeGroupMember { state, pool_state, instance, current, object });
+            nodes.push(GroupMember { state, pool_state, instance, current, object });
         }
     }
-    let all = NodeScaleDownPlanner { state, spec, fleet, nodes };
+    let all = ScaleDownPlanner { state, spec, fleet, nodes };
     let leaving = Vec::from_iter(
         all.nodes
             .iter()
@@ -269,7 +265,7 @@ pub(super) fn reconcile(
     writes
 }
 
-impl NodeScaleDownPlanner<'_> {
+impl ScaleDownPlanner<'_> {
     fn size(&self, group: &str) -> u32 {
         sum_over_group(self.fleet, group, |pool_state| pool_state.pool.size)
     }
@@ -281,7 +277,7 @@ impl NodeScaleDownPlanner<'_> {
         })
     }
 
-    fn is_surplus(&self, node: &CloudNodeGroupMember<'_>) -> bool {
+    fn is_surplus(&self, node: &GroupMember<'_>) -> bool {
         self.size(node.group()) > self.spec.groups.get(node.group()).map_or(0, |group| group.max())
     }
 
@@ -295,11 +291,7 @@ impl NodeScaleDownPlanner<'_> {
             .map(|(name, _)| format!("group {name} is below its minimum"))
     }
 
-    fn continue_removal(
-        &self,
-        node: &CloudNodeGroupMember<'_>,
-        cx: &mut ReconcileContext,
-    ) -> Vec<PreAdmissionWriteBatch> {
+    fn continue_removal(&self, node: &GroupMember<'_>, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         let is_current = node.pool_state.is_up_to_date(self.spec);
         let has_group = self.spec.groups.contains_key(node.group());
         Vec::from_iter(match (node.age_ms(DRAINED_SINCE, cx), node.required_ready_nodes()) {
@@ -323,7 +315,7 @@ impl NodeScaleDownPlanner<'_> {
 
     /// Annotates idle nodes with the time since when they are idle, and drains those that have been idle long enough:
     /// all empty ones, and one with pods.
-    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
+    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         let spare = self.spec.groups.iter().map(|(name, group)| {
             (
                 name.as_str(),

@@ -16,7 +16,7 @@ use state::{Key, Precondition, PutObjectOp, Record, State, StoredObjectIndexedMe
 
 use super::model::{CloudAssignedAttributes, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::object::{record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 const GROUP: &str = "hactl.io";
 /// The header field with the kind of an entry's cloud resource.
@@ -41,7 +41,7 @@ pub enum CloudResourcePhase {
 
 /// The journal entry of one cloud resource: its desired state, its phase, and the result of the last attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloudResourceStateEntry {
+pub struct JournalEntry {
     /// The desired state of the cloud resource.
     pub resource: DesiredCloudResource,
     /// The lifecycle phase of the cloud resource.
@@ -66,7 +66,7 @@ pub struct CloudResourceStateEntry {
     pub backoff: Option<(i64, CloudError)>,
 }
 
-impl CloudResourceStateEntry {
+impl JournalEntry {
     /// Creates a journal entry for a resource that is yet to be created.
     pub fn new(resource: DesiredCloudResource, cx: &ReconcileContext) -> Self {
         Self {
@@ -111,21 +111,21 @@ fn key(name: &str) -> Key {
 }
 
 /// Parses a journal entry. Returns `None` for an entry of a newer version, which is left for that version to handle.
-fn read(record: &Record) -> Option<CloudResourceStateEntry> {
+fn read(record: &Record) -> Option<JournalEntry> {
     #[derive(Deserialize)]
-    struct CloudResourceStateRecordBody {
-        spec: CloudResourceStateEntry,
+    struct RecordBody {
+        spec: JournalEntry,
     }
-    record::typed(record).map(|CloudResourceStateRecordBody { spec }| spec)
+    record::typed(record).map(|RecordBody { spec }| spec)
 }
 
 /// Returns the journal entry of the cloud resource with this name.
-pub fn get(state: &State, name: &str) -> Option<CloudResourceStateEntry> {
+pub fn get(state: &State, name: &str) -> Option<JournalEntry> {
     read(state.get(&key(name))?)
 }
 
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
-pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudResourceStateEntry> {
+pub fn all(state: &State, kind: &str) -> BTreeMap<String, JournalEntry> {
     let found = state
         .list(GROUP, EFFECTS, None)
         .filter(|(_, one)| kind.is_empty() || one.header.fields.get(KIND_FIELD) == Some(kind));
@@ -133,7 +133,7 @@ pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudResourceStateEntr
 }
 
 /// Returns the intent that stores a journal entry, or `None` if it is unchanged.
-pub(super) fn put(state: &State, name: &str, effect: &CloudResourceStateEntry) -> Option<PreAdmissionWriteBatch> {
+pub(super) fn put(state: &State, name: &str, effect: &JournalEntry) -> Option<WriteBatch> {
     let key = key(name);
     let head = format!(r#"{{"metadata":{{"name":{},"resourceVersion":"#, serde_json::Value::from(name));
     let body = format!(r#"{head}}},"spec":{}}}"#, serde_json::to_string(effect).ok()?);
@@ -151,26 +151,21 @@ pub(super) fn put(state: &State, name: &str, effect: &CloudResourceStateEntry) -
 
 /// Returns the intent that records `resource` as the desired state of the cloud resource `name`, or `None` if it
 /// already is.
-pub fn ensure(
-    state: &State,
-    name: &str,
-    resource: DesiredCloudResource,
-    cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
-    let mut effect = get(state, name).unwrap_or_else(|| CloudResourceStateEntry::new(resource.clone(), cx));
+pub fn ensure(state: &State, name: &str, resource: DesiredCloudResource, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let mut effect = get(state, name).unwrap_or_else(|| JournalEntry::new(resource.clone(), cx));
     effect.set_desired(resource, cx);
     put(state, name, &effect)
 }
 
 /// Returns the intent that marks a cloud resource for deletion, or `None` if it is unknown or already marked.
-pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    let mut effect = get(state, name).filter(CloudResourceStateEntry::is_wanted)?;
+pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let mut effect = get(state, name).filter(JournalEntry::is_wanted)?;
     effect.enter(CloudResourcePhase::Unwanted, cx);
     put(state, name, &effect)
 }
 
 /// Returns the intent that drops a journal entry without deleting its resource in the cloud.
-pub(super) fn forget(state: &State, name: &str) -> Option<PreAdmissionWriteBatch> {
+pub(super) fn forget(state: &State, name: &str) -> Option<WriteBatch> {
     Some(write::remove_key(key(name)).if_unchanged(&key(name), state.get(&key(name))?))
 }
 
@@ -179,10 +174,10 @@ pub(super) fn forget(state: &State, name: &str) -> Option<PreAdmissionWriteBatch
 pub fn record(
     state: &State,
     name: &str,
-    tried: &CloudResourceStateEntry,
+    tried: &JournalEntry,
     outcome: &Result<CloudAssignedAttributes, CloudError>,
     cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let mut effect = get(state, name).filter(|now| now.is_wanted() == tried.is_wanted())?;
     effect.problem = outcome.clone().err();
     effect.outputs = outcome.clone().unwrap_or(effect.outputs);

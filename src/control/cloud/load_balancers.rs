@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::Service;
 use objects::typed::{TypedApiObject, text};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use super::journal::{self, CloudResourcePhase, JournalEntry};
 use super::model::{
-    CloudError, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, CloudTrafficTargetInstance,
-    DesiredCloudResource, LoadBalancerListener,
+    CloudError, CloudErrorKind, CloudLoadBalancer, DesiredCloudResource, LoadBalancerListener, LoadBalancerSettings,
+    TargetInstance,
 };
 use super::spec::NamespaceCloudResourceLimits;
 use super::{
@@ -21,7 +21,7 @@ use super::{
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, network};
+use crate::{ReconcileContext, WriteBatch, network};
 
 const FINALIZER: &str = "hactl.io/load-balancer-cleanup";
 const READY: &str = "LoadBalancerReady";
@@ -38,15 +38,15 @@ pub(super) fn is_managed(service: &Record) -> bool {
 struct LoadBalancerPlanner<'a> {
     observed: &'a ObservedCloudState,
     /// The journal entry of the API's load balancer.
-    api: Option<CloudResourceStateEntry>,
-    known: BTreeMap<String, CloudResourceStateEntry>,
+    api: Option<JournalEntry>,
+    known: BTreeMap<String, JournalEntry>,
     desired: BTreeMap<String, CloudLoadBalancer>,
     /// The names of the load balancers that each namespace has in the cloud, or is about to get.
     by_namespace: BTreeMap<String, BTreeSet<String>>,
     limits: NamespaceCloudResourceLimits,
 }
 
-fn by_namespace(known: &BTreeMap<String, CloudResourceStateEntry>) -> BTreeMap<String, BTreeSet<String>> {
+fn by_namespace(known: &BTreeMap<String, JournalEntry>) -> BTreeMap<String, BTreeSet<String>> {
     let mut names = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, effect) in known.iter().filter(|(_, effect)| effect.phase != CloudResourcePhase::Removed) {
         if let Some((namespace, _)) = balancer(effect).and_then(|one| one.listeners.first()?.service.split_once('/')) {
@@ -56,11 +56,7 @@ fn by_namespace(known: &BTreeMap<String, CloudResourceStateEntry>) -> BTreeMap<S
     names
 }
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut known = journal::all(state, "load balancer");
     let api = known.remove(&masters::api_name(&observed.cloud));
     let by_namespace = by_namespace(&known);
@@ -111,7 +107,7 @@ pub(super) fn reconcile(
     writes
 }
 
-fn balancer(effect: &CloudResourceStateEntry) -> Option<&CloudLoadBalancer> {
+fn balancer(effect: &JournalEntry) -> Option<&CloudLoadBalancer> {
     if let DesiredCloudResource::Balancer(balancer) = &effect.resource { Some(balancer) } else { None }
 }
 
@@ -132,7 +128,7 @@ impl LoadBalancerPlanner<'_> {
         } else {
             format!("{namespace}/{}", requested.shared_name)
         };
-        let CloudLoadBalancerSettings { internal, application, .. } = requested.options;
+        let LoadBalancerSettings { internal, application, .. } = requested.options;
         let name = |address: &str| {
             format!("{}-{}", cloud.cluster, digest(&format!("{owner} {internal} {application} {address}")))
         };
@@ -141,8 +137,7 @@ impl LoadBalancerPlanner<'_> {
             requested.options.address.clear();
         }
         let address = &requested.options.address;
-        let was_given =
-            |effect: &&CloudResourceStateEntry| balancer(effect).is_some_and(|one| one.options.address.is_empty());
+        let was_given = |effect: &&JournalEntry| balancer(effect).is_some_and(|one| one.options.address.is_empty());
         if !address.is_empty()
             && self.known.values().chain(&self.api).filter(was_given).any(|other| other.outputs.address == *address)
         {
@@ -212,9 +207,9 @@ impl LoadBalancerPlanner<'_> {
         (key, current): (&Key, &Record),
         mut service: TypedApiObject<Service>,
         cx: &mut ReconcileContext,
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         let published = network::load_balancer_ingress(&service);
-        let holds = |effect: &&CloudResourceStateEntry| match effect.phase {
+        let holds = |effect: &&JournalEntry| match effect.phase {
             CloudResourcePhase::Removed => false,
             // A shared load balancer has not dropped this Service's ports yet.
             CloudResourcePhase::Wanted if published == [network::ingress_point(&effect.outputs.address)] => true,
@@ -235,7 +230,7 @@ fn targets(
     observed: &ObservedCloudState,
     wanted: &CloudLoadBalancer,
     existing: Option<&CloudLoadBalancer>,
-) -> Vec<CloudTrafficTargetInstance> {
+) -> Vec<TargetInstance> {
     let is_local = wanted.listeners.iter().any(|one| one.health_port != one.node_port && !one.health_path.is_empty());
     let open = state.list("", "nodes", None).filter(|(_, node)| {
         !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
@@ -257,11 +252,10 @@ fn update_status(
     state: &State,
     (key, current): (&Key, &Record),
     mut service: TypedApiObject<Service>,
-    effect: Result<Option<&CloudResourceStateEntry>, CloudError>,
+    effect: Result<Option<&JournalEntry>, CloudError>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
-    let effect =
-        effect.and_then(|effect| effect.and_then(CloudResourceStateEntry::failure).cloned().map_or(Ok(effect), Err));
+) -> Option<WriteBatch> {
+    let effect = effect.and_then(|effect| effect.and_then(JournalEntry::failure).cloned().map_or(Ok(effect), Err));
     let has_condition =
         service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, READY).is_some());
     let (status, reason, message) = match &effect {

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use state::State;
 
-use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use super::journal::{self, CloudResourcePhase, JournalEntry};
 use super::model::{
-    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudTrafficTargetInstance, DesiredCloudResource,
-    LoadBalancerListener,
+    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource, LoadBalancerListener,
+    TargetInstance,
 };
 use super::spec::CloudClusterSpec;
 use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 const DISK_GIB: u32 = 30;
 /// Time after which even the slowest cloud load balancer sends traffic to a new target, in milliseconds.
@@ -50,7 +50,7 @@ pub fn first_name(cloud: &CloudSettings) -> String {
 }
 
 /// Returns the desired load balancer for the API, with the given masters as targets.
-pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) -> DesiredCloudResource {
+pub fn api(spec: &CloudClusterSpec, targets: Vec<TargetInstance>) -> DesiredCloudResource {
     let listener = LoadBalancerListener {
         protocol: "TCP".into(),
         port: API_PORT,
@@ -82,19 +82,15 @@ pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> Desire
     })
 }
 
-fn zone(effect: &CloudResourceStateEntry) -> &str {
+fn zone(effect: &JournalEntry) -> &str {
     if let DesiredCloudResource::Machine(machine) = &effect.resource { &machine.zone } else { "" }
 }
 
-fn is_outdated(spec: &CloudClusterSpec, effect: &CloudResourceStateEntry) -> bool {
+fn is_outdated(spec: &CloudClusterSpec, effect: &JournalEntry) -> bool {
     effect.revision != spec.revision(None) || !spec.zones.iter().any(|one| one == zone(effect))
 }
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let Some(spec) =
         CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -113,19 +109,18 @@ fn next_machine_change(
     state: &State,
     observed: &ObservedCloudState,
     spec: &CloudClusterSpec,
-    known: &BTreeMap<String, CloudResourceStateEntry>,
+    known: &BTreeMap<String, JournalEntry>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let member = |name: &str| observed.members.iter().find(|member| member.name == name);
-    let new = |zone, user_data, cx: &ReconcileContext| CloudResourceStateEntry {
+    let new = |zone, user_data, cx: &ReconcileContext| JournalEntry {
         revision: spec.revision(None),
-        ..CloudResourceStateEntry::new(machine(spec, zone, user_data), cx)
+        ..JournalEntry::new(machine(spec, zone, user_data), cx)
     };
     let first = first_name(&observed.cloud);
     if member(&first).is_some() && !known.contains_key(&first) {
         let instance = observed.instance(&first)?;
-        let mut adopted =
-            CloudResourceStateEntry { phase: CloudResourcePhase::Done, ..new(&instance.zone, String::new(), cx) };
+        let mut adopted = JournalEntry { phase: CloudResourcePhase::Done, ..new(&instance.zone, String::new(), cx) };
         adopted.outputs.id.clone_from(&instance.id);
         return journal::put(state, &first, &adopted);
     }
@@ -146,14 +141,14 @@ fn next_machine_change(
             .filter(|_| member(name).is_none() && (is_late || is_rejected || is_outdated(spec, effect)));
     }
     if let Some((name, effect)) = wanted.iter().find(|(_, effect)| effect.owner != JOINED) {
-        return journal::put(state, name, &CloudResourceStateEntry { owner: JOINED.into(), ..(*effect).clone() });
+        return journal::put(state, name, &JournalEntry { owner: JOINED.into(), ..(*effect).clone() });
     }
     let has_outdated = wanted.iter().any(|(_, effect)| is_outdated(spec, effect));
     if observed.members.len() >= spec.masters.count + usize::from(has_outdated) || !all_members_healthy(observed) {
         return None;
     }
     // A zone that recently failed to provide a machine counts as fuller.
-    let weight = |(name, effect): (&String, &CloudResourceStateEntry)| match member(name) {
+    let weight = |(name, effect): (&String, &JournalEntry)| match member(name) {
         Some(_) => usize::from(!is_outdated(spec, effect)),
         None => 2 * usize::from(effect.owner != JOINED && !is_outdated(spec, effect)),
     };
@@ -186,8 +181,7 @@ pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> 
             silent > UNRESPONSIVE_TIMEOUT || observed.gone.contains(&effect.outputs.id) || !effect.is_wanted()
         })
     });
-    let masters_in_zone =
-        |effect: &CloudResourceStateEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
+    let masters_in_zone = |effect: &JournalEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
     let surplus = ours
         .iter()
         .max_by_key(|(member, effect)| (is_outdated(&spec, effect), masters_in_zone(effect), !member.is_leader));

@@ -39,7 +39,7 @@ use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, storage};
+use crate::{ReconcileContext, WriteBatch, storage};
 use model::{CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
 pub use nodes::UNINITIALIZED;
 pub use status::STATUS_CONFIG_MAP;
@@ -89,7 +89,7 @@ pub struct ObservedCloudState {
     /// The cloud provider and the cluster's location in it.
     pub cloud: CloudSettings,
     /// The Service annotations that the provider supports, and the limits of its load balancers.
-    pub load_balancer_rules: annotations::CloudLoadBalancerCapabilities,
+    pub load_balancer_rules: annotations::LoadBalancerCapabilities,
     /// Whether the provider's machines can prove their instance identity.
     pub has_instance_identity: bool,
     /// The cloud's instances by name, each with the time at which it was first listed, in Unix milliseconds.
@@ -192,7 +192,7 @@ impl ObservedCloudState {
 
 /// One step of the cloud controller. It reconciles all objects of its concern, on a state that includes the writes of
 /// the steps before it.
-pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch>;
+pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<WriteBatch>;
 
 /// All steps of the cloud controller, in the order in which they run.
 pub const RECONCILERS: &[CloudReconciler] = &[
@@ -229,12 +229,7 @@ pub fn digest(text: &str) -> String {
     format!("{:010x}", hasher.finish() >> 24)
 }
 
-fn warn(
-    state: &State,
-    object: &Value,
-    problem: &CloudError,
-    cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     event::warn_once(state, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
 }
 
@@ -243,7 +238,7 @@ fn warn(
 fn read_or_warn<T: JsonConvertibleApiType>(
     state: &State,
     current: &Record,
-    writes: &mut Vec<PreAdmissionWriteBatch>,
+    writes: &mut Vec<WriteBatch>,
     cx: &mut ReconcileContext,
 ) -> Option<TypedApiObject<T>> {
     match record::read(current) {

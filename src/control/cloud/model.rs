@@ -102,18 +102,18 @@ pub struct CloudInstancePool {
 #[serde(default)]
 pub struct CloudLoadBalancer {
     /// Options that apply to the whole load balancer.
-    pub options: CloudLoadBalancerSettings,
+    pub options: LoadBalancerSettings,
     /// One listener for each port of the load balancer.
     pub listeners: Vec<LoadBalancerListener>,
     /// The machines that receive the load balancer's traffic.
-    pub targets: Vec<CloudTrafficTargetInstance>,
+    pub targets: Vec<TargetInstance>,
 }
 
 /// Load balancer options, on which all Services that share the load balancer must agree. `internal`, `application` and
 /// `address` never change for a given name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct CloudLoadBalancerSettings {
+pub struct LoadBalancerSettings {
     /// Whether the load balancer is reachable only from within the cloud network.
     pub internal: bool,
     /// Whether this is an application (HTTP) load balancer rather than a network one.
@@ -169,7 +169,7 @@ impl LoadBalancerListener {
 /// A cloud instance that a load balancer or a route sends traffic to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct CloudTrafficTargetInstance {
+pub struct TargetInstance {
     /// The provider ID of the target instance.
     pub id: String,
     /// The private IP address of the target instance.
@@ -183,7 +183,7 @@ pub struct PodCidrRoute {
     /// The pod CIDR of the node.
     pub cidr: String,
     /// The instance that is the route's next hop.
-    pub target: CloudTrafficTargetInstance,
+    pub target: TargetInstance,
 }
 
 /// The desired state of a cloud disk that backs a PersistentVolume.
@@ -242,8 +242,8 @@ pub struct CloudInstance {
 
 impl CloudInstance {
     /// Returns this instance as the target of a load balancer or a route.
-    pub fn target(&self) -> CloudTrafficTargetInstance {
-        CloudTrafficTargetInstance { id: self.id.clone(), address: self.address.clone() }
+    pub fn target(&self) -> TargetInstance {
+        TargetInstance { id: self.id.clone(), address: self.address.clone() }
     }
 }
 

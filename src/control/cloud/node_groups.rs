@@ -15,7 +15,7 @@ use objects::typed::{self, JsonConvertibleApiType as _};
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use super::journal::{self, CloudResourcePhase, JournalEntry};
 use super::model::{
     CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, DesiredCloudResource, MachineTypeInfo,
 };
@@ -26,7 +26,7 @@ use super::{
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, query, record};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// Time for which a pool that failed to provide a machine is skipped, in milliseconds.
 const POOL_BACKOFF_MS: i64 = 5 * 60_000;
@@ -42,18 +42,18 @@ const MAX_NEW_MACHINES: usize = 100;
 const EXPENDABLE_PRIORITY_CUTOFF: i64 = -10;
 
 /// An instance pool with its journal entry and the instances that are not being terminated.
-pub(super) struct CloudInstancePoolState<'a> {
+pub(super) struct PoolState<'a> {
     /// The pool's journal entry.
-    pub effect: CloudResourceStateEntry,
+    pub effect: JournalEntry,
     /// The desired pool, which `write` stores in the journal.
     pub pool: CloudInstancePool,
     /// The listed instances of the pool that are not being terminated.
     pub instances: Vec<&'a CloudInstance>,
 }
 
-impl CloudInstancePoolState<'_> {
+impl PoolState<'_> {
     /// Returns the intent that stores the desired pool in the journal, or `None` if nothing changed.
-    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteBatch> {
         let mut effect = self.effect.clone();
         effect.set_desired(DesiredCloudResource::Pool(self.pool.clone()), cx);
         journal::put(state, name, &effect)
@@ -115,12 +115,12 @@ fn pool_name(observed: &ObservedCloudState, (group, revision): (&str, &str), mac
     format!("{}-{group}-{}", observed.cloud.cluster, digest(&json!([machine, revision, observed.ca_pin]).to_string()))
 }
 
-pub(super) type PoolsByName<'a> = BTreeMap<String, CloudInstancePoolState<'a>>;
+pub(super) type PoolsByName<'a> = BTreeMap<String, PoolState<'a>>;
 
 pub(super) fn fleet<'a>(state: &State, observed: &'a ObservedCloudState) -> PoolsByName<'a> {
-    let pool_state = |(name, effect): (String, CloudResourceStateEntry)| match effect.resource.clone() {
+    let pool_state = |(name, effect): (String, JournalEntry)| match effect.resource.clone() {
         DesiredCloudResource::Pool(pool) if effect.is_wanted() => {
-            Some((name, CloudInstancePoolState { effect, pool, instances: Vec::new() }))
+            Some((name, PoolState { effect, pool, instances: Vec::new() }))
         }
         _ => None,
     };
@@ -136,20 +136,12 @@ pub(super) fn fleet<'a>(state: &State, observed: &'a ObservedCloudState) -> Pool
 }
 
 /// Sums `count` over the pools of a node group.
-pub(super) fn sum_over_group(
-    fleet: &PoolsByName<'_>,
-    group: &str,
-    count: impl Fn(&CloudInstancePoolState<'_>) -> u32,
-) -> u32 {
+pub(super) fn sum_over_group(fleet: &PoolsByName<'_>, group: &str, count: impl Fn(&PoolState<'_>) -> u32) -> u32 {
     fleet.values().filter(|pool_state| pool_state.effect.owner == group).map(count).sum()
 }
 
 /// Terminates failed machines, backs off from pools that do not provide machines, and removes empty pools.
-pub(super) fn repair_pools(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     if !observed.has_current_list() {
         return Vec::new();
     }
@@ -216,10 +208,7 @@ pub(super) fn repair_pools(
     writes
 }
 
-fn handle_shortage(
-    CloudInstancePoolState { effect, pool, instances }: &mut CloudInstancePoolState<'_>,
-    cx: &ReconcileContext,
-) {
+fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {
     let actual = instances.len() as u32;
     effect.shortage_since_ms = (actual < pool.size).then(|| effect.shortage_since_ms.unwrap_or(cx.now_ms()));
     let Some(since_ms) = effect.shortage_since_ms else { return };
@@ -247,7 +236,7 @@ pub(super) fn pending_pods(state: &State) -> impl Iterator<Item = (&Key, &Record
     })
 }
 
-struct NodeScaleUpPlanner<'a> {
+struct ScaleUpPlanner<'a> {
     state: &'a State,
     observed: &'a ObservedCloudState,
     spec: &'a CloudClusterSpec,
@@ -256,11 +245,7 @@ struct NodeScaleUpPlanner<'a> {
     added: usize,
 }
 
-pub(super) fn scale_up(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let Some(spec) =
         &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -271,7 +256,7 @@ pub(super) fn scale_up(
         return Vec::new();
     }
     let user_data = boot::user_data(&observed.cloud, spec, &[("join", &boot::master_addresses(observed))]);
-    let mut planner = NodeScaleUpPlanner { state, observed, spec, user_data, fleet: fleet(state, observed), added: 0 };
+    let mut planner = ScaleUpPlanner { state, observed, spec, user_data, fleet: fleet(state, observed), added: 0 };
     for (name, group) in &spec.groups {
         planner.fill_group((name, group), cx);
     }
@@ -279,11 +264,11 @@ pub(super) fn scale_up(
     planner.fleet.iter().filter_map(|(name, pool_state)| pool_state.write(state, name, cx)).chain(events).collect()
 }
 
-impl NodeScaleUpPlanner<'_> {
+impl ScaleUpPlanner<'_> {
     /// Grows a node group to its minimum, and adds the replacement that an outdated node waits for.
     fn fill_group(&mut self, group: (&str, &NodeGroupSpec), cx: &ReconcileContext) {
         let (needed, zone) = drain::awaited_replacement(self.state, &self.fleet, group.0).unwrap_or_default();
-        let current = |pool_state: &CloudInstancePoolState<'_>| {
+        let current = |pool_state: &PoolState<'_>| {
             if pool_state.is_up_to_date(self.spec) { pool_state.pool.size } else { 0 }
         };
         while sum_over_group(&self.fleet, group.0, |pool_state| pool_state.pool.size) < group.1.min
@@ -301,7 +286,7 @@ impl NodeScaleUpPlanner<'_> {
     }
 
     /// Adds machines for unschedulable pods, and returns the intents that record the pods' Events.
-    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
+    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         let Self { state, spec, .. } = *self;
         let mut simulation = None;
         let mut unschedulable_classes = BTreeSet::new();
@@ -411,12 +396,12 @@ impl NodeScaleUpPlanner<'_> {
     fn add(&mut self, group: (&str, &NodeGroupSpec), machine: CloudMachineSpec, cx: &ReconcileContext) {
         let pool_state = self.fleet.entry(self.pool_name(group, &machine)).or_insert_with(|| {
             let pool = CloudInstancePool { machine, ..CloudInstancePool::default() };
-            let effect = CloudResourceStateEntry {
+            let effect = JournalEntry {
                 owner: group.0.into(),
                 revision: self.spec.revision(Some(group.1)),
-                ..CloudResourceStateEntry::new(DesiredCloudResource::Pool(pool.clone()), cx)
+                ..JournalEntry::new(DesiredCloudResource::Pool(pool.clone()), cx)
             };
-            CloudInstancePoolState { effect, pool, instances: Vec::new() }
+            PoolState { effect, pool, instances: Vec::new() }
         });
         pool_state.pool.size += 1;
         pool_state.effect.shortage_since_ms = Some(cx.now_ms());
@@ -455,7 +440,7 @@ impl NodeScaleUpPlanner<'_> {
     }
 }
 
-impl<'a> NodeScaleUpPlanner<'a> {
+impl<'a> ScaleUpPlanner<'a> {
     /// Returns a scheduler simulation of the cluster that includes the machines still being provisioned.
     fn simulation(&self, cx: &ReconcileContext) -> AutoscalerSchedulingSimulator<'a> {
         let mut simulation = AutoscalerSchedulingSimulator::from_state(self.state);

@@ -20,7 +20,7 @@ use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
+use crate::{ReconcileContext, WriteBatch, eviction};
 
 /// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
 pub const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -33,11 +33,7 @@ pub(super) fn instance_id(node: &Record) -> &str {
     NodeHeader::new(node).provider_id()
 }
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut writes = Vec::new();
     for (key, current) in state.list("", "nodes", None) {
         let is_unresponsive = observed.unresponsive_nodes.contains_key(&key.name);
@@ -73,7 +69,7 @@ pub(super) fn reconcile(
 
 /// Deletes a Node whose instance is gone. The cloud's confirmation acts as the fence, so at-most-once pods are ended
 /// with the Node without waiting for their fencing leases to expire.
-fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> PreAdmissionWriteBatch {
+fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> WriteBatch {
     let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(current));
     let event = event::subject(key, current, cx)
         .and_then(|node| event::record_normal_event(state, &node, (COMPONENT, "DeletingNode"), &message, cx));
@@ -82,7 +78,7 @@ fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext)
         .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));
     pods.map(|(key, pod)| delete_orphaned_pod(key, pod, cx))
         .chain([event])
-        .fold(write::remove(key, current), PreAdmissionWriteBatch::and)
+        .fold(write::remove(key, current), WriteBatch::and)
 }
 
 /// Sets the provider ID, labels and taints of a new cloud Node. Returns `None` while its group's taints are unknown
@@ -96,7 +92,7 @@ fn initialize(
 ) -> Option<()> {
     node.spec.get_or_insert_default().provider_id = Some(instance.id.clone());
     set_topology_labels(node, observed, &instance.zone, &instance.machine_type);
-    if let Some(journal::CloudResourceStateEntry { resource: DesiredCloudResource::Pool(pool), owner, .. }) =
+    if let Some(journal::JournalEntry { resource: DesiredCloudResource::Pool(pool), owner, .. }) =
         journal::get(state, &instance.pool)
     {
         set_label(&mut node.metadata, POOL, &instance.pool);
@@ -161,7 +157,7 @@ pub(super) fn reconcile_routes(
     state: &State,
     observed: &ObservedCloudState,
     cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+) -> Vec<WriteBatch> {
     if cx.settings.network.mode != "cloud" {
         return Vec::new();
     }

@@ -12,18 +12,14 @@ use super::node_groups::{self, sum_over_group};
 use super::spec::{self, CloudClusterSpec};
 use super::{ObservedCloudState, journal, read_or_warn, warn};
 use crate::object::write;
-use crate::{PreAdmissionWriteBatch, ReconcileContext, network};
+use crate::{ReconcileContext, WriteBatch, network};
 
 /// Name of the cloud controller's status ConfigMap in `kube-system`. Its keys `machines` and `problems` hold one line
 /// per item, and `ready` tells whether every group has reached its minimum.
 pub const STATUS_CONFIG_MAP: &str = "hactl-cloud-status";
 const MAX_PROBLEMS: usize = 20;
 
-pub(super) fn reconcile(
-    state: &State,
-    observed: &ObservedCloudState,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     if observed.listed_ms == 0 && observed.list_error.is_none() {
         return Vec::new();
     }

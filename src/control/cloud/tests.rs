@@ -1,7 +1,7 @@
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
-use super::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
+use super::annotations::{AnnotationKind, LoadBalancerCapabilities};
 use super::journal::CloudResourcePhase;
 use super::model::{
     CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource,
@@ -12,14 +12,14 @@ use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 
 /// The load balancer rules of the fake cloud.
-const RULES: CloudLoadBalancerCapabilities = CloudLoadBalancerCapabilities {
+const RULES: LoadBalancerCapabilities = LoadBalancerCapabilities {
     annotations: &[
-        ("example.com/load-balancer-internal", LoadBalancerAnnotationKind::Internal(["true", "false"])),
-        ("example.com/load-balancer-healthcheck-path", LoadBalancerAnnotationKind::HealthPath),
-        ("example.com/load-balancer-ssl-cert", LoadBalancerAnnotationKind::Certificate),
-        ("example.com/load-balancer-ssl-ports", LoadBalancerAnnotationKind::TlsPorts),
+        ("example.com/load-balancer-internal", AnnotationKind::Internal(["true", "false"])),
+        ("example.com/load-balancer-healthcheck-path", AnnotationKind::HealthPath),
+        ("example.com/load-balancer-ssl-cert", AnnotationKind::Certificate),
+        ("example.com/load-balancer-ssl-ports", AnnotationKind::TlsPorts),
     ],
-    ..CloudLoadBalancerCapabilities::COMMON
+    ..LoadBalancerCapabilities::COMMON
 };
 
 /// A simulated cluster in a fake cloud that immediately carries out every journal entry.
@@ -120,11 +120,7 @@ impl FakeCloudCluster {
         self.silence(name, 3);
     }
 
-    fn carry_out(
-        &mut self,
-        name: &str,
-        effect: &journal::CloudResourceStateEntry,
-    ) -> Result<CloudAssignedAttributes, CloudError> {
+    fn carry_out(&mut self, name: &str, effect: &journal::JournalEntry) -> Result<CloudAssignedAttributes, CloudError> {
         match &effect.resource {
             _ if !effect.is_wanted() => self.kill(name),
             DesiredCloudResource::Machine(machine) => self.launch(name, "", machine),
@@ -208,7 +204,7 @@ impl FakeCloudCluster {
 
     /// Returns the ports of each load balancer except the API's.
     fn ports(&self) -> Vec<Vec<u16>> {
-        let ports = |(name, effect): (String, journal::CloudResourceStateEntry)| match effect.resource {
+        let ports = |(name, effect): (String, journal::JournalEntry)| match effect.resource {
             DesiredCloudResource::Balancer(CloudLoadBalancer { listeners, .. }) if name != "c-api" => {
                 Some(listeners.iter().map(|one| one.port).collect())
             }

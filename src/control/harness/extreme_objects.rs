@@ -19,14 +19,14 @@ use crate::item_budget::within_budget;
 use crate::node::{node_health, outage};
 use crate::object::record;
 use crate::scheduler::{AutoscalerSchedulingSimulator, Scheduler, explain};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
+use crate::{ReconcileContext, WriteBatch, eviction};
 
 /// The seconds that pass before each round, in which everything that is due runs once.
 const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
 /// Only the first commands and the last one of a long plan are applied, which keeps the cluster small.
 const MAX_APPLIED_COMMANDS: usize = 4;
 
-struct ExtremeValueTestCluster {
+struct TestCluster {
     state: State,
     context: ReconcileContext,
     /// The controllers, by their index in [`ALL`], with the keys to reconcile in the next round.
@@ -35,7 +35,7 @@ struct ExtremeValueTestCluster {
     description: String,
 }
 
-impl ExtremeValueTestCluster {
+impl TestCluster {
     fn run<T>(&mut self, item: impl Display, work: impl FnOnce(&State, &mut ReconcileContext) -> T) -> T {
         within_budget(format_args!("{item}, with\n{}", self.description), || work(&self.state, &mut self.context))
     }
@@ -70,7 +70,7 @@ impl ExtremeValueTestCluster {
     }
 
     /// Admits and applies the intents of a loop that has no work queue.
-    fn write(&mut self, writer: &str, intents: Vec<PreAdmissionWriteBatch>) {
+    fn write(&mut self, writer: &str, intents: Vec<WriteBatch>) {
         let admitted = self.run(format_args!("the writes of {writer}"), |state, context| {
             admission::poll_once(admission::admit_all(intents, "test", state, context)).expect("no webhooks")
         });
@@ -190,7 +190,7 @@ fn extreme_objects_break_no_controller() {
     for seed in extreme::seeds(0..5) {
         let scene = within_budget(format_args!("the validation of seed {seed}"), || extreme::scene(seed));
         let changed = scene.iter().filter(|extreme| !extreme.changes.is_empty());
-        let mut cluster = ExtremeValueTestCluster {
+        let mut cluster = TestCluster {
             state: world.state.clone(),
             context: ReconcileContext::new(&world.state, extreme::NOW, seed, world.settings.clone().into()),
             queue: BTreeSet::new(),

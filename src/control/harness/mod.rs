@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use state::{Command, Key, RaftEntryId, Record, Revision, State, StateMachineCommandOutcome, StoreTransactionOp};
 
 use crate::admission::{
-    self, AdmissionRequest, ReconcilePlanAdmissionResult, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
+    self, AdmissionRequest, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
     WriteUnderAdmission,
 };
 use crate::controllers::ALL;
@@ -25,7 +25,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
-use crate::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext, invariants};
+use crate::{ReconcileContext, Services, WriteBatch, invariants};
 
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
@@ -36,7 +36,7 @@ const INDEXED_CONTROLLERS: [&str; 6] =
 pub struct ControllerTestHarness {
     pub state: State,
     pub now: Timestamp,
-    pub settings: ControllerAndAdmissionConfig,
+    pub settings: Services,
     index: u64,
     seed: u64,
     scheduler: Scheduler,
@@ -60,9 +60,9 @@ impl ControllerTestHarness {
         let mut world = Self {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
-            settings: ControllerAndAdmissionConfig {
+            settings: Services {
                 settings: crate::Settings { masters: vec![([192, 0, 2, 1], 6443).into()], ..Default::default() },
-                ..ControllerAndAdmissionConfig::default()
+                ..Services::default()
             },
             index: 0,
             seed: 1,
@@ -130,13 +130,13 @@ impl ControllerTestHarness {
     }
 
     /// Passes an intent of the control plane through the write path.
-    pub fn admit(&self, intent: PreAdmissionWriteBatch) -> Result<Command, WriteAdmissionError> {
+    pub fn admit(&self, intent: WriteBatch) -> Result<Command, WriteAdmissionError> {
         let cx = ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
         admission::admit_now(intent, &self.state, &cx)
     }
 
     /// Admits and applies an intent.
-    pub fn write(&mut self, intent: PreAdmissionWriteBatch) -> StateMachineCommandOutcome {
+    pub fn write(&mut self, intent: WriteBatch) -> StateMachineCommandOutcome {
         let command = self.admit(intent).expect("admitted");
         self.apply(&command)
     }
@@ -248,7 +248,7 @@ impl ControllerTestHarness {
         &mut self,
         (controller, key): &(usize, Key),
         rejection: Option<WriteAdmissionRejection>,
-    ) -> ReconcilePlanAdmissionResult {
+    ) -> AdmittedPlan {
         let controller = &ALL[*controller];
         let mut cx = ReconcileContext { rejection, ..self.cx() };
         let uncached = INDEXED_CONTROLLERS

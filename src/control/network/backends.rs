@@ -70,29 +70,29 @@ pub struct ServiceBackendPort {
 /// The fields of a pod that backends need and its header lacks. Decoding the whole `Pod` for every backend of a large
 /// Service would cost several times as much.
 #[derive(Default, Deserialize)]
-struct PartialEndpointPod {
-    spec: PartialEndpointPodSpec,
+struct PartialPod {
+    spec: PartialPodSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct PartialEndpointPodSpec {
+struct PartialPodSpec {
     hostname: String,
     subdomain: String,
-    containers: Vec<PartialEndpointContainer>,
-    init_containers: Vec<PartialEndpointContainer>,
+    containers: Vec<PartialContainer>,
+    init_containers: Vec<PartialContainer>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct PartialEndpointContainer {
+struct PartialContainer {
     restart_policy: String,
-    ports: Vec<PartialEndpointContainerPort>,
+    ports: Vec<PartialPort>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct PartialEndpointContainerPort {
+struct PartialPort {
     name: String,
     protocol: String,
     container_port: i32,
@@ -157,7 +157,7 @@ pub(crate) fn from_pods<'a>(
         // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
         // and does not keep the other pods from being published.
         let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
-        let PartialEndpointPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
+        let PartialPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
         let by_name = ports_by_name(&spec);
         ServiceEndpointPod {
             address: PodHeader::new(pod).pod_ip(),
@@ -180,7 +180,7 @@ pub(crate) fn may_be_backend(pod: &Record) -> bool {
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
-fn ports_by_name(spec: &PartialEndpointPodSpec) -> BTreeMap<&str, Vec<&PartialEndpointContainerPort>> {
+fn ports_by_name(spec: &PartialPodSpec) -> BTreeMap<&str, Vec<&PartialPort>> {
     let sidecars = spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for port in spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports) {
@@ -190,10 +190,7 @@ fn ports_by_name(spec: &PartialEndpointPodSpec) -> BTreeMap<&str, Vec<&PartialEn
 }
 
 /// Resolves a Service port on one pod. Returns `None` if the pod has no port with the target name.
-fn resolve(
-    port: &ServicePort,
-    by_name: &BTreeMap<&str, Vec<&PartialEndpointContainerPort>>,
-) -> Option<ServiceBackendPort> {
+fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&PartialPort>>) -> Option<ServiceBackendPort> {
     let protocol = match text(&port.protocol) {
         "" => "TCP",
         protocol => protocol,

@@ -42,7 +42,7 @@ pub struct ClusterNetworkSettings {
     /// The floating IP address of the API server, if one is configured.
     pub virtual_ip: Option<Ipv4Addr>,
     /// The upstream name servers to which cluster DNS forwards queries, by domain.
-    pub dns_forwarders: DnsUpstreamsByDomain,
+    pub dns_forwarders: DnsUpstreams,
 }
 
 impl Default for ClusterNetworkSettings {
@@ -52,7 +52,7 @@ impl Default for ClusterNetworkSettings {
             load_balancer_pool: Ipv4Ranges::default(),
             external_ips: Ipv4Ranges::default(),
             virtual_ip: None,
-            dns_forwarders: DnsUpstreamsByDomain::default(),
+            dns_forwarders: DnsUpstreams::default(),
         }
     }
 }
@@ -63,10 +63,10 @@ pub enum NetworkSettingError {
     /// An item of [`Ipv4Ranges`] is malformed.
     #[error("{0:?} is not an IPv4 address or an ascending range")]
     Range(String),
-    /// A domain of [`DnsUpstreamsByDomain`] is malformed.
+    /// A domain of [`DnsUpstreams`] is malformed.
     #[error("{0:?} is not a valid domain")]
     Domain(String),
-    /// A server of [`DnsUpstreamsByDomain`] is malformed.
+    /// A server of [`DnsUpstreams`] is malformed.
     #[error("{0:?} is not a valid name server address")]
     NameServer(String),
 }
@@ -127,9 +127,9 @@ impl std::fmt::Display for Ipv4Ranges {
 /// Upstream DNS servers by domain, parsed from a list such as `corp.example=10.0.0.53,consul=127.0.0.1:8600,9.9.9.9`.
 /// An entry without a domain applies to the root domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DnsUpstreamsByDomain(pub BTreeMap<String, Vec<SocketAddr>>);
+pub struct DnsUpstreams(pub BTreeMap<String, Vec<SocketAddr>>);
 
-impl FromStr for DnsUpstreamsByDomain {
+impl FromStr for DnsUpstreams {
     type Err = NetworkSettingError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -148,7 +148,7 @@ impl FromStr for DnsUpstreamsByDomain {
     }
 }
 
-impl std::fmt::Display for DnsUpstreamsByDomain {
+impl std::fmt::Display for DnsUpstreams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let pairs = self.0.iter().flat_map(|(domain, all)| all.iter().map(move |server| format!("{domain}={server}")));
         f.write_str(&Vec::from_iter(pairs).join(","))
@@ -233,11 +233,9 @@ mod tests {
         for wrong in ["192.0.2.20-10", "192.0.2.1-300", "pool", "::1"] {
             assert!(wrong.parse::<Ipv4Ranges>().is_err_and(|why| why.to_string().contains(wrong)));
         }
-        let servers: DnsUpstreamsByDomain = "consul=127.0.0.1:8600,9.9.9.9".parse().expect("servers");
+        let servers: DnsUpstreams = "consul=127.0.0.1:8600,9.9.9.9".parse().expect("servers");
         assert_eq!(servers.to_string(), ".=9.9.9.9:53,consul.=127.0.0.1:8600");
         assert_eq!(servers.to_string().parse(), Ok(servers));
-        assert!(
-            "a b=1.1.1.1".parse::<DnsUpstreamsByDomain>().is_err() && "a=b".parse::<DnsUpstreamsByDomain>().is_err()
-        );
+        assert!("a b=1.1.1.1".parse::<DnsUpstreams>().is_err() && "a=b".parse::<DnsUpstreams>().is_err());
     }
 }

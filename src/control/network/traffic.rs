@@ -7,7 +7,7 @@ use objects::selector::LabelSelector;
 
 /// The recent rate of traffic from one node to one pod of a Service.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeToPodTrafficRate {
+pub struct PodTrafficRate {
     /// Namespace of the Service that received the traffic.
     pub namespace: String,
     /// Name of the Service that received the traffic.
@@ -23,7 +23,7 @@ pub struct NodeToPodTrafficRate {
 #[derive(Clone, Debug, Default)]
 pub struct ClusterTrafficRates {
     /// The traffic from each node to each pod.
-    pub flows: Vec<NodeToPodTrafficRate>,
+    pub flows: Vec<PodTrafficRate>,
     /// Whether most nodes have not counted bytes, so that the byte rates are not known. That ends within seconds of the
     /// first request for them.
     pub lacks_bytes: bool,
@@ -41,9 +41,9 @@ pub const BYTES_SUFFIX: &str = "_bytes_per_second";
 pub const METRICS: [&str; 5] = [REQUESTS, CONNECTIONS, "received_bytes_per_second", "sent_bytes_per_second", LATENCY];
 
 /// Aggregates a metric over the flows and returns it in thousandths, or `None` if the name is not in [`METRICS`].
-pub fn measure<'a>(metric: &str, flows: impl IntoIterator<Item = &'a NodeToPodTrafficRate>) -> Option<i64> {
+pub fn measure<'a>(metric: &str, flows: impl IntoIterator<Item = &'a PodTrafficRate>) -> Option<i64> {
     let at = METRICS.iter().position(|known| *known == metric)?;
-    let add = |(sum, requests), flow: &NodeToPodTrafficRate| (sum + flow.rates[at], requests + flow.rates[0]);
+    let add = |(sum, requests), flow: &PodTrafficRate| (sum + flow.rates[at], requests + flow.rates[0]);
     let (sum, requests): (f64, f64) = flows.into_iter().fold((0.0, 0.0), add);
     let value = if metric == LATENCY && requests > 0.0 { sum / requests } else { sum };
     Some((value * 1000.0).round() as i64)

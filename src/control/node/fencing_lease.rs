@@ -27,7 +27,7 @@ use crate::node::node_health;
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
 const MARGIN: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ pub(crate) fn is_requested_by(template: &PodTemplateSpec) -> bool {
 
 /// The pods for which a node may obtain fencing leases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PodsEligibleForFencingLease {
+enum EligiblePods {
     All,
     /// Only pods that are not terminating get a fencing lease, because the node's container runtime is down and cannot
     /// stop the others.
@@ -63,7 +63,7 @@ enum PodsEligibleForFencingLease {
     None,
 }
 
-impl PodsEligibleForFencingLease {
+impl EligiblePods {
     fn from_node(node: Option<&Record>) -> Self {
         let is_runtime_down = |node: &Record| {
             let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
@@ -88,7 +88,7 @@ impl PodsEligibleForFencingLease {
 /// Returns the UIDs of the pods for which a node gets a fencing lease, each with the duration counted from the node's
 /// request. The state must have been confirmed by a quorum after that request.
 pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
-    let eligibility = PodsEligibleForFencingLease::for_node_name(state, node);
+    let eligibility = EligiblePods::for_node_name(state, node);
     let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
     pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
@@ -99,7 +99,7 @@ pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Ite
 ///
 /// # Errors
 /// Fails if the record of such a Node is damaged.
-pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<PreAdmissionWriteBatch>, DecodeError> {
+pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<WriteBatch>, DecodeError> {
     let has_fenced_pod =
         |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
     let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
@@ -109,7 +109,7 @@ pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<PreAd
 /// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
 /// tracker makes the same decisions, only later.
 #[derive(Debug, Default)]
-pub struct FencingLeaseExpiryTracker {
+pub struct LeaseExpiryTracker {
     withheld: BTreeMap<Key, Duration>,
     /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended
     /// leases.
@@ -117,15 +117,10 @@ pub struct FencingLeaseExpiryTracker {
     revision: Option<Revision>,
 }
 
-impl FencingLeaseExpiryTracker {
+impl LeaseExpiryTracker {
     /// Returns the intents that end pods that must be replaced and whose leases have expired. `now` comes from a
     /// monotonic clock and must be read after the state was taken.
-    pub fn reconcile(
-        &mut self,
-        state: &State,
-        now: Duration,
-        cx: &mut ReconcileContext,
-    ) -> Vec<PreAdmissionWriteBatch> {
+    pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
             Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
             _ => {
@@ -171,8 +166,7 @@ impl FencingLeaseExpiryTracker {
             }
             // The node may have obtained a lease, however briefly it was eligible.
             ("", "nodes")
-                if PodsEligibleForFencingLease::from_node(event.old.as_deref())
-                    != PodsEligibleForFencingLease::from_node(event.new.as_deref()) =>
+                if EligiblePods::from_node(event.old.as_deref()) != EligiblePods::from_node(event.new.as_deref()) =>
             {
                 for key in state.on_node(&event.key.name) {
                     self.withheld.remove(key);
@@ -184,9 +178,8 @@ impl FencingLeaseExpiryTracker {
     }
 
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
-        let is_withheld = |pod: &Record| {
-            duration(pod).is_some() && !PodsEligibleForFencingLease::for_node_name(state, &pod.header.node).covers(pod)
-        };
+        let is_withheld =
+            |pod: &Record| duration(pod).is_some() && !EligiblePods::for_node_name(state, &pod.header.node).covers(pod);
         if state.get(key).is_some_and(|pod| is_withheld(pod)) {
             self.withheld.entry(key.clone()).or_insert(now);
         } else {
@@ -197,7 +190,7 @@ impl FencingLeaseExpiryTracker {
 
 /// Returns the intent that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
 /// again when the node returns.
-fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let node = Key::node(&pod.header.node);
     let still_withheld = match state.get(&node) {
         Some(_) if pod.header.deletion_ms == 0 => return None,
@@ -237,7 +230,7 @@ mod tests {
     }
 
     /// Runs the fencing tracker at the given second and returns whether a pod is then on another node.
-    fn has_moved(world: &mut ControllerTestHarness, fence: &mut FencingLeaseExpiryTracker, second: u64) -> bool {
+    fn has_moved(world: &mut ControllerTestHarness, fence: &mut LeaseExpiryTracker, second: u64) -> bool {
         let mut cx = world.cx();
         for intent in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
             world.write(intent);
@@ -249,20 +242,20 @@ mod tests {
     #[test]
     fn a_pod_moves_after_lease_and_margin_and_a_new_leader_restarts_the_wait() {
         let (mut world, node) = cluster_with_dead_node();
-        let mut fence = FencingLeaseExpiryTracker::default();
+        let mut fence = LeaseExpiryTracker::default();
         world.report_silence(&[(&node, 6000)]);
         assert_eq!(leases_for_node(&world.state, &node).count(), 0);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(3600));
         assert!(!has_moved(&mut world, &mut fence, 7), "whatever the wall clock says");
-        assert!(!has_moved(&mut world, &mut FencingLeaseExpiryTracker::default(), 100));
+        assert!(!has_moved(&mut world, &mut LeaseExpiryTracker::default(), 100));
         assert!(has_moved(&mut world, &mut fence, 8));
     }
 
     #[test]
     fn the_wait_restarts_when_a_node_returns_briefly() {
         let (mut world, node) = cluster_with_dead_node();
-        let mut fence = FencingLeaseExpiryTracker::default();
+        let mut fence = LeaseExpiryTracker::default();
         world.report_silence(&[(&node, 6000)]);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(6));
@@ -303,7 +296,7 @@ mod tests {
     #[test]
     fn the_pods_of_a_deleted_node_are_waited_for_too() {
         let (mut world, node) = cluster_with_dead_node();
-        let mut fence = FencingLeaseExpiryTracker::default();
+        let mut fence = LeaseExpiryTracker::default();
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.remove(&Key::node(node));
         assert!(!has_moved(&mut world, &mut fence, 0));
@@ -314,7 +307,7 @@ mod tests {
     fn an_extended_lease_is_waited_for_even_if_the_node_is_deleted_and_the_leader_changes() {
         for (delete_node, new_leader) in [(false, false), (false, true), (true, false), (true, true)] {
             let (mut world, node) = cluster_with_dead_node();
-            let mut fence = FencingLeaseExpiryTracker::default();
+            let mut fence = LeaseExpiryTracker::default();
             world.announce_restart(&node, Some("instance"));
             world.report_silence(&[(&node, 6000)]);
             assert!(!has_moved(&mut world, &mut fence, 0));
@@ -323,7 +316,7 @@ mod tests {
                 world.remove(&Key::node(&node));
             }
             if new_leader {
-                fence = FencingLeaseExpiryTracker::default();
+                fence = LeaseExpiryTracker::default();
             }
             assert!(!has_moved(&mut world, &mut fence, 0));
             assert!(!has_moved(&mut world, &mut fence, 127), "{delete_node} {new_leader}");
@@ -334,7 +327,7 @@ mod tests {
     #[test]
     fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
         let (mut world, node) = cluster_with_dead_node();
-        let mut fence = FencingLeaseExpiryTracker::default();
+        let mut fence = LeaseExpiryTracker::default();
         let cx = world.cx();
         let mut writes = assume_extended(&world.state, &cx).expect("the Nodes decode");
         assert_eq!(writes.len(), 1, "only the node with a fenced pod");
@@ -349,7 +342,7 @@ mod tests {
     #[test]
     fn a_fenced_pod_moves_even_though_the_other_pods_of_its_silent_node_respond() {
         let (mut world, node) = cluster_with_dead_node();
-        let mut fence = FencingLeaseExpiryTracker::default();
+        let mut fence = LeaseExpiryTracker::default();
         world.observe(&node, 6000, Some(true));
         assert!(!has_moved(&mut world, &mut fence, 0));
         assert!(!PodHeader::new(&world.pods()[0].1).is_ready(), "its guard has stopped it");

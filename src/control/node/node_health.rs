@@ -26,7 +26,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// How long a node stays Ready after its kubelet announced a restart and fell silent.
 pub const RESTART_GRACE: Duration = Duration::from_secs(120);
@@ -96,11 +96,7 @@ pub struct NodeLivenessObservations {
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
-pub fn reconcile(
-    state: &State,
-    observed: &NodeLivenessObservations,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub fn reconcile(state: &State, observed: &NodeLivenessObservations, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut writes = sync_nodes(state, observed, cx);
     let grace = cx.settings.node_monitor_grace_period;
     let alive = observed.silence_ms.iter().filter(|(name, silent_ms)| {
@@ -111,11 +107,7 @@ pub fn reconcile(
 }
 
 /// Returns the intents that update the readiness and reachability of the observed nodes.
-pub fn sync_nodes(
-    state: &State,
-    observed: &NodeLivenessObservations,
-    cx: &mut ReconcileContext,
-) -> Vec<PreAdmissionWriteBatch> {
+pub fn sync_nodes(state: &State, observed: &NodeLivenessObservations, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut writes = Vec::new();
     for (name, silent_ms) in &observed.silence_ms {
         let key = Key::node(name);
@@ -132,7 +124,7 @@ fn sync_node(
     silence: Duration,
     pods_reachable: Option<bool>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let is_silent = silence > cx.settings.node_monitor_grace_period;
     let header = NodeHeader::new(current);
     let is_restarting = header.restarting_instance().is_some() && silence <= RESTART_GRACE;
@@ -202,7 +194,7 @@ pub fn record_restart(
     current: &Record,
     instance: Option<&str>,
     cx: &ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     let mut node: TypedApiObject<Node> = record::read(current)?;
     match instance {
         Some(instance) => typed::set_annotation(&mut node.edit().metadata, RESTARTING, instance),
@@ -214,7 +206,7 @@ pub fn record_restart(
 
 /// The addresses at which other nodes can check whether the pods of a node still run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PodIpsToPing {
+pub struct PingTargets {
     /// The pod IP addresses to ping.
     pub addresses: Vec<String>,
     /// Whether the only address is that of the machine, which its `hostNetwork` pods share.
@@ -223,7 +215,7 @@ pub struct PodIpsToPing {
 
 /// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is
 /// silent, and the address of a `hostNetwork` pod shows only that the machine is up.
-pub fn pod_addresses(state: &State, node: &str) -> PodIpsToPing {
+pub fn pod_addresses(state: &State, node: &str) -> PingTargets {
     let pods = state.on_node(node).filter_map(|key| state.get(key));
     let has_address = |pod: PodHeader<'_>| !pod.is_finished() && !pod.pod_ip().is_empty();
     let mut pods = Vec::from_iter(pods.filter(|pod| has_address(PodHeader::new(pod))));
@@ -236,7 +228,7 @@ pub fn pod_addresses(state: &State, node: &str) -> PodIpsToPing {
     let is_host_network = pods.first().is_some_and(|pod| PodHeader::new(pod).uses_host_network());
     let alike = pods.iter().map(|pod| PodHeader::new(pod)).filter(|pod| pod.uses_host_network() == is_host_network);
     let selected = alike.take(if is_host_network { 1 } else { MAX_PING_ADDRESSES });
-    PodIpsToPing { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
+    PingTargets { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
 }
 
 fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileContext) {

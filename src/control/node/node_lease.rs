@@ -12,7 +12,7 @@ use state::{Key, State};
 
 use crate::object::header::LeaseHeader;
 use crate::object::{record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 const NAMESPACE: &str = "kube-node-lease";
 /// Age in milliseconds at which a node Lease is renewed. The same command renews all Leases that are at least half as
@@ -25,7 +25,7 @@ const LEASE_DURATION_SECONDS: i32 = 40;
 pub const MAX_RENEWALS_PER_COMMAND: usize = 600;
 
 /// Returns one intent that renews the Leases of the given nodes, if any of them is due.
-pub fn renew(state: &State, alive: &[&str], cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn renew(state: &State, alive: &[&str], cx: &mut ReconcileContext) -> Option<WriteBatch> {
     state.get(&Key::namespace(NAMESPACE)).filter(|namespace| namespace.header.deletion_ms == 0)?;
     let age_ms = |name: &str| {
         let lease = state.get(&record::key(&LEASE, NAMESPACE, name))?;
@@ -38,7 +38,7 @@ pub fn renew(state: &State, alive: &[&str], cx: &mut ReconcileContext) -> Option
     ages.sort_by_key(|(_, age)| std::cmp::Reverse(*age));
     let due = ages.into_iter().filter(|(_, age)| !(0..RENEW_INTERVAL_MS / 2).contains(age));
     let leases = due.take(MAX_RENEWALS_PER_COMMAND).filter_map(|(name, _)| renewed_lease(state, name, cx));
-    leases.map(|lease| write::replace(&LEASE, &lease)).reduce(PreAdmissionWriteBatch::and)
+    leases.map(|lease| write::replace(&LEASE, &lease)).reduce(WriteBatch::and)
 }
 
 /// Returns a node's Lease with the current time as its `renewTime`, or `None` if it has none and its Node is gone.

@@ -13,7 +13,7 @@ use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{fencing_lease, node_health};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{query, record};
-use crate::storage::{self, VolumeClaimSharingMode};
+use crate::storage::{self, SharingMode};
 
 /// Maximum number of nodes that `hactl cluster status` describes. It only counts the rest.
 const MAX_NODES: usize = 10;
@@ -29,7 +29,7 @@ fn has_out_of_service_taint(node: &Record) -> bool {
 
 /// The known condition of a node that is not Ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NotReadyNodeState {
+enum OutageState {
     /// The kubelet runs and reports a problem.
     NotReady,
     /// The kubelet sends no heartbeats, but the pods respond or cannot be checked.
@@ -40,7 +40,7 @@ enum NotReadyNodeState {
     OutOfService,
 }
 
-impl NotReadyNodeState {
+impl OutageState {
     fn from_node(node: &Record) -> Option<Self> {
         let header = NodeHeader::new(node);
         match header.readiness() {
@@ -78,7 +78,7 @@ fn untaint_command(node: &str) -> String {
 
 /// Why a stateful pod is not simply replaced on another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PodFailoverWaitReason {
+enum WaitReason {
     /// The pod's data is on the node.
     LocalVolume,
     /// The pod moves by itself when its fencing lease has expired.
@@ -87,7 +87,7 @@ enum PodFailoverWaitReason {
     Unconfirmed,
 }
 
-impl PodFailoverWaitReason {
+impl WaitReason {
     const ALL: [Self; 3] = [Self::Unconfirmed, Self::LocalVolume, Self::FencingLease];
 
     /// Returns why a pod waits for this node, if it does. The pod is bound to the node or to none.
@@ -113,19 +113,19 @@ impl PodFailoverWaitReason {
     }
 
     /// Returns what the operator can do, or `None` where the description of the node says it all.
-    fn advice(self, node: &str, outage: NotReadyNodeState) -> Option<String> {
+    fn advice(self, node: &str, outage: OutageState) -> Option<String> {
         match (self, outage) {
-            (Self::LocalVolume, NotReadyNodeState::Unreachable | NotReadyNodeState::OutOfService) => Some(format!(
+            (Self::LocalVolume, OutageState::Unreachable | OutageState::OutOfService) => Some(format!(
                 "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
                  returns. Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the \
                  claim: the pod starts empty elsewhere, which gives up that data and cannot be undone. Do not delete \
                  the claim first: it stays Terminating, and the data is deleted with the pod even if the machine has \
                  returned"
             )),
-            (Self::FencingLease, NotReadyNodeState::Unreachable) => {
+            (Self::FencingLease, OutageState::Unreachable) => {
                 Some("A pod that runs at most once moves by itself when its fencing lease has expired".to_owned())
             }
-            (Self::Unconfirmed, NotReadyNodeState::Unreachable) => Some(format!(
+            (Self::Unconfirmed, OutageState::Unreachable) => Some(format!(
                 "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only \
                  if the machine is really off (otherwise two pods may write the same data), run `kubectl taint node \
                  {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
@@ -138,13 +138,13 @@ impl PodFailoverWaitReason {
 
 /// Returns whether a bound pod's identity or claim would move only when the pod is known to have stopped.
 pub(crate) fn needs_confirmed_stop(state: &State, key: &Key, pod: &Record) -> bool {
-    PodFailoverWaitReason::for_pod(state, key, pod, &pod.header.node) == Some(PodFailoverWaitReason::Unconfirmed)
+    WaitReason::for_pod(state, key, pod, &pod.header.node) == Some(WaitReason::Unconfirmed)
 }
 
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
     let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));
-    matches!(claim, Some(Ok(claim)) if VolumeClaimSharingMode::from_claim(&claim) != VolumeClaimSharingMode::Any)
+    matches!(claim, Some(Ok(claim)) if SharingMode::from_claim(&claim) != SharingMode::Any)
 }
 
 /// Returns a pod on this node that holds an exclusive claim of the given pod.
@@ -166,9 +166,9 @@ fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key
 pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let is_bound = !pod.header.node.is_empty();
     let nodes = state.list("", "nodes", None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
-    nodes.filter_map(|(node, record)| Some((node.name.as_str(), NotReadyNodeState::from_node(record)?))).find_map(
+    nodes.filter_map(|(node, record)| Some((node.name.as_str(), OutageState::from_node(record)?))).find_map(
         |(node, outage)| {
-            let reason = PodFailoverWaitReason::for_pod(state, key, pod, node);
+            let reason = WaitReason::for_pod(state, key, pod, node);
             let subject = match (is_bound, reason) {
                 (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
                 (true, _) => "It is on".to_owned(),
@@ -195,16 +195,16 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
-    nodes.sort_by_cached_key(|(_, node)| NotReadyNodeState::from_node(node) != Some(NotReadyNodeState::Unreachable));
+    nodes.sort_by_cached_key(|(_, node)| OutageState::from_node(node) != Some(OutageState::Unreachable));
     let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
     let mut problems = Vec::new();
     for (Key { name, .. }, node) in nodes.iter().take(MAX_NODES) {
-        match NotReadyNodeState::from_node(node) {
+        match OutageState::from_node(node) {
             Some(outage) => {
-                let reported = not_ready_message(node).filter(|_| outage == NotReadyNodeState::NotReady);
+                let reported = not_ready_message(node).filter(|_| outage == OutageState::NotReady);
                 let status = reported.map_or_else(|| outage.describe(name), |why| format!("is not ready: {why}"));
                 problems.push(format!("node {name} {status}"));
                 problems.extend(waiting_pods(state, name, outage, &pending));
@@ -235,16 +235,12 @@ fn not_ready_message(node: &Record) -> Option<String> {
 }
 
 /// Returns one line for each reason for which pods wait for this node.
-fn waiting_pods(state: &State, node: &str, outage: NotReadyNodeState, pending: &[(&Key, &Record)]) -> Vec<String> {
+fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key, &Record)]) -> Vec<String> {
     let mut waiting = Vec::new();
-    waiting.extend(
-        pods_on(state, node)
-            .filter_map(|(key, pod)| Some((key, PodFailoverWaitReason::for_pod(state, key, pod, node)?))),
-    );
-    waiting.extend(
-        pending.iter().filter_map(|&(key, pod)| Some((key, PodFailoverWaitReason::for_pod(state, key, pod, node)?))),
-    );
-    let line = |reason: PodFailoverWaitReason| {
+    waiting
+        .extend(pods_on(state, node).filter_map(|(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
+    waiting.extend(pending.iter().filter_map(|&(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
+    let line = |reason: WaitReason| {
         let advice = reason.advice(node, outage)?;
         let pods = Vec::from_iter(waiting.iter().filter(|(_, own)| *own == reason).map(|(key, _)| key));
         let named = pods.iter().take(MAX_NAMED_PODS).map(|key| format!("{}/{}", key.namespace, key.name));
@@ -257,7 +253,7 @@ fn waiting_pods(state: &State, node: &str, outage: NotReadyNodeState, pending: &
         };
         Some(format!("{subject} for node {node}. {advice}"))
     };
-    PodFailoverWaitReason::ALL.into_iter().filter_map(line).collect()
+    WaitReason::ALL.into_iter().filter_map(line).collect()
 }
 
 #[cfg(test)]

@@ -7,11 +7,11 @@ use state::{Key, Record};
 
 use crate::object::header::PodHeader;
 use crate::object::{conditions, pod_edit, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
+use crate::{ReconcileContext, WriteBatch, eviction};
 
 /// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those
 /// alone.
-pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
@@ -25,7 +25,7 @@ pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
 
 /// Returns the intent that removes a pod whose Node was deleted. A pod with finalizers fails and waits for those alone,
 /// and is not deleted before its Job has counted it.
-pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }

@@ -9,7 +9,7 @@ use state::{Key, Record, State};
 
 use crate::object::write::{self, ObjectWriteCategory};
 use crate::object::{json, quarantine, record};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, admission};
+use crate::{ReconcileContext, WriteBatch, admission};
 
 /// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
 const MAX_EVENT_BYTES: u64 = 64 << 10;
@@ -39,7 +39,7 @@ pub fn record_normal_event(
     (component, reason): (&str, &str),
     message: &str,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     record_event(state, object, &EventSpec { component, event_type: "Normal", reason, message }, cx)
 }
 
@@ -50,7 +50,7 @@ pub fn warn_once(
     (component, reason): (&str, &str),
     message: &str,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     record_event_once(state, object, &EventSpec { component, event_type: "Warning", reason, message }, cx)
 }
 
@@ -60,7 +60,7 @@ pub fn record_event_once(
     object: &Value,
     spec: &EventSpec<'_>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     record_event(state, object, spec, cx).filter(|event| event.keys().all(|key| state.get(key).is_none()))
 }
 
@@ -74,7 +74,7 @@ pub fn record_event(
     object: &Value,
     spec: &EventSpec<'_>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     build(state, object, spec, None, cx)
 }
 
@@ -86,7 +86,7 @@ pub fn record_action(
     spec: &EventSpec<'_>,
     action: &str,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     build(state, object, spec, Some(action), cx)
 }
 
@@ -96,7 +96,7 @@ fn build(
     spec: &EventSpec<'_>,
     action: Option<&str>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let spec = EventSpec { message: json::truncated(spec.message), ..*spec };
     let namespace = match meta::namespace(object) {
         "" => "default",
@@ -168,7 +168,7 @@ fn build(
 }
 
 /// Returns the intent to store an Event, or `None` if it would exceed a quota of its namespace.
-fn put(state: &State, key: &Key, event: &Value) -> Option<PreAdmissionWriteBatch> {
+fn put(state: &State, key: &Key, event: &Value) -> Option<WriteBatch> {
     let encoded = admission::encode(&builtin::EVENT, event).and_then(|put| {
         admission::check_size(&put)?;
         admission::check_quota(state, &put).map(|()| put)

@@ -27,20 +27,20 @@ const DEFAULT_GRACE_PERIOD_SECONDS: i64 = 30;
 
 /// A group of writes that have not been admitted yet. They are applied atomically, and only if all preconditions hold.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PreAdmissionWriteBatch {
+pub struct WriteBatch {
     /// The conditions that must hold when the writes are applied.
     pub preconditions: Vec<Precondition>,
-    pub(crate) writes: Vec<PendingObjectWrite>,
+    pub(crate) writes: Vec<PendingWrite>,
 }
 
-/// The write of one object within a [`PreAdmissionWriteBatch`].
+/// The write of one object within a [`WriteBatch`].
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PendingObjectWrite {
+pub(crate) struct PendingWrite {
     pub key: Key,
     pub action: ObjectWriteAction,
 }
 
-/// The change that an [`PendingObjectWrite`] makes.
+/// The change that a [`PendingWrite`] makes.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most writes are the large one")]
 pub(crate) enum ObjectWriteAction {
@@ -85,7 +85,7 @@ impl ObjectWriteCategory {
     }
 }
 
-impl PendingObjectWrite {
+impl PendingWrite {
     /// Returns the operation as admission sees it. An update of an object that is not stored is admitted as a create.
     pub fn operation(&self) -> AdmissionOperation {
         match self.action {
@@ -103,9 +103,9 @@ impl PendingObjectWrite {
     }
 }
 
-impl PreAdmissionWriteBatch {
+impl WriteBatch {
     pub(super) fn new(key: Key, action: ObjectWriteAction) -> Self {
-        Self { preconditions: Vec::new(), writes: vec![PendingObjectWrite { key, action }] }
+        Self { preconditions: Vec::new(), writes: vec![PendingWrite { key, action }] }
     }
 
     /// Adds the writes and preconditions of another intent, usually the Event that reports this one. An Event is thus
@@ -173,14 +173,14 @@ pub(crate) fn kind<'a>(
 }
 
 /// Returns the intent to create an object, which gets its UID and creation time here.
-pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileContext) -> PreAdmissionWriteBatch {
+pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileContext) -> WriteBatch {
     json::set(&mut object, "metadata.uid", cx.uid().into());
     json::set(&mut object, "metadata.creationTimestamp", cx.time().into());
     let is_namespaced = kind(resource, cx).is_ok_and(|kind| kind.namespaced);
     let namespace = if is_namespaced { meta::namespace(&object) } else { "" };
     let key = Key::new(resource.0, resource.1, namespace, meta::name(&object));
     let action = ObjectWriteAction::Create { seed: cx.next_random(), bytes: json_bytes(&object), object };
-    PreAdmissionWriteBatch::new(key.clone(), action).require(Precondition::absent(key))
+    WriteBatch::new(key.clone(), action).require(Precondition::absent(key))
 }
 
 /// Estimates the length of a value's JSON without serializing it.
@@ -195,32 +195,22 @@ pub(crate) fn json_bytes(value: &Value) -> u64 {
 
 /// Returns the intent to replace an object if it is still at the revision that was read, or `None` if nothing would
 /// change.
-pub fn update(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn update(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteBatch> {
     put(key, current, object, ObjectWriteCategory::Update, cx)
 }
 
 /// Like [`update`], for a change of the status and at most the metadata. Validation never blocks it.
-pub fn update_status(
-    key: &Key,
-    current: &Record,
-    object: &Value,
-    cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+pub fn update_status(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteBatch> {
     put(key, current, object, ObjectWriteCategory::Status, cx)
 }
 
 /// Like [`update`], for a pod that has got its `spec.nodeName`. The state machine checks the binding.
-pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> Option<WriteBatch> {
     put(key, current, pod, ObjectWriteCategory::Binding, cx)
 }
 
 /// Like [`update`], for a change of the spec: also increments `metadata.generation` if the kind has one.
-pub fn update_spec(
-    key: &Key,
-    current: &Record,
-    object: &mut Value,
-    cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+pub fn update_spec(key: &Key, current: &Record, object: &mut Value, cx: &ReconcileContext) -> Option<WriteBatch> {
     let intent = update(key, current, object, cx)?;
     if !kind((&key.group, &key.resource), cx).is_ok_and(Kind::has_generation) {
         return Some(intent);
@@ -231,7 +221,7 @@ pub fn update_spec(
 
 /// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
 /// that header already. An unreadable record is not overwritten.
-pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, _| {})
 }
 
@@ -242,7 +232,7 @@ fn rewrite(
     purpose: ObjectWriteCategory,
     cx: &ReconcileContext,
     edit: impl FnOnce(&Kind, &mut Value),
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| {
         let mut object = record::parse(current).map_err(WriteAdmissionError::unreadable)?;
         edit(kind, &mut object);
@@ -257,7 +247,7 @@ fn put(
     object: &Value,
     purpose: ObjectWriteCategory,
     cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| admission::encode(kind, object));
     put_if_changed(key, Some(current), encoded, purpose)
 }
@@ -269,7 +259,7 @@ pub(super) fn put_if_changed(
     current: Option<&Record>,
     encoded: Result<PutObjectOp, WriteAdmissionError>,
     purpose: ObjectWriteCategory,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     // This is no rejection, which would also discard the plan's writes of other objects.
     if current.is_some_and(quarantine::contains) {
         return None;
@@ -281,7 +271,7 @@ pub(super) fn put_if_changed(
         Ok(put) => ObjectWriteAction::Put(put, purpose),
         Err(error) => ObjectWriteAction::Failed(error),
     };
-    let intent = PreAdmissionWriteBatch::new(key.clone(), action);
+    let intent = WriteBatch::new(key.clone(), action);
     Some(match current {
         Some(current) => intent.if_unchanged(key, current),
         None => intent.require(Precondition::absent(key.clone())),
@@ -298,20 +288,20 @@ fn with_schema_hash_of(current: Option<&Record>, mut put: PutObjectOp) -> PutObj
 }
 
 /// Returns the intent to create or replace an object that only the control plane writes, without a precondition.
-pub fn replace(kind: &Kind, object: &Value) -> PreAdmissionWriteBatch {
+pub fn replace(kind: &Kind, object: &Value) -> WriteBatch {
     let action = admission::encode(kind, object)
         .map_or_else(ObjectWriteAction::Failed, |put| ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping));
-    PreAdmissionWriteBatch::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
+    WriteBatch::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
 }
 
 /// Returns the intent to store a record that is no API object, without a precondition.
-pub fn put_internal(put: PutObjectOp) -> PreAdmissionWriteBatch {
-    PreAdmissionWriteBatch::new(put.key.clone(), ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping))
+pub fn put_internal(put: PutObjectOp) -> WriteBatch {
+    WriteBatch::new(put.key.clone(), ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping))
 }
 
 /// Returns the intent to store a Node or Event that is built from a node's report, or `None` if nothing would change.
 /// `current` is the stored record with its parsed object, if there is one.
-pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<PreAdmissionWriteBatch> {
+pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<WriteBatch> {
     let key = record::key(kind, meta::namespace(&object), meta::name(&object));
     let encoded = admission::encode(kind, &object);
     let (current, old) = current.unzip();
@@ -320,7 +310,7 @@ pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> 
 }
 
 /// Returns the intent to give the parsed `pod` the status that its kubelet reports, or `None` if nothing would change.
-pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Value) -> Option<PreAdmissionWriteBatch> {
+pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Value) -> Option<WriteBatch> {
     // Only the status changes, so the built-in stages get no more of a pod, however large it is, than they need.
     let excerpt = |status: Value| {
         let spec = json!({"nodeName": current.header.node, "hostNetwork": PodHeader::new(current).uses_host_network()});
@@ -336,19 +326,19 @@ pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Va
 }
 
 /// Returns the intent to remove whatever object has this key, without a precondition.
-pub fn remove_key(key: Key) -> PreAdmissionWriteBatch {
-    PreAdmissionWriteBatch::new(key, ObjectWriteAction::Remove)
+pub fn remove_key(key: Key) -> WriteBatch {
+    WriteBatch::new(key, ObjectWriteAction::Remove)
 }
 
 /// Returns the intent to remove an object immediately, ignoring its finalizers.
-pub fn remove(key: &Key, current: &Record) -> PreAdmissionWriteBatch {
+pub fn remove(key: &Key, current: &Record) -> WriteBatch {
     remove_key(key.clone()).require(Precondition::uid(key.clone(), current.header.uid.clone()))
 }
 
 /// Returns the intent to delete an object as an API DELETE would. A running pod gets a deletion timestamp and grace
 /// period, an object with finalizers gets a deletion timestamp, and any other object is removed. Returns `None` if
 /// deletion is already in progress.
-pub fn delete(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn delete(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     delete_with(key, current, cx, |_| {})
 }
 
@@ -358,11 +348,11 @@ pub fn delete_with(
     current: &Record,
     cx: &ReconcileContext,
     edit: impl FnOnce(&mut Value),
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let header = &current.header;
     let kind = match kind((&key.group, &key.resource), cx) {
         Ok(kind) => kind,
-        Err(unknown) => return Some(PreAdmissionWriteBatch::new(key.clone(), ObjectWriteAction::Failed(unknown))),
+        Err(unknown) => return Some(WriteBatch::new(key.clone(), ObjectWriteAction::Failed(unknown))),
     };
     let on_node = kind.graceful_deletion && !header.node.is_empty();
     // The kubelet reports when the pod is fully cleaned up. Exited containers alone do not mean that.
@@ -397,7 +387,7 @@ fn has_spec_finalizers(key: &Key, current: &Record) -> bool {
 
 /// Returns the intent to delete an object in the foreground, unless a finalizer already selects its propagation
 /// policy. Returns `None` if deletion is already in progress.
-pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     if current.header.deletion_ms != 0
         || current.header.finalizers.iter().any(|f| f == ORPHAN_FINALIZER || f == FOREGROUND_FINALIZER)
     {
@@ -412,12 +402,7 @@ pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) 
 
 /// Returns the intent to remove one finalizer, or to remove the object if it is terminating and this was its
 /// last finalizer.
-pub fn remove_finalizer(
-    key: &Key,
-    current: &Record,
-    finalizer: &str,
-    cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+pub fn remove_finalizer(key: &Key, current: &Record, finalizer: &str, cx: &ReconcileContext) -> Option<WriteBatch> {
     let header = &current.header;
     if !header.finalizers.iter().any(|f| f == finalizer) {
         return None;
@@ -437,17 +422,12 @@ pub fn remove_finalizer(
 }
 
 /// Returns the intent to remove the owner reference with this UID from a dependent.
-pub fn remove_owner(key: &Key, current: &Record, owner: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn remove_owner(key: &Key, current: &Record, owner: &str, cx: &ReconcileContext) -> Option<WriteBatch> {
     remove_owners(key, current, &[owner], cx)
 }
 
 /// Returns the intent to remove the owner references with these UIDs, or `None` if the object has none of them.
-pub fn remove_owners(
-    key: &Key,
-    current: &Record,
-    uids: &[&str],
-    cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+pub fn remove_owners(key: &Key, current: &Record, uids: &[&str], cx: &ReconcileContext) -> Option<WriteBatch> {
     let uids = BTreeSet::from_iter(uids.iter().copied());
     rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, object| {
         json::list(object, "metadata.ownerReferences").retain(|reference| !uids.contains(json::text(reference, "uid")));

@@ -11,7 +11,7 @@ use objects::{CustomResource, FieldError, FieldErrors, JsonFieldPathAndValue, Ki
 use serde_json::{Value, json};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::ControllerAndAdmissionConfig;
+use crate::Services;
 use crate::backend::{BackendError, Flow, WebhookClientConfig, WebhookRequest};
 use crate::object::record::MAX_OBJECT_BYTES;
 
@@ -83,7 +83,7 @@ fn at_index(prefix: &str, index: Option<usize>) -> String {
 /// # Errors
 /// Fails if a version is unknown or the webhook fails. Some objects may be converted by then.
 pub async fn convert(
-    settings: &ControllerAndAdmissionConfig,
+    settings: &Services,
     flow: &Flow,
     resource: &CustomResource,
     objects: &mut [Value],
@@ -117,7 +117,7 @@ pub async fn convert(
 }
 
 async fn call_webhook(
-    settings: &ControllerAndAdmissionConfig,
+    settings: &Services,
     flow: &Flow,
     webhook: &ConversionWebhook,
     target: &Kind,

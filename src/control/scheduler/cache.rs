@@ -13,7 +13,7 @@ use state::{Key, Record, State};
 
 use super::node::{NodeInfo, PodInfo, PodSchedulingProperties, adjust_count};
 use super::pod::cache_key;
-use super::topology::{self, AffinityTerm, TopologyDomainPodCounts, TopologyDomains, TopologyPodCountSelector};
+use super::topology::{self, AffinityTerm, CountSelector, DomainCounts, TopologyDomains};
 use super::{filters, scores};
 use crate::object::header::PodHeader;
 use crate::object::{json, query};
@@ -29,7 +29,7 @@ const CANDIDATE_COST: u64 = 64;
 
 /// The pods of one namespace that have the same pod affinity.
 #[derive(Debug, Default)]
-pub struct PodsWithSameAffinity {
+pub struct AffinityGroup {
     /// The pod affinity and anti-affinity terms that all pods of the group have.
     pub terms: Arc<[AffinityTerm]>,
     /// The number of the group's pods on each node, by node index.
@@ -49,9 +49,9 @@ pub struct EquallyPreferredNodes {
 
 /// Cached scheduling results that pods with the same constraints share. They are dropped when a node changes.
 #[derive(Debug, Default)]
-pub struct EquivalentPodSchedulingCache {
+pub struct EquivalenceCache {
     /// Pod counts per topology domain, one entry for each distinct affinity term or spread constraint.
-    pub topology_counts: Vec<TopologyDomainPodCounts>,
+    pub topology_counts: Vec<DomainCounts>,
     topology_count_indexes: BTreeMap<String, usize>,
     domains: BTreeMap<String, Arc<TopologyDomains>>,
     /// The keys of all node labels in the cluster.
@@ -68,7 +68,7 @@ pub struct SchedulerCache {
     /// The index of each node by name.
     pub by_name: BTreeMap<String, usize>,
     /// The bound pods that have pod affinity or anti-affinity, grouped by namespace and affinity JSON.
-    pub affinity_groups: BTreeMap<(String, String), PodsWithSameAffinity>,
+    pub affinity_groups: BTreeMap<(String, String), AffinityGroup>,
     /// The number of pods that use each claim on each node.
     claims: BTreeMap<(Key, usize), i64>,
     /// The number of bound pods with each priority.
@@ -80,7 +80,7 @@ pub struct SchedulerCache {
     /// Pods that new topology counts treat as terminating, although the state does not. Only an estimate has any.
     pub assumed_evicted: BTreeSet<Key>,
     /// Cached results that pods with the same constraints share.
-    pub shared: EquivalentPodSchedulingCache,
+    pub shared: EquivalenceCache,
     /// The cost of building topology counts since the scheduler last charged it to a namespace.
     pub cost: u64,
 }
@@ -129,7 +129,7 @@ impl SchedulerCache {
         let node = self.node_index(name);
         let changed = self.nodes[node].update(current);
         if changed {
-            self.shared = EquivalentPodSchedulingCache::default();
+            self.shared = EquivalenceCache::default();
         }
         changed
     }
@@ -167,7 +167,7 @@ impl SchedulerCache {
         self.count(node, &pod, 1);
         adjust_count(&mut self.priorities, &pod.priority, 1);
         if !pod.affinity.is_empty() {
-            let new = || PodsWithSameAffinity {
+            let new = || AffinityGroup {
                 terms: topology::parse_terms(state, &pod.namespace, &pod.affinity),
                 nodes: BTreeMap::new(),
             };
@@ -258,7 +258,7 @@ impl SchedulerCache {
     /// topology counts.
     pub fn trim(&mut self) {
         if self.shared.topology_counts.len().max(self.shared.candidates.len()) > MAX_CACHED_ENTRIES {
-            self.shared = EquivalentPodSchedulingCache::default();
+            self.shared = EquivalenceCache::default();
         }
     }
 
@@ -289,13 +289,13 @@ impl SchedulerCache {
     pub fn topology_counts_index(
         &mut self,
         state: &State,
-        counted: TopologyPodCountSelector,
+        counted: CountSelector,
         topology: &str,
         node_set_key: &str,
         is_eligible: impl Fn(&NodeInfo) -> bool,
     ) -> usize {
         let name = match &counted {
-            TopologyPodCountSelector::WithAffinity(namespace, affinity) => {
+            CountSelector::WithAffinity(namespace, affinity) => {
                 format!("{topology} WithAffinity {namespace} {}", cache_key(namespace, affinity))
             }
             counted => format!("{topology} {counted:?} {node_set_key}"),
@@ -304,15 +304,15 @@ impl SchedulerCache {
             return *known;
         }
         let mut counts =
-            TopologyDomainPodCounts::new(counted.clone(), topology, self.domains(topology, node_set_key, is_eligible));
+            DomainCounts::new(counted.clone(), topology, self.domains(topology, node_set_key, is_eligible));
         let found: Vec<_> = match &counted {
-            TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => pods
+            CountSelector::Selected(pods) | CountSelector::SelectedActive(pods) => pods
                 .namespaces
                 .iter()
                 .flat_map(|namespace| query::candidates(state, ("", "pods"), namespace, &pods.labels))
                 .collect(),
-            TopologyPodCountSelector::Owned(uid, _) => query::controlled_by(state, uid, ("", "pods")).collect(),
-            TopologyPodCountSelector::WithAffinity(..) => Vec::new(),
+            CountSelector::Owned(uid, _) => query::controlled_by(state, uid, ("", "pods")).collect(),
+            CountSelector::WithAffinity(..) => Vec::new(),
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
@@ -321,7 +321,7 @@ impl SchedulerCache {
             counts.count(self.node_index(&pod.header.node), &info, 1);
         }
         match counted {
-            TopologyPodCountSelector::WithAffinity(namespace, affinity) => {
+            CountSelector::WithAffinity(namespace, affinity) => {
                 let nodes = self.affinity_groups.get(&(namespace, affinity)).into_iter().flat_map(|group| &group.nodes);
                 nodes.for_each(|(node, pods)| counts.add(*node, *pods));
             }

@@ -15,7 +15,7 @@ use super::scores::{self, NodePreferenceScore};
 use super::{Scheduler, filters};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, quarantine, query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
+use crate::{ReconcileContext, WriteBatch, eviction};
 
 /// Maximum number of pods that one descheduling round examines. Each round starts at a random node.
 const MAX_PODS_EXAMINED: usize = 500;
@@ -23,7 +23,7 @@ const MAX_EVICTIONS: usize = 10;
 
 impl Scheduler {
     /// Runs one descheduling round and returns the writes that evict pods.
-    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
+    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         self.sync_cache(state);
         let nodes = &self.cache.nodes;
         let rotated =
@@ -70,7 +70,7 @@ impl Scheduler {
         node: usize,
         pod_info: Arc<PodInfo>,
         cx: &mut ReconcileContext,
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         let key = pod_info.key();
         let current = state.get(&key)?;
         // Whether pods leave a node that is silent or restarting is for the node controller to decide.

@@ -3,7 +3,7 @@
 
 use state::{Key, Record, State};
 
-use super::cache::EquivalentPodSchedulingCache;
+use super::cache::EquivalenceCache;
 use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::{Scheduler, scores};
 
@@ -24,7 +24,7 @@ impl Scheduler {
     ) -> Vec<Option<Vec<String>>> {
         self.sync_cache(state);
         self.cache.assumed_evicted.extend(workloads.iter().flatten().map(|(key, _)| (*key).clone()));
-        self.cache.shared = EquivalentPodSchedulingCache::default();
+        self.cache.shared = EquivalenceCache::default();
         workloads.iter().map(|replicas| self.place_replicas(state, replicas)).collect()
     }
 

@@ -11,17 +11,17 @@ use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
 use super::filters::{self, InsufficientResource, SchedulerFilterFailure};
-use super::node::{NodeInfo, NodeResourceRequestTotals};
+use super::node::{NodeInfo, RequestTotals};
 use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::scores;
-use super::topology::{TopologyDomainPodCounts, TopologyPodCountSelector};
+use super::topology::{CountSelector, DomainCounts};
 use super::volumes::VolumeNodeConflict::{
     InUse, NoCapacity, NoVolume, NodeAffinityMismatch, TooManyDisks, ZoneMismatch,
 };
 use crate::node::{outage, placement};
 use crate::object::header::PodHeader;
 use crate::object::record;
-use crate::storage::VolumeClaimSharingMode;
+use crate::storage::SharingMode;
 
 /// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -161,7 +161,7 @@ impl SchedulerFilterFailure<'_> {
     fn is_resolvable(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> bool {
         match self {
             Self::Resources => {
-                let empty = NodeResourceRequestTotals::default();
+                let empty = RequestTotals::default();
                 let mut short = filters::insufficient_resources(&pod.info.request, &node.properties, &empty);
                 short.all(|resource| resource.name == "pods")
             }
@@ -185,7 +185,7 @@ impl SchedulerFilterFailure<'_> {
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",
             Self::Port(_) => "didn't have free ports for the requested pod ports",
-            Self::Volume(_, InUse(VolumeClaimSharingMode::OnePod)) => {
+            Self::Volume(_, InUse(SharingMode::OnePod)) => {
                 "unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another \
                  pod"
             }
@@ -268,14 +268,12 @@ impl SchedulerFilterFailure<'_> {
     }
 }
 
-fn describe_matching_pods(counts: &TopologyDomainPodCounts) -> String {
+fn describe_matching_pods(counts: &DomainCounts) -> String {
     let which = match &counts.counted {
-        TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => {
+        CountSelector::Selected(pods) | CountSelector::SelectedActive(pods) => {
             format!("with {}", pods.labels)
         }
-        TopologyPodCountSelector::WithAffinity(..) | TopologyPodCountSelector::Owned(..) => {
-            "with anti-affinity to this one".into()
-        }
+        CountSelector::WithAffinity(..) | CountSelector::Owned(..) => "with anti-affinity to this one".into(),
     };
     format!("pods {which} in its {}", counts.topology)
 }

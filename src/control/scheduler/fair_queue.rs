@@ -14,7 +14,7 @@ use super::queue::QueuedPod;
 #[derive(Debug, Default)]
 pub struct FairPodQueue {
     /// The queue of each namespace that has at least one queued pod.
-    namespaces: BTreeMap<String, NamespacePendingPodQueue>,
+    namespaces: BTreeMap<String, NamespaceQueue>,
     /// The first pod of each namespace that has budget left.
     heads: BTreeSet<NamespaceSchedulingRank>,
     /// The accumulated cost at which a namespace enters: that of the namespace that was served last.
@@ -24,7 +24,7 @@ pub struct FairPodQueue {
 }
 
 #[derive(Debug)]
-struct NamespacePendingPodQueue {
+struct NamespaceQueue {
     pods: BTreeSet<QueuedPod>,
     cost: u64,
 }
@@ -36,7 +36,7 @@ struct NamespaceSchedulingRank {
     pod: QueuedPod,
 }
 
-impl NamespacePendingPodQueue {
+impl NamespaceQueue {
     fn head(&self) -> Option<NamespaceSchedulingRank> {
         let pod = self.pods.first()?;
         Some(NamespaceSchedulingRank { precedence: pod.precedence(), cost: self.cost, pod: pod.clone() })
@@ -85,9 +85,8 @@ impl FairPodQueue {
         Some(pod)
     }
 
-    fn change(&mut self, namespace: &str, change: impl FnOnce(&mut NamespacePendingPodQueue)) {
-        let empty =
-            || (namespace.to_owned(), NamespacePendingPodQueue { pods: BTreeSet::new(), cost: self.virtual_time });
+    fn change(&mut self, namespace: &str, change: impl FnOnce(&mut NamespaceQueue)) {
+        let empty = || (namespace.to_owned(), NamespaceQueue { pods: BTreeSet::new(), cost: self.virtual_time });
         let (namespace, mut queue) = self.namespaces.remove_entry(namespace).unwrap_or_else(empty);
         if let Some(head) = queue.head() {
             self.heads.remove(&head);

@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{PodSpec, Taint};
 
 use super::cache::SchedulerCache;
-use super::node::{
-    NodeInfo, NodeResourceRequestTotals, NodeSchedulingProperties, PodResourceRequests, split_host_port,
-};
+use super::node::{NodeInfo, NodeSchedulingProperties, PodResourceRequests, RequestTotals, split_host_port};
 use super::pod::PodBeingScheduled;
-use super::topology::TopologyDomainPodCounts;
+use super::topology::DomainCounts;
 use super::volumes;
 use crate::node::placement;
 use crate::node::taints::{NOT_READY, UNSCHEDULABLE};
@@ -32,14 +30,14 @@ pub enum SchedulerFilterFailure<'a> {
     /// The named claim of the pod cannot be used on the node.
     Volume(&'a str, volumes::VolumeNodeConflict),
     /// The node lacks the topology label of a spread constraint.
-    NoTopology(&'a TopologyDomainPodCounts),
+    NoTopology(&'a DomainCounts),
     /// Placing the pod on the node would cause this skew, which exceeds a spread constraint's `maxSkew`.
-    Skew(&'a TopologyDomainPodCounts, i64),
+    Skew(&'a DomainCounts, i64),
     /// The node's topology domain has no pod that a required affinity term selects.
-    Affinity(&'a TopologyDomainPodCounts),
+    Affinity(&'a DomainCounts),
     /// A required anti-affinity term is violated. The flag is true if the term belongs to existing pods and not to the
     /// incoming pod.
-    AntiAffinity(&'a TopologyDomainPodCounts, bool),
+    AntiAffinity(&'a DomainCounts, bool),
 }
 
 /// Runs the filters that depend only on the Node and not on its pods. The result is cached for all pods with the same
@@ -113,7 +111,7 @@ pub struct InsufficientResource<'a> {
 pub fn insufficient_resources<'a>(
     request: &'a PodResourceRequests,
     properties: &'a NodeSchedulingProperties,
-    totals: &'a NodeResourceRequestTotals,
+    totals: &'a RequestTotals,
 ) -> impl Iterator<Item = InsufficientResource<'a>> {
     let compare = |name: &'a str, requested: i64, allocatable: i64, used: i64| InsufficientResource {
         name,

@@ -41,7 +41,7 @@ use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{pod_edit, quarantine, query, record, write};
 use crate::storage::csi;
-use crate::{PreAdmissionWriteBatch, ReconcileContext, budget, eviction, storage};
+use crate::{ReconcileContext, WriteBatch, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
 use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
@@ -88,7 +88,7 @@ pub struct PodSchedulingOutcome {
     pub decision: SchedulingDecision,
     /// The writes of the binding, or of the changed PodScheduled condition and any preemptions, together with the
     /// Event.
-    pub writes: Vec<PreAdmissionWriteBatch>,
+    pub writes: Vec<WriteBatch>,
 }
 
 /// Returns whether a change can affect scheduling. Most changes to pods cannot: those to pods that wait for another
@@ -261,7 +261,7 @@ impl Scheduler {
                 std::mem::take(&mut self.cache.cost) + if is_free { 0 } else { attempt_cost(state, &queued.key) };
             self.queue.active.charge(&queued.key.namespace, cost);
             pass.written += placement.writes.len();
-            bytes += placement.writes.iter().map(PreAdmissionWriteBatch::bytes).sum::<u64>();
+            bytes += placement.writes.iter().map(WriteBatch::bytes).sum::<u64>();
 
             placements.push(placement);
             // The pod is queued again, in case its write fails.
@@ -434,7 +434,7 @@ impl Scheduler {
         state: &State,
         (queued, current): (&QueuedPod, &Record),
         (pod, object): (Arc<PodInfo>, &Value),
-        (node, writes): (usize, PreAdmissionWriteBatch),
+        (node, writes): (usize, WriteBatch),
     ) -> (PodSchedulingOutcome, bool) {
         let key = &queued.key;
         let is_parked = writes.is_empty();
@@ -617,12 +617,12 @@ impl Scheduler {
         result: &SchedulingAttemptResult,
         records_event: bool,
         cx: &mut ReconcileContext,
-    ) -> (SchedulingDecision, Option<PreAdmissionWriteBatch>) {
+    ) -> (SchedulingDecision, Option<WriteBatch>) {
         let component = PodHeader::new(current).scheduler_name();
         pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
             SchedulingAttemptResult::Unschedulable(why, _) => {
-                (SchedulingDecision::Unschedulable(why.clone()), PreAdmissionWriteBatch::default())
+                (SchedulingDecision::Unschedulable(why.clone()), WriteBatch::default())
             }
             SchedulingAttemptResult::Fits(node, claims) => {
                 let node = &self.cache.nodes[*node].name;
@@ -638,11 +638,8 @@ impl Scheduler {
                 pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
                 // Victims beyond the budget are preempted in the next pass.
                 let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key(), current, cx));
-                let all = budget::SizeLimitedWriteBatches::from_iter(victims).into_iter();
-                (
-                    SchedulingDecision::Unschedulable(why.clone()),
-                    all.fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and),
-                )
+                let all = budget::LimitedWrites::from_iter(victims).into_iter();
+                (SchedulingDecision::Unschedulable(why.clone()), all.fold(WriteBatch::default(), WriteBatch::and))
             }
         };
 
@@ -684,12 +681,7 @@ impl Scheduler {
 }
 
 /// Returns the intent that deletes a victim of `preemptor`, together with its Event.
-fn preempt(
-    state: &State,
-    victim: &Key,
-    preemptor: &Record,
-    cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+fn preempt(state: &State, victim: &Key, preemptor: &Record, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let current = state.get(victim)?;
     let scheduler = PodHeader::new(preemptor).scheduler_name();
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");

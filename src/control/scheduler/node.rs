@@ -18,7 +18,7 @@ use crate::object::{json, query, record};
 /// Pod capacity of a node that reports none.
 const DEFAULT_MAX_PODS: i64 = 110;
 /// The CPU and memory assumed for scoring when a pod requests none.
-const DEFAULT_REQUESTS: CpuAndMemoryAmounts = CpuAndMemoryAmounts { cpu_millis: 100, memory_bytes: 200 << 20 };
+const DEFAULT_REQUESTS: ComputeResources = ComputeResources { cpu_millis: 100, memory_bytes: 200 << 20 };
 /// Upper limit for any resource amount: about a trillion cores, or a pebibyte. Sums overflow only beyond 8,000 pods,
 /// far more than a node runs.
 const MAX_AMOUNT: i64 = 1 << 50;
@@ -28,14 +28,14 @@ pub const MAX_AFFINITY_BYTES: usize = 16 << 10;
 
 /// An amount of CPU and of memory. Amounts are ordered by CPU first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CpuAndMemoryAmounts {
+pub struct ComputeResources {
     /// CPU in millicores.
     pub cpu_millis: i64,
     /// Memory in bytes.
     pub memory_bytes: i64,
 }
 
-impl CpuAndMemoryAmounts {
+impl ComputeResources {
     /// Adds (`sign` 1) or subtracts (-1) amounts. Sums wrap around, so that subtracting always undoes adding.
     fn accumulate(&mut self, amounts: Self, sign: i64) {
         self.cpu_millis = self.cpu_millis.wrapping_add(sign * amounts.cpu_millis);
@@ -55,7 +55,7 @@ pub struct NodeSchedulingProperties {
     /// Whether the Node's Ready condition is true.
     pub ready: bool,
     /// The node's allocatable CPU and memory.
-    pub allocatable: CpuAndMemoryAmounts,
+    pub allocatable: ComputeResources,
     /// The maximum number of pods on the node.
     pub pods: i64,
     /// The node's other allocatable resources by name, such as ephemeral storage and extended resources.
@@ -66,7 +66,7 @@ pub struct NodeSchedulingProperties {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodResourceRequests {
     /// The pod's requested CPU and memory.
-    pub resources: CpuAndMemoryAmounts,
+    pub resources: ComputeResources,
     /// The pod's other resource requests, such as ephemeral storage and extended resources.
     pub other: Vec<(String, i64)>,
     /// The keys of the PersistentVolumeClaims that the pod uses.
@@ -84,9 +84,9 @@ pub fn split_host_port(port: &str) -> (String, &str) {
 
 impl PodResourceRequests {
     /// Returns the pod's CPU and memory requests for scoring, with defaults in place of zero.
-    pub fn non_zero(&self) -> CpuAndMemoryAmounts {
+    pub fn non_zero(&self) -> ComputeResources {
         let or_default = |amount: i64, default: i64| if amount == 0 { default } else { amount };
-        CpuAndMemoryAmounts {
+        ComputeResources {
             cpu_millis: or_default(self.resources.cpu_millis, DEFAULT_REQUESTS.cpu_millis),
             memory_bytes: or_default(self.resources.memory_bytes, DEFAULT_REQUESTS.memory_bytes),
         }
@@ -139,7 +139,7 @@ impl PodInfo {
     pub fn from_record(key: &Key, pod: &Record) -> Self {
         let header = PodHeader::new(pod);
         let request = PodResourceRequests {
-            resources: CpuAndMemoryAmounts {
+            resources: ComputeResources {
                 cpu_millis: header.cpu_request_millis().clamp(0, MAX_AMOUNT),
                 memory_bytes: header.memory_request_bytes().clamp(0, MAX_AMOUNT),
             },
@@ -181,11 +181,11 @@ pub fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amou
 
 /// The combined requests of all pods on one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeResourceRequestTotals {
+pub struct RequestTotals {
     /// The total CPU and memory that the node's pods request.
-    pub resources: CpuAndMemoryAmounts,
+    pub resources: ComputeResources,
     /// The total CPU and memory requests for scoring, with defaults for pods that request none.
-    pub non_zero: CpuAndMemoryAmounts,
+    pub non_zero: ComputeResources,
     /// The number of pods on the node.
     pub pods: i64,
     /// The total requests for other resources on the node, by resource name.
@@ -196,7 +196,7 @@ pub struct NodeResourceRequestTotals {
     pub owners: BTreeMap<u32, i64>,
 }
 
-impl NodeResourceRequestTotals {
+impl RequestTotals {
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
     pub fn count(&mut self, pod: &PodInfo, sign: i64) {
         self.resources.accumulate(pod.request.resources, sign);
@@ -222,7 +222,7 @@ pub struct NodeInfo {
     /// The size in bytes of each image on the node, by [`image_id`].
     pub images: BTreeMap<u32, i64>,
     /// The combined requests of the pods on the node.
-    pub requested: NodeResourceRequestTotals,
+    pub requested: RequestTotals,
     /// The pods that are bound to or assumed on the node.
     pub pods: Vec<Arc<PodInfo>>,
     /// The digest of the parts of the Node from which `properties` and `images` were decoded.
@@ -242,10 +242,10 @@ pub fn image_id(name: &str) -> u32 {
 /// Decodes only the status of a Node. Returns `None` for a damaged record, which the node lifecycle controller reports.
 fn node_status(node: &Record) -> Option<NodeStatus> {
     #[derive(Deserialize)]
-    struct StatusFieldJsonView {
+    struct StatusField {
         status: Value,
     }
-    record::typed::<StatusFieldJsonView>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
+    record::typed::<StatusField>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
 }
 
 /// Hashes the parts of a Node that the scheduler reads. It skips the other parts and copies no text. Returns `None` if
@@ -295,7 +295,7 @@ impl NodeSchedulingProperties {
             taints: header.taints(),
             unschedulable: header.is_unschedulable(),
             ready: header.is_ready() && status.is_some(),
-            allocatable: CpuAndMemoryAmounts {
+            allocatable: ComputeResources {
                 cpu_millis: amount("cpu", quantity::milli).unwrap_or(0),
                 memory_bytes: amount("memory", quantity::value).unwrap_or(0),
             },

@@ -14,8 +14,8 @@ use state::{Key, Record, State};
 use super::cache::SchedulerCache;
 use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo, image_id};
 use super::scores::{self, SchedulerProfile};
-use super::topology::{AffinityTerm, NamespacedPodSelector, TopologyPodCountSelector};
-use super::volumes::{self, SchedulerVolumeClaim, UnusableVolumeClaimError};
+use super::topology::{AffinityTerm, CountSelector, NamespacedPodSelector};
+use super::volumes::{self, ClaimError, SchedulerVolumeClaim};
 use crate::budget;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
@@ -49,7 +49,7 @@ pub enum UnschedulablePodError {
     },
     /// One of the pod's PersistentVolumeClaims cannot be used yet.
     #[error(transparent)]
-    Claim(#[from] UnusableVolumeClaimError),
+    Claim(#[from] ClaimError),
     /// The pod's `spec.schedulerName` names none of hactl's profiles.
     #[error("it belongs to another scheduler")]
     OtherScheduler,
@@ -217,7 +217,7 @@ impl<'a> PodBeingScheduled<'a> {
             // Nodes without a zone are as good as any.
             pod.inter_pod.preferred_spread.push(cluster.topology_counts_index(
                 state,
-                TopologyPodCountSelector::Owned(uid.into(), owner),
+                CountSelector::Owned(uid.into(), owner),
                 ZONE,
                 "",
                 |_| true,
@@ -232,8 +232,8 @@ impl<'a> PodBeingScheduled<'a> {
         let terms = required_affinity.iter().chain(required_anti_affinity).map(|(index, _)| *index);
         let indexes = terms.chain(required_spread.iter().map(|spread| spread.counts_index));
         let selectors = indexes.filter_map(|index| match &cluster.shared.topology_counts[index].counted {
-            TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => Some(pods),
-            TopologyPodCountSelector::WithAffinity(..) | TopologyPodCountSelector::Owned(..) => None,
+            CountSelector::Selected(pods) | CountSelector::SelectedActive(pods) => Some(pods),
+            CountSelector::WithAffinity(..) | CountSelector::Owned(..) => None,
         });
         selectors.cloned().collect()
     }
@@ -246,7 +246,7 @@ impl<'a> PodBeingScheduled<'a> {
         for term in terms.iter() {
             let counts_index = cluster.topology_counts_index(
                 state,
-                TopologyPodCountSelector::Selected(term.pods.clone()),
+                CountSelector::Selected(term.pods.clone()),
                 &term.topology,
                 "",
                 |_| true,
@@ -271,7 +271,7 @@ impl<'a> PodBeingScheduled<'a> {
                 }
                 let counts_index = cluster.topology_counts_index(
                     state,
-                    TopologyPodCountSelector::WithAffinity(namespace.clone(), affinity.clone()),
+                    CountSelector::WithAffinity(namespace.clone(), affinity.clone()),
                     &term.topology,
                     "",
                     |_| true,
@@ -309,7 +309,7 @@ impl<'a> PodBeingScheduled<'a> {
         };
         let self_match = i64::from(pods.matches(&self.info));
         let node_set_key = format!("{topologies:?} {by_affinity} {by_taints} {}", self.node_constraints_key);
-        let counted = TopologyPodCountSelector::SelectedActive(pods);
+        let counted = CountSelector::SelectedActive(pods);
         let topology = &constraint.topology_key;
         SpreadConstraint {
             counts_index: cluster.topology_counts_index(state, counted, topology, &node_set_key, is_eligible),

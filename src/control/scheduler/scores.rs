@@ -8,7 +8,7 @@ use state::Record;
 use super::cache::SchedulerCache;
 use super::node::NodeInfo;
 use super::pod::PodBeingScheduled;
-use super::topology::TopologyPodCountSelector;
+use super::topology::CountSelector;
 use crate::node::placement;
 use crate::object::header::PodHeader;
 
@@ -131,7 +131,7 @@ fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node,
 /// constraints.
 pub fn owner_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let stated = pod.inter_pod.preferred_spread.first().is_some_and(|counts| {
-        matches!(cluster.shared.topology_counts[*counts].counted, TopologyPodCountSelector::SelectedActive(_))
+        matches!(cluster.shared.topology_counts[*counts].counted, CountSelector::SelectedActive(_))
     });
     -pod.info.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].requested.owners.get(&owner)).unwrap_or(&0)
 }
@@ -140,7 +140,7 @@ pub fn owner_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node
 pub fn topology_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let constraints = pod.inter_pod.preferred_spread.iter().map(|counts| &cluster.shared.topology_counts[*counts]);
     let around = constraints.map(|counts| match counts.counted {
-        TopologyPodCountSelector::Owned(..) => counts.in_domain_of(node).unwrap_or(counts.min_count()),
+        CountSelector::Owned(..) => counts.in_domain_of(node).unwrap_or(counts.min_count()),
         _ => counts.in_domain_of(node).unwrap_or(counts.max_count() + 1),
     });
     -around.sum::<i64>()

@@ -555,11 +555,11 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 
 #[test]
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
-    let resources = node::CpuAndMemoryAmounts { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
+    let resources = node::ComputeResources { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
     let request = node::PodResourceRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
     let properties = Arc::new(node::PodSchedulingProperties { request, ..Default::default() });
     let pod = PodInfo { properties, ..PodInfo::default() };
-    let mut load = node::NodeResourceRequestTotals::default();
+    let mut load = node::RequestTotals::default();
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));
         assert!(
@@ -568,5 +568,5 @@ fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
                 .is_some()
         );
     }
-    assert_eq!(load, node::NodeResourceRequestTotals::default());
+    assert_eq!(load, node::RequestTotals::default());
 }

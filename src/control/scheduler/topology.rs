@@ -93,7 +93,7 @@ pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[Affin
 
 /// Specifies which pods are counted per topology domain.
 #[derive(Clone, Debug)]
-pub enum TopologyPodCountSelector {
+pub enum CountSelector {
     /// The pods that match the selector, including terminating ones.
     Selected(NamespacedPodSelector),
     /// The pods that match the selector and are not terminating.
@@ -104,7 +104,7 @@ pub enum TopologyPodCountSelector {
     Owned(String, u32),
 }
 
-impl TopologyPodCountSelector {
+impl CountSelector {
     fn matches(&self, pod: &PodInfo) -> bool {
         match self {
             Self::Selected(pods) => pods.matches(pod),
@@ -141,9 +141,9 @@ impl TopologyDomains {
 
 /// The number of matching pods in each domain of one topology, such as in each zone.
 #[derive(Debug)]
-pub struct TopologyDomainPodCounts {
+pub struct DomainCounts {
     /// The pods that are counted per domain.
-    pub counted: TopologyPodCountSelector,
+    pub counted: CountSelector,
     /// The node label key that defines the topology domains.
     pub topology: String,
     /// The mapping from nodes to topology domains.
@@ -153,9 +153,9 @@ pub struct TopologyDomainPodCounts {
     levels: BTreeMap<i64, i64>,
 }
 
-impl TopologyDomainPodCounts {
+impl DomainCounts {
     /// Creates pod counts that are zero in every domain.
-    pub fn new(counted: TopologyPodCountSelector, topology: &str, domains: Arc<TopologyDomains>) -> Self {
+    pub fn new(counted: CountSelector, topology: &str, domains: Arc<TopologyDomains>) -> Self {
         let counts = vec![0; domains.count];
         let levels = [(0, domains.count as i64)].into();
         Self { counted, topology: topology.into(), domains, counts, levels }

@@ -22,8 +22,8 @@ use crate::object::header::{
     AttachmentHeader, ClaimHeader, CsiDriverHeader, CsiNodeHeader, StorageCapacityHeader, VolumeHeader,
 };
 use crate::object::{query, record, write};
-use crate::storage::{self, CandidatePersistentVolume, SELECTED_NODE, VolumeClaimSharingMode, csi};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::storage::{self, CandidatePersistentVolume, SELECTED_NODE, SharingMode, csi};
+use crate::{ReconcileContext, WriteBatch};
 
 /// The labels that confine a PersistentVolume to zones or regions, each with the node label that also satisfies it.
 const ZONE_LABELS: [(&str, &str); 4] = [
@@ -91,7 +91,7 @@ impl TopologySegments {
 
 /// The reason why a pod's PersistentVolumeClaim cannot be used on any node now. The variants contain its name.
 #[derive(Debug, thiserror::Error)]
-pub enum UnusableVolumeClaimError {
+pub enum ClaimError {
     /// The claim does not exist.
     #[error("persistentvolumeclaim {0:?} not found")]
     NotFound(String),
@@ -122,7 +122,7 @@ pub enum UnusableVolumeClaimError {
 #[derive(Clone, Copy)]
 pub enum VolumeNodeConflict {
     /// Another pod uses the claim, and its access mode forbids sharing with this pod.
-    InUse(VolumeClaimSharingMode),
+    InUse(SharingMode),
     /// The node affinity of the claim's bound volume does not match the node.
     NodeAffinityMismatch,
     /// The zone or region labels of the claim's bound volume do not match the node.
@@ -139,9 +139,9 @@ pub enum VolumeNodeConflict {
 ///
 /// # Errors
 /// Returns the reason why the pod cannot be scheduled on any node now.
-pub fn check_ephemeral_claims(state: &State, pod: &Value) -> Result<(), UnusableVolumeClaimError> {
+pub fn check_ephemeral_claims(state: &State, pod: &Value) -> Result<(), ClaimError> {
     for (key, _) in storage::ephemeral_volumes(pod) {
-        let claim = state.get(&key).ok_or_else(|| UnusableVolumeClaimError::NotCreated(key.name.clone()))?;
+        let claim = state.get(&key).ok_or_else(|| ClaimError::NotCreated(key.name.clone()))?;
         storage::check_ephemeral_owner(pod, &key, claim)?;
     }
     Ok(())
@@ -152,15 +152,15 @@ impl<'a> SchedulerVolumeClaim<'a> {
     ///
     /// # Errors
     /// Returns the reason why a pod with this claim cannot be scheduled on any node now.
-    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, UnusableVolumeClaimError> {
-        let current = state.get(key).ok_or_else(|| UnusableVolumeClaimError::NotFound(key.name.clone()))?;
-        let malformed = |error| UnusableVolumeClaimError::Malformed(key.name.clone(), error);
+    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, ClaimError> {
+        let current = state.get(key).ok_or_else(|| ClaimError::NotFound(key.name.clone()))?;
+        let malformed = |error| ClaimError::Malformed(key.name.clone(), error);
         let object: TypedApiObject<PersistentVolumeClaim> = record::read(current).map_err(malformed)?;
         if object.status.as_ref().is_some_and(|status| text(&status.phase) == "Lost") {
-            return Err(UnusableVolumeClaimError::Lost(key.name.clone(), storage::named_volume(&object).to_owned()));
+            return Err(ClaimError::Lost(key.name.clone(), storage::named_volume(&object).to_owned()));
         }
         if current.header.deletion_ms != 0 {
-            return Err(UnusableVolumeClaimError::Terminating(key.name.clone()));
+            return Err(ClaimError::Terminating(key.name.clone()));
         }
         let bound = storage::volume_of(current).and_then(|key| {
             let record = state.get(&key)?;
@@ -172,9 +172,9 @@ impl<'a> SchedulerVolumeClaim<'a> {
             Some((key, record)) => {
                 vec![CandidatePersistentVolume { key, record, volume: record::read(record).map_err(malformed)? }]
             }
-            None if !storage::waits_for_consumer(state, &object) => return Err(UnusableVolumeClaimError::Unbound),
+            None if !storage::waits_for_consumer(state, &object) => return Err(ClaimError::Unbound),
             None if has_selected_node => Vec::new(),
-            None if is_used => return Err(UnusableVolumeClaimError::BeingBound(key.name.clone())),
+            None if is_used => return Err(ClaimError::BeingBound(key.name.clone())),
             None => storage::candidate_volumes(state, key, &object),
         };
         // Without a class that can provision, only existing volumes are considered. The volume controller says why.
@@ -217,7 +217,7 @@ pub fn choose<'a>(
     let labels = &node.properties.labels;
     let mut by_driver = BTreeMap::<&str, Vec<&SchedulerVolumeClaim<'_>>>::new();
     for claim in claims {
-        let sharing = VolumeClaimSharingMode::from_claim(&claim.object);
+        let sharing = SharingMode::from_claim(&claim.object);
         if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
             return Err((&claim.key.name, VolumeNodeConflict::InUse(sharing)));
         }
@@ -298,7 +298,7 @@ fn is_within_driver_limit(state: &State, node: &NodeInfo, driver: &str, added: &
 #[derive(Default)]
 pub struct VolumeBindings {
     /// The writes, with the precondition that no claim has changed.
-    pub writes: PreAdmissionWriteBatch,
+    pub writes: WriteBatch,
     /// Whether the pod must stay unbound until its volumes are provisioned.
     pub is_pending: bool,
 }

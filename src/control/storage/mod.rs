@@ -21,7 +21,7 @@ use state::{CompactStringMap, Key, Record, State};
 
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// Resource name of PersistentVolumeClaims.
 pub const CLAIMS: &str = "persistentvolumeclaims";
@@ -214,8 +214,8 @@ pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), 
     for name in objects::kinds::pod_references(pod).claims {
         let key = claim_key(meta::namespace(pod), &name);
         let sharing = match state.get(&key).map(|claim| record::decode(claim)) {
-            Some(Ok(claim)) => VolumeClaimSharingMode::from_claim(&claim),
-            Some(Err(_)) | None => VolumeClaimSharingMode::OneNode,
+            Some(Ok(claim)) => SharingMode::from_claim(&claim),
+            Some(Err(_)) | None => SharingMode::OneNode,
         };
         if let Some((holder, pod)) = pods_using(state, &key).find(|(_, pod)| !sharing.allows(&pod.header.node, node)) {
             return Err(VolumeClaimInUse {
@@ -230,13 +230,13 @@ pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), 
 
 /// Which pods may use a PersistentVolumeClaim at the same time, according to its access modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VolumeClaimSharingMode {
+pub(crate) enum SharingMode {
     OnePod,
     OneNode,
     Any,
 }
 
-impl VolumeClaimSharingMode {
+impl SharingMode {
     /// Derives the sharing rule from a claim's `spec.accessModes`.
     pub fn from_claim(claim: &PersistentVolumeClaim) -> Self {
         let has = |mode: &str| claim.spec.iter().flat_map(|spec| items(&spec.access_modes)).any(|one| one == mode);
@@ -283,7 +283,7 @@ impl CandidatePersistentVolume<'_> {
     }
 
     /// Returns the intent that sets the volume's `claimRef` to the claim, or `None` if it is already set.
-    pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<WriteBatch> {
         if bound_uid(&self.volume) == text(&claim.metadata.uid) {
             return None;
         }
@@ -365,8 +365,8 @@ pub(crate) fn waits_for_consumer(state: &State, claim: &PersistentVolumeClaim) -
 ///
 /// # Errors
 /// Fails if the class does not exist or is damaged.
-pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, VolumeNotProvisionableReason> {
-    let missing = || VolumeNotProvisionableReason::NoClass(name.to_owned());
+pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, NotProvisionable> {
+    let missing = || NotProvisionable::NoClass(name.to_owned());
     let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or_else(missing)?;
     Ok(record::decode(class)?)
 }
@@ -378,7 +378,7 @@ pub(crate) fn is_builtin_provisioner(provisioner: &str) -> bool {
 
 /// The reason why no volume can be provisioned for a claim, which can then only be bound to an existing one.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum VolumeNotProvisionableReason {
+pub(crate) enum NotProvisionable {
     #[error("storageclass.storage.k8s.io {0:?} not found")]
     NoClass(String),
     #[error("the class {0}")]
@@ -408,26 +408,22 @@ pub(crate) enum VolumeNotProvisionableReason {
 pub(crate) fn provisioning_class(
     state: &State,
     claim: &PersistentVolumeClaim,
-) -> Result<StorageClass, VolumeNotProvisionableReason> {
+) -> Result<StorageClass, NotProvisionable> {
     let class = class_of(state, class_name(claim))?;
     let spec = claim.spec.as_ref();
     let has_parameters = class.parameters.as_ref().is_some_and(|parameters| !parameters.is_empty());
     match class.provisioner.as_str() {
-        _ if !named_volume(claim).is_empty() => Err(VolumeNotProvisionableReason::NamesVolume),
-        name if name.starts_with("kubernetes.io/") => Err(VolumeNotProvisionableReason::NoProvisioner(name.to_owned())),
+        _ if !named_volume(claim).is_empty() => Err(NotProvisionable::NamesVolume),
+        name if name.starts_with("kubernetes.io/") => Err(NotProvisionable::NoProvisioner(name.to_owned())),
         provisioner if csi::is_external(provisioner) => Ok(class),
         _ if spec.is_some_and(|spec| !text(&spec.volume_attributes_class_name).is_empty()) => {
-            Err(VolumeNotProvisionableReason::HasAttributesClass)
+            Err(NotProvisionable::HasAttributesClass)
         }
-        _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(VolumeNotProvisionableReason::HasSelector),
-        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => {
-            Err(VolumeNotProvisionableReason::HasDataSource)
-        }
-        _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => {
-            Err(VolumeNotProvisionableReason::BlockMode)
-        }
-        _ if !items(&class.mount_options).is_empty() => Err(VolumeNotProvisionableReason::HasMountOptions),
-        LOCAL_DRIVER if has_parameters => Err(VolumeNotProvisionableReason::HasParameters),
+        _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(NotProvisionable::HasSelector),
+        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => Err(NotProvisionable::HasDataSource),
+        _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => Err(NotProvisionable::BlockMode),
+        _ if !items(&class.mount_options).is_empty() => Err(NotProvisionable::HasMountOptions),
+        LOCAL_DRIVER if has_parameters => Err(NotProvisionable::HasParameters),
         _ => Ok(class),
     }
 }
@@ -455,7 +451,7 @@ pub fn to_reclaim<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Rec
 }
 
 /// Returns the intent that removes a volume's protection finalizer after the node has reported its data removed.
-pub fn finish_reclaim(state: &State, node: &str, uid: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+pub fn finish_reclaim(state: &State, node: &str, uid: &str, cx: &ReconcileContext) -> Option<WriteBatch> {
     let (key, volume) = to_reclaim(state, node).into_iter().find(|(_, volume)| volume.header.uid == uid)?;
     write::remove_finalizer(key, volume, VOLUME_PROTECTION, cx)
 }

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, Record, State};
 
-use crate::ControllerAndAdmissionConfig;
+use crate::Services;
 use crate::controllers::node::eviction_limiter::RATE_WINDOW_MS;
 use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
@@ -113,7 +113,7 @@ pub fn simulate(
     state: &State,
     target: &FailureTarget,
     masters: &[MasterPlacement],
-    settings: &ControllerAndAdmissionConfig,
+    settings: &Services,
 ) -> Result<WhatIfReport, UnknownTargetError> {
     let failed = failed_nodes(state, target, masters)?;
     let quorum = predict_quorum(target, &failed, masters);
@@ -275,7 +275,7 @@ fn describe_machines(
 /// Adds the notes about what the prediction for these pods leaves out.
 fn describe_limits(
     state: &State,
-    settings: &ControllerAndAdmissionConfig,
+    settings: &Services,
     affected: &[AffectedPod<'_>],
     estimated: usize,
     notes: &mut Vec<String>,
@@ -300,11 +300,7 @@ fn describe_limits(
 }
 
 /// Returns a note if the eviction limiter delays the evictions from some of the failed nodes.
-fn describe_eviction_rate(
-    state: &State,
-    failed: &BTreeSet<&str>,
-    settings: &ControllerAndAdmissionConfig,
-) -> Option<String> {
+fn describe_eviction_rate(state: &State, failed: &BTreeSet<&str>, settings: &Services) -> Option<String> {
     let nodes = failed.iter().filter(|node| state.on_node(node).next().is_some()).count();
     let limit = settings.eviction_nodes;
     let window_seconds = RATE_WINDOW_MS as usize / 1000;

@@ -17,17 +17,14 @@ use crate::controllers::apps::{replicaset, statefulset};
 use crate::controllers::batch::job;
 use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
-use crate::node::fencing_lease::{self, FencingLeaseExpiryTracker};
+use crate::node::fencing_lease::{self, LeaseExpiryTracker};
 use crate::node::node_health::{self, NodeLivenessObservations};
 use crate::node::pod_deletion;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
 use crate::scheduler::{Scheduler, SchedulingDecision};
-use crate::{
-    Controller, ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext, ReconcileRandomSeedGenerator,
-    budget,
-};
+use crate::{Controller, ReconcileContext, SeedGenerator, Services, WriteBatch, budget};
 
 /// The simulated time after the failure, in milliseconds.
 pub const HORIZON_MS: i64 = 3_600_000;
@@ -69,8 +66,8 @@ pub struct FailureSimulation<'a, 'b> {
     simulated_nodes: BTreeSet<&'a str>,
     affected: &'b mut Vec<AffectedPod<'a>>,
     state: State,
-    settings: Arc<ControllerAndAdmissionConfig>,
-    seeds: ReconcileRandomSeedGenerator,
+    settings: Arc<Services>,
+    seeds: SeedGenerator,
     scheduler: Scheduler,
     /// The time of the failure, in Unix milliseconds.
     start_ms: i64,
@@ -105,7 +102,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         before: &'a State,
         failed: &'b BTreeSet<&'a str>,
         affected: &'b mut Vec<AffectedPod<'a>>,
-        settings: &ControllerAndAdmissionConfig,
+        settings: &Services,
     ) -> Self {
         let mut simulated_nodes = BTreeSet::new();
         let mut tracked = BTreeMap::new();
@@ -134,7 +131,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             affected,
             state: before.clone(),
             settings: Arc::new(settings.without_dynamic_admission()),
-            seeds: ReconcileRandomSeedGenerator::new(1),
+            seeds: SeedGenerator::new(1),
             scheduler: Scheduler::default(),
             // Timestamps are stored in whole seconds.
             start_ms: latest_ms / 1000 * 1000,
@@ -158,7 +155,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             pod.replacement != ReplacementProgress::NotSimulated && fencing_lease::duration(pod.record).is_some()
         });
         let fenced = Vec::from_iter(fenced.map(|pod| pod.key));
-        let mut tracker = FencingLeaseExpiryTracker::default();
+        let mut tracker = LeaseExpiryTracker::default();
         loop {
             self.settle();
             if !fenced.is_empty() {
@@ -352,7 +349,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     }
 
     /// Admits and applies an intent. One that is rejected changes nothing, as on the leader.
-    fn write(&mut self, intent: PreAdmissionWriteBatch, cx: &ReconcileContext, is_from_scheduler: bool) {
+    fn write(&mut self, intent: WriteBatch, cx: &ReconcileContext, is_from_scheduler: bool) {
         if let Ok(command) = admission::admit_now(intent, &self.state, cx) {
             self.apply(command, is_from_scheduler);
         }

@@ -11,7 +11,7 @@ use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVo
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
 use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::node::fencing_lease::FencingLeaseExpiryTracker;
+use crate::node::fencing_lease::LeaseExpiryTracker;
 use crate::node::placement::ZONE;
 use crate::node::taints::UNREACHABLE;
 use crate::object::json;
@@ -62,7 +62,7 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
     let bound = |world: &ControllerTestHarness| world.pods().into_iter().filter(|(_, pod)| !pod.header.node.is_empty());
     let mut seen = BTreeSet::from_iter(bound(world).map(|(_, pod)| pod.header.uid.clone()));
     let mut actual = Vec::new();
-    let mut fencing = FencingLeaseExpiryTracker::default();
+    let mut fencing = LeaseExpiryTracker::default();
     world.dead_nodes.extend(report.failed_nodes.iter().cloned());
     world.advance(Duration::from_secs(5));
     world.report_silence(&Vec::from_iter(report.failed_nodes.iter().map(|node| (node.as_str(), 5001))));

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use control::network::{DnsUpstreamsByDomain, Ipv4Ranges};
+use control::network::{DnsUpstreams, Ipv4Ranges};
 use ipnet::Ipv4Net;
 
 use super::units;
@@ -63,7 +63,7 @@ pub struct Settings {
     /// Upstream DNS servers for names outside the cluster; prefix a server with `domain=` for a stub domain. Defaults
     /// to each node's own resolvers.
     #[arg(long, value_parser = units::forwarders, group = INHERITED)]
-    pub dns_forward: Option<DnsUpstreamsByDomain>,
+    pub dns_forward: Option<DnsUpstreams>,
     /// Cloud provider for machines, load balancers, routes and disks (docs/cloud.md); `hactl cloud up` sets all
     /// `cloud-` settings.
     #[arg(long, default_value = "none", value_parser = units::cloud_provider, group = INHERITED)]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use control::network::{DnsUpstreamsByDomain, Ipv4Ranges};
+use control::network::{DnsUpstreams, Ipv4Ranges};
 use ipnet::Ipv4Net;
 use objects::names;
 
@@ -103,8 +103,8 @@ pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidSettingValue> {
 }
 
 /// Parses upstream DNS servers with optional stub domains.
-pub(super) fn forwarders(text: &str) -> Result<DnsUpstreamsByDomain, InvalidSettingValue> {
-    text.parse::<DnsUpstreamsByDomain>().map_err(|reason| invalid(reason, "corp.example=10.0.0.53,9.9.9.9"))
+pub(super) fn forwarders(text: &str) -> Result<DnsUpstreams, InvalidSettingValue> {
+    text.parse::<DnsUpstreams>().map_err(|reason| invalid(reason, "corp.example=10.0.0.53,9.9.9.9"))
 }
 
 /// Parses the value of a Kubernetes label.

@@ -266,7 +266,7 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
         settings: tokio::sync::watch::channel(Arc::default()).1,
         heartbeats: Default::default(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-        seeds: Arc::new(control::ReconcileRandomSeedGenerator::new(1)),
+        seeds: Arc::new(control::SeedGenerator::new(1)),
         store_limits: Default::default(),
         usages: Arc::new(()),
         aggregation: Arc::new(HealthyAggregatedServer),

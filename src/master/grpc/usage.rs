@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource};
-use control::network::traffic::{ClusterTrafficRates, NodeToPodTrafficRate};
+use control::network::traffic::{ClusterTrafficRates, PodTrafficRate};
 use futures::StreamExt;
 use rpc::pb;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
@@ -116,13 +116,13 @@ fn node_usage(cached: pb::HeldUsage, now: jiff::Timestamp) -> Option<NodeUsageSa
     })
 }
 
-fn flows(traffic: pb::Traffic) -> impl Iterator<Item = NodeToPodTrafficRate> {
+fn flows(traffic: pb::Traffic) -> impl Iterator<Item = PodTrafficRate> {
     let seconds = f64::from(traffic.window_ms.max(1)) / 1e3;
     traffic.flows.into_iter().map(move |flow| {
         let counts = [flow.requests, flow.connections, flow.received_bytes, flow.sent_bytes, flow.latency_us];
         let mut rates = counts.map(|count| count as f64 / seconds);
         rates[4] /= 1e6;
-        NodeToPodTrafficRate { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }
+        PodTrafficRate { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }
     })
 }
 

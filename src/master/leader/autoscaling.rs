@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
-use control::PreAdmissionWriteBatch;
+use control::WriteBatch;
 use control::autoscaler::remote::{
     InstalledMetricsServers, RemoteMetricRequest, RemoteMetricResult, RemoteMetricSamples,
 };
@@ -53,7 +53,7 @@ impl HpaControllerRunner {
         key: &Key,
         samples: &HpaMetricSamples,
         remote: &[Option<RemoteMetricResult>],
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         let started = Instant::now();
         let spent = self.spent.entry(key.namespace.clone()).or_default();
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {

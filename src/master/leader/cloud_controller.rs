@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use base::error::BoxError;
 use consensus::RaftMemberHandle;
-use control::cloud::boot::JoinTokenAllowedMachines;
+use control::cloud::boot::AllowedMachines;
 use control::cloud::masters::ObservedMasterHealth;
-use control::{ControllerAndAdmissionConfig, ReconcileContext};
+use control::{ReconcileContext, Services};
 use jiff::Timestamp;
 use replica::ReplicatedStoreHandle;
 use rpc::token::JoinToken;
@@ -34,7 +34,7 @@ const TOKEN_TTL_SECONDS: i64 = 10 * 60;
 #[derive(Clone)]
 pub struct Runner {
     pub cloud: control::cloud::CloudSettings,
-    pub settings: Arc<ControllerAndAdmissionConfig>,
+    pub settings: Arc<Services>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
@@ -68,7 +68,7 @@ struct MasterCloudControllerAdapter {
 }
 
 impl MasterCloudControllerAdapter {
-    async fn set_tokens(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) -> Result<(), tonic::Status> {
+    async fn set_tokens(&self, awaited: BTreeMap<String, AllowedMachines>) -> Result<(), tonic::Status> {
         let replica = &self.master.replica;
         let now = Timestamp::now();
         let mut stale = BTreeMap::from_iter(
@@ -77,7 +77,7 @@ impl MasterCloudControllerAdapter {
                 .filter(|one| !one.names.is_empty())
                 .map(|one| (one.id.clone(), one)),
         );
-        for (owner, JoinTokenAllowedMachines { master, instance_identity, names }) in awaited {
+        for (owner, AllowedMachines { master, instance_identity, names }) in awaited {
             let token = cloud::CloudControllerDependencies::join_token(self, &owner);
             let expires = now.as_second() + TOKEN_TTL_SECONDS;
             if stale
@@ -179,7 +179,7 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
         )
     }
 
-    async fn set_pending_joins(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) {
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, AllowedMachines>) {
         if let Err(status) = self.set_tokens(awaited).await {
             tracing::warn!(why = status.message(), "failed to store join tokens for new machines");
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::Controller;
-use control::admission::{ReconcilePlanAdmissionResult, WriteAdmissionRejection};
+use control::admission::{AdmittedPlan, WriteAdmissionRejection};
 use control::index_cache::PodIndexCache;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -144,7 +144,7 @@ fn reserve_capacity(
     let kib = (reconciled.bytes >> 10).max(MIN_WAITING_PLAN_KIB);
     let room = waiting_room.try_acquire(&reconciled.item.1.namespace, kib);
     if room.is_none() {
-        let requeue = ReconcilePlanAdmissionResult { requeue_after: Some(NO_ROOM_RETRY_DELAY), ..Default::default() };
+        let requeue = AdmittedPlan { requeue_after: Some(NO_ROOM_RETRY_DELAY), ..Default::default() };
         reconciled.plan = Box::pin(std::future::ready(Some(requeue)));
         reconciled.not_before = Some(Instant::now() + NO_ROOM_RETRY_DELAY);
     }
@@ -176,7 +176,7 @@ async fn execute_plan(
     _room: Option<SharePermit>,
 ) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
-    let Some(ReconcilePlanAdmissionResult { commands, requeue_after, rejection }) = plan.await else {
+    let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan.await else {
         let state = leader.replica.local_state();
         let mut context = leader.context();
         let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));

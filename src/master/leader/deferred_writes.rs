@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{backoff, task};
-use control::admission::{self, AdmittedCommandsAndRejections};
-use control::{PreAdmissionWriteBatch, ReconcileContext};
+use control::admission::{self, AdmittedBatches};
+use control::{ReconcileContext, WriteBatch};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use replica::{Error, Term};
@@ -120,7 +120,7 @@ impl DeferringWriter {
 
     /// Returns the commands of the intents that are admitted without waiting, and defers the others. An intent belongs
     /// to the first object that it writes.
-    pub fn admit(&self, intents: Vec<PreAdmissionWriteBatch>) -> Vec<Command> {
+    pub fn admit(&self, intents: Vec<WriteBatch>) -> Vec<Command> {
         if intents.is_empty() {
             return Vec::new();
         }
@@ -165,16 +165,13 @@ impl DeferringWriter {
     }
 
     /// Admits and proposes intents, and returns the outcomes of those that did not have to wait.
-    pub async fn write_all(
-        &self,
-        intents: Vec<PreAdmissionWriteBatch>,
-    ) -> Vec<Result<StateMachineCommandOutcome, Error>> {
+    pub async fn write_all(&self, intents: Vec<WriteBatch>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
         self.leader.propose_all(self.term, self.admit(intents)).await
     }
 
     fn defer(
         &self,
-        admitting: impl Future<Output = AdmittedCommandsAndRejections> + Send + 'static,
+        admitting: impl Future<Output = AdmittedBatches> + Send + 'static,
         bytes: SharePermit,
     ) -> DeferredWrite {
         let leader = self.leader.clone();

@@ -38,8 +38,8 @@ mod worker;
 
 use std::sync::Arc;
 
-use control::admission::{self, AdmittedCommandsAndRejections};
-use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext, ReconcileRandomSeedGenerator};
+use control::admission::{self, AdmittedBatches};
+use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
 use futures::StreamExt as _;
 use replica::{Error, ReplicatedStoreHandle, Term};
 use state::{Command, StateMachineCommandOutcome};
@@ -58,13 +58,13 @@ pub struct LeaderContext {
     /// The replicated state that the loops read and propose to.
     pub replica: ReplicatedStoreHandle,
     /// The cluster settings and the masters' addresses. A change triggers a resync of every controller.
-    pub settings: watch::Receiver<Arc<ControllerAndAdmissionConfig>>,
+    pub settings: watch::Receiver<Arc<Services>>,
     /// The time of each node's last heartbeat, as received by any master.
     pub heartbeats: NodeHeartbeats,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds. Every reconcile draws one.
-    pub seeds: Arc<ReconcileRandomSeedGenerator>,
+    pub seeds: Arc<SeedGenerator>,
     /// The limits for history compaction and the store quota.
     pub store_limits: ClusterStoreSizeLimits,
     /// The source of resource usage and traffic metrics for the autoscaler.
@@ -81,13 +81,9 @@ impl LeaderContext {
     }
 
     /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.
-    async fn admit(
-        &self,
-        component: &'static str,
-        intents: Vec<PreAdmissionWriteBatch>,
-    ) -> AdmittedCommandsAndRejections {
+    async fn admit(&self, component: &'static str, intents: Vec<WriteBatch>) -> AdmittedBatches {
         if intents.is_empty() {
-            return AdmittedCommandsAndRejections::default();
+            return AdmittedBatches::default();
         }
         let state = self.replica.local_state();
         let mut context = self.context();
@@ -102,7 +98,7 @@ impl LeaderContext {
         &self,
         term: Term,
         component: &'static str,
-        intents: Vec<PreAdmissionWriteBatch>,
+        intents: Vec<WriteBatch>,
     ) -> Vec<Result<StateMachineCommandOutcome, Error>> {
         self.propose_all(term, self.admit(component, intents).await.commands).await
     }
@@ -192,10 +188,10 @@ mod tests {
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             replica,
-            settings: watch::channel(Arc::new(ControllerAndAdmissionConfig::default())).1,
+            settings: watch::channel(Arc::new(Services::default())).1,
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-            seeds: Arc::new(ReconcileRandomSeedGenerator::new(1)),
+            seeds: Arc::new(SeedGenerator::new(1)),
             store_limits: ClusterStoreSizeLimits::default(),
         }
     }

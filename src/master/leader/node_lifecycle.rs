@@ -12,7 +12,7 @@ use std::time::Duration;
 use control::node::node_health::{self, NodeLivenessObservations};
 use control::node::node_lease;
 use control::object::header::NodeHeader;
-use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext};
+use control::{ReconcileContext, Services, WriteBatch};
 use replica::{Error, Term};
 use state::{Key, Revision, State, WatchTopic};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -124,12 +124,7 @@ impl NodeMonitor {
     }
 
     /// Returns the observations of the nodes that are late or troubled, without those whose verdict is postponed.
-    fn observe(
-        &mut self,
-        state: &State,
-        heartbeats: &NodeHeartbeats,
-        settings: &ControllerAndAdmissionConfig,
-    ) -> NodeLivenessObservations {
+    fn observe(&mut self, state: &State, heartbeats: &NodeHeartbeats, settings: &Services) -> NodeLivenessObservations {
         self.sync(state, heartbeats);
         let grace = settings.node_monitor_grace_period;
         let mut nodes = heartbeats.silent_for(LATE_AFTER.min(grace / 2));
@@ -188,7 +183,7 @@ impl NodeMonitor {
         state: &State,
         heartbeats: &NodeHeartbeats,
         cx: &mut ReconcileContext,
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         if self.leases_paused_until.is_some_and(|until| Instant::now() <= until) {
             return None;
         }
@@ -206,7 +201,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let period = monitor_period(leader.context().settings.node_monitor_grace_period);
     let mut ticker = tokio::time::interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default();
+    let mut fence = control::node::fencing_lease::LeaseExpiryTracker::default();
     let started = Instant::now();
     let reachability = leader.heartbeats.reachability();
     // Results from before a lapse of the leader's lease are too old to act on.
@@ -233,7 +228,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
                 Some(fenced) => writes.extend(fenced),
                 // A new fencing state waits for every lease to expire again, which is safe.
-                None => fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default(),
+                None => fence = control::node::fencing_lease::LeaseExpiryTracker::default(),
             }
             writes
         });
@@ -283,7 +278,7 @@ mod tests {
     /// of the first `late` nodes do not arrive either. Returns each node that is found silent, with the second.
     async fn verdicts(late: usize, is_follower_stalled: bool, do_pings_fail: bool) -> Vec<(String, u64)> {
         let state = cluster(NODES);
-        let settings = ControllerAndAdmissionConfig::default();
+        let settings = Services::default();
         let leader = NodeHeartbeats::default();
         let follower = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::default();
@@ -328,7 +323,7 @@ mod tests {
     async fn nodes_that_reconnect_slowly_stay_ready_while_their_number_falls() {
         const RECONNECTING: usize = 160;
         let state = cluster(RECONNECTING + 1);
-        let settings = ControllerAndAdmissionConfig::default();
+        let settings = Services::default();
         let heartbeats = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::default();
         let mut verdicts = BTreeMap::new();
@@ -352,7 +347,7 @@ mod tests {
         let state = cluster(NODES);
         let heartbeats = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::default();
-        let settings = ControllerAndAdmissionConfig::default();
+        let settings = Services::default();
         heartbeats.start_grace_period(&state);
         tokio::time::advance(LATE_AFTER).await;
         assert!(monitor.observe(&state, &heartbeats, &settings).silence_ms.is_empty());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{backoff, task};
 use control::object::{event, record};
-use control::{PreAdmissionWriteBatch, ReconcileContext};
+use control::{ReconcileContext, WriteBatch};
 use state::{Key, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
@@ -26,12 +26,7 @@ pub fn catch_panic<T>(component: &'static str, item: impl std::fmt::Display, dec
 
 /// Returns the intent to record a Warning Event for an object that made `source` panic. Returns `None` if the Event
 /// exists or the object does not.
-pub fn panic_event(
-    state: &State,
-    key: &Key,
-    source: &'static str,
-    cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     // An Event about an Event could cause the same panic in an endless loop.
     let current = state.get(key).filter(|_| key.resource != "events")?;
     let message = "An internal error occurred while this object was processed, and it will be retried. This is a bug \

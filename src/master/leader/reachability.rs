@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::node::node_health;
 use control::object::header::NodeHeader;
 use parking_lot::{Mutex, MutexGuard};
@@ -86,7 +86,7 @@ impl PodReachabilityTracker {
         &self,
         state: &State,
         heartbeat_age_ms: &BTreeMap<String, u64>,
-        settings: &ControllerAndAdmissionConfig,
+        settings: &Services,
     ) -> BTreeMap<String, bool> {
         let now = Instant::now();
         let mut suspects = self.suspects();

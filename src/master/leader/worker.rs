@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::task::report_panic;
-use control::admission::{self, ReconcilePlanAdmissionResult, WriteAdmissionRejection};
+use control::admission::{self, AdmittedPlan, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::index_cache::PodIndexCache;
 use control::object::{quarantine, query};
-use control::{Controller, PreAdmissionWriteBatch};
+use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use state::{Key, ObjectChangeEvent, Revision, State};
@@ -35,7 +35,7 @@ pub struct ReconcileResult {
     /// The key that was reconciled, with its controller's index.
     pub item: WorkItem,
     /// The admitted plan, or `None` after a panic. It is ready unless admission waits for a webhook.
-    pub plan: BoxFuture<'static, Option<ReconcilePlanAdmissionResult>>,
+    pub plan: BoxFuture<'static, Option<AdmittedPlan>>,
     /// Whether admission waits for a webhook.
     pub is_waiting: bool,
     /// The number of commands of the plan; an estimate while a webhook is awaited.
@@ -57,7 +57,7 @@ pub struct ReconcileBatchResult {
     /// The results of the keys that were reconciled.
     pub reconciled: Vec<ReconcileResult>,
     /// The Warning Events for objects whose event-to-key mapping panicked.
-    pub warnings: Vec<PreAdmissionWriteBatch>,
+    pub warnings: Vec<WriteBatch>,
     /// The revision of a resync that has replaced the flow's events, because they had been compacted.
     pub resynced_at: Option<Revision>,
 }

@@ -370,7 +370,7 @@ const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 fn assume_leases_extended(state: &State, now: jiff::Timestamp) -> Result<Vec<Command>, Error> {
     let failed =
         |cause: &dyn std::fmt::Display| Error::Invalid(format!("failed to extend the fencing leases: {cause}"));
-    let settings = control::ControllerAndAdmissionConfig::default().without_dynamic_admission();
+    let settings = control::Services::default().without_dynamic_admission();
     let cx = control::ReconcileContext::new(state, now, 0, settings.into());
     let intents = fencing_lease::assume_extended(state, &cx).map_err(|cause| failed(&cause))?;
     let admit = |intent| {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use rpc::pb::MemberInfo;
 use rpc::peer::RaftPeerClientPool;
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ pub struct Refresher {
     pub members: Members,
     pub peers: RaftPeerClientPool,
     pub trust: Arc<MasterCertificateManager>,
-    pub settings: watch::Sender<Arc<ControllerAndAdmissionConfig>>,
+    pub settings: watch::Sender<Arc<Services>>,
 }
 
 impl Refresher {
@@ -59,10 +59,7 @@ impl Refresher {
 
 /// Keeps the endpoints of the `kubernetes` Service up to date when masters or their DNS records change. A name that
 /// fails to resolve keeps its last address. Runs until the future is dropped.
-pub async fn resolve_periodically(
-    mut addresses: watch::Receiver<Vec<String>>,
-    settings: watch::Sender<Arc<ControllerAndAdmissionConfig>>,
-) {
+pub async fn resolve_periodically(mut addresses: watch::Receiver<Vec<String>>, settings: watch::Sender<Arc<Services>>) {
     let mut known = std::collections::BTreeMap::<String, SocketAddr>::new();
     loop {
         let current = addresses.borrow_and_update().clone();

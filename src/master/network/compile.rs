@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
 use control::object::header::PodHeader;
 use control::object::{encryption, record};
@@ -103,7 +103,7 @@ pub struct ProxyNetworkConfigCompiler {
     pub revision: Revision,
     /// Warnings that the caller has not taken yet, by namespace.
     pub warnings: BTreeMap<String, Vec<NetworkObjectWarningEvent>>,
-    settings: Arc<ControllerAndAdmissionConfig>,
+    settings: Arc<Services>,
     budget: ProxyConfigNamespaceBudget,
     policies: NetworkPolicyIndex,
     hosts: IngressHostConflictResolver,
@@ -162,7 +162,7 @@ pub fn depends_on(event: &ObjectChangeEvent) -> bool {
 
 impl ProxyNetworkConfigCompiler {
     /// Compiles the whole network feed from the given state.
-    pub fn new(state: &State, settings: Arc<ControllerAndAdmissionConfig>) -> Self {
+    pub fn new(state: &State, settings: Arc<Services>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
         compiler.items.set("cluster", Some(Item::Cluster(items::cluster(&compiler.settings))));
         for source in SOURCES {

@@ -33,7 +33,7 @@ pub fn protocol(port: &Value) -> pb::Protocol {
 }
 
 /// Converts the cluster's network settings to their feed item.
-pub fn cluster(settings: &control::ControllerAndAdmissionConfig) -> pb::ClusterNetwork {
+pub fn cluster(settings: &control::Services) -> pb::ClusterNetwork {
     let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
         servers: servers.iter().map(ToString::to_string).collect(),

@@ -27,7 +27,7 @@ use std::sync::{Arc, Once};
 use base::task::{self, Supervisor};
 use control::object::event::{self, EventSpec};
 use control::object::record;
-use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext};
+use control::{ReconcileContext, Services, WriteBatch};
 use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use state::{Key, Revision, State};
@@ -59,7 +59,7 @@ pub struct ProxyNetworkConfigPublisher {
     config: Arc<Config>,
     replica: ReplicatedStoreHandle,
     sessions: NodeSessionManager,
-    settings: Arc<ControllerAndAdmissionConfig>,
+    settings: Arc<Services>,
     tasks: Supervisor,
     compiler_started: Once,
     /// The compiled feed versions. Watchers are notified only when items change.
@@ -80,7 +80,7 @@ impl ProxyConfigGrpcService {
         config: Arc<Config>,
         replica: ReplicatedStoreHandle,
         sessions: NodeSessionManager,
-        settings: Arc<ControllerAndAdmissionConfig>,
+        settings: Arc<Services>,
         tasks: Supervisor,
         checker: checks::Checker,
     ) -> Self {
@@ -278,9 +278,8 @@ impl ProxyNetworkConfigPublisher {
                 bytes_are_read.send_if_modified(|known| std::mem::replace(known, are_read) != are_read);
             }
             let mut cx = sessions.context();
-            let namespace_of = |event: &PreAdmissionWriteBatch| {
-                event.keys().next().map_or_else(String::new, |key| key.namespace.clone())
-            };
+            let namespace_of =
+                |event: &WriteBatch| event.keys().next().map_or_else(String::new, |key| key.namespace.clone());
             if let Some(event) =
                 report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
                 && let namespace = namespace_of(&event)
@@ -309,12 +308,7 @@ impl ProxyNetworkConfigPublisher {
 
 /// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become
 /// one Event.
-fn problem_event(
-    state: &State,
-    node: &str,
-    problem: &pb::Problem,
-    cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let key = match Vec::from_iter(problem.about.split('/'))[..] {
         ["service", namespace, name] => Key::new("", "services", namespace, name),
         ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use apiserver::TokenSigner;
 use base::task;
 use control::admission::{self, WriteBatchAuthor};
-use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};
+use control::auth::token_secrets::{self, SECRET_TYPE, TokenSecretAction};
 use control::object::header::SecretHeader;
 use control::object::{encryption, record, write};
 use jiff::Timestamp;
@@ -108,11 +108,11 @@ impl Controller {
         let id = uuid::Uuid::new_v4().to_string();
         let cx = self.sessions.context();
         let action = token_secrets::reconcile(&secret, token_claims.as_ref(), state, Timestamp::now(), id);
-        let has_new_token = matches!(action, ServiceAccountTokenSecretAction::IssueToken(_));
+        let has_new_token = matches!(action, TokenSecretAction::IssueToken(_));
         let intent = match action {
-            ServiceAccountTokenSecretAction::Nothing => return Ok(false),
-            ServiceAccountTokenSecretAction::Delete => write::delete(key, record, &cx),
-            ServiceAccountTokenSecretAction::IssueToken(claims) => {
+            TokenSecretAction::Nothing => return Ok(false),
+            TokenSecretAction::Delete => write::delete(key, record, &cx),
+            TokenSecretAction::IssueToken(claims) => {
                 let claims_json = serde_json::to_vec(&claims)?;
                 let token = self.signer.sign(&claims_json, claims.exp).await?;
                 token_secrets::populate(secret.edit(), &token, &claims, &self.trust.bundles().client);

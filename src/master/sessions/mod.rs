@@ -40,7 +40,7 @@ use std::time::Duration;
 use base::task;
 use control::object::encryption::SecretEncryptor;
 use control::object::header::NodeHeader;
-use control::{ReconcileContext, ReconcileRandomSeedGenerator};
+use control::{ReconcileContext, SeedGenerator};
 use futures::stream::{BoxStream, PollNext};
 use futures::{Stream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
@@ -102,9 +102,9 @@ pub struct NodeSessionDependencies {
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds for generated names and UIDs.
-    pub seeds: Arc<ReconcileRandomSeedGenerator>,
+    pub seeds: Arc<SeedGenerator>,
     /// The settings with which the nodes' writes are admitted.
-    pub settings: Arc<control::ControllerAndAdmissionConfig>,
+    pub settings: Arc<control::Services>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.

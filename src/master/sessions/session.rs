@@ -171,7 +171,7 @@ impl Session {
         &self,
         heartbeat: &pb::Heartbeat,
         earlier_restart: Option<&str>,
-    ) -> Result<Option<control::PreAdmissionWriteBatch>, CloseReason> {
+    ) -> Result<Option<control::WriteBatch>, CloseReason> {
         let state = self.sessions.state();
         let key = Key::node(&self.name);
         let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
@@ -191,7 +191,7 @@ impl Session {
     }
 
     /// Writes the result of [`Self::restart_intent`]. After an error or a conflict, the next heartbeat retries.
-    async fn write_restart(&self, intent: control::PreAdmissionWriteBatch) {
+    async fn write_restart(&self, intent: control::WriteBatch) {
         if let Err(error) = self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve).await {
             tracing::debug!(node = self.name, %error, "failed to update the node's restart annotation");
         }

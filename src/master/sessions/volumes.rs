@@ -10,7 +10,7 @@ use control::admission::node_restriction;
 use control::object::header::{AttachmentHeader, PodHeader};
 use control::object::{json, record, write};
 use control::storage::csi::{self, CsiVolume};
-use control::{PreAdmissionWriteBatch, ReconcileContext, storage};
+use control::{ReconcileContext, WriteBatch, storage};
 use objects::kinds::{builtin, disk_in_use};
 use objects::{meta, names, quantity};
 use rpc::pb;
@@ -187,7 +187,7 @@ pub(super) fn csi_drivers(
         None => Some(write::create(csi::NODES, object, cx)),
     };
     let labelling = write::report(&builtin::NODE, node, Some((current, old)));
-    Ok([registration, labelling].into_iter().flatten().reduce(PreAdmissionWriteBatch::and))
+    Ok([registration, labelling].into_iter().flatten().reduce(WriteBatch::and))
 }
 
 /// Returns whether an entry of `status.volumesInUse` is a cloud disk, which a node reports with the rest of its status.

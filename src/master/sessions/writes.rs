@@ -16,7 +16,7 @@ use control::admission::{
 use control::auth::authorizer::UserIdentity;
 use control::object::header::{PodHeader, PodPhase};
 use control::object::{quarantine, record, write};
-use control::{PreAdmissionWriteBatch, ReconcileContext};
+use control::{ReconcileContext, WriteBatch};
 use futures::TryFutureExt as _;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, PodStatus};
 use objects::kinds::builtin;
@@ -95,7 +95,7 @@ impl From<objects::typed::DecodeError> for KubeletWriteRejection {
 }
 
 /// The intent for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to be written.
-pub type NodeWriteDecision = Result<Option<PreAdmissionWriteBatch>, KubeletWriteRejection>;
+pub type NodeWriteDecision = Result<Option<WriteBatch>, KubeletWriteRejection>;
 
 /// The part of the store's quota that a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -323,7 +323,7 @@ impl NodeSessionManager {
     /// policy sees it, because a node must be able to connect and to announce a restart whatever they do.
     pub(crate) async fn write_for_node(
         &self,
-        intent: PreAdmissionWriteBatch,
+        intent: WriteBatch,
         quota: StoreSizeQuotaTier,
     ) -> Result<StateMachineCommandOutcome, WriteOnBehalfOfNodeError> {
         let state = self.state();
@@ -337,7 +337,7 @@ impl NodeSessionManager {
 
     /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded
     /// already or belongs to another machine, or if the node has exceeded its write rate.
-    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<PreAdmissionWriteBatch> {
+    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<WriteBatch> {
         let state = self.state();
         let key = Key::node(node);
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
@@ -461,7 +461,7 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
 
 /// Returns the intent to create the Node of a joining machine, with the UID of its certificate, before it first
 /// connects.
-pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> PreAdmissionWriteBatch {
+pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> WriteBatch {
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "uid": uid, "creationTimestamp": meta::format_time(now),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::health::Registry;
-use control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
+use control::SeedGenerator;
 use jiff::Timestamp;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
@@ -51,9 +51,9 @@ impl Extensions {
 
 /// The components that the API server and the leader share.
 pub struct Services {
-    pub settings: Arc<ControllerAndAdmissionConfig>,
+    pub settings: Arc<control::Services>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
-    pub seeds: Arc<ReconcileRandomSeedGenerator>,
+    pub seeds: Arc<SeedGenerator>,
     pub heartbeats: NodeHeartbeats,
     pub sessions: NodeSessionManager,
     pub usages: Arc<ClusterResourceUsageCollector>,
@@ -73,7 +73,7 @@ impl Services {
         let masters = maintenance::resolve(&addresses.api()).await;
         let webhooks = Arc::new(AdmissionWebhookTracker::default());
         let webhook_client = Arc::new(MasterWebhookClient::new(Handle::current()));
-        let settings = Arc::new(ControllerAndAdmissionConfig {
+        let settings = Arc::new(control::Services {
             settings: control::Settings {
                 masters,
                 root_ca_pem: trust.bundles().client,
@@ -89,7 +89,7 @@ impl Services {
         });
 
         let heartbeats = NodeHeartbeats::default();
-        let seeds = Arc::new(ReconcileRandomSeedGenerator::new(rand::random()));
+        let seeds = Arc::new(SeedGenerator::new(rand::random()));
         let sessions = NodeSessionManager::new(NodeSessionDependencies {
             replica: replica.clone(),
             heartbeats: heartbeats.clone(),

@@ -16,7 +16,7 @@ use apiserver::{ClusterApiBackend, ClusterDocumentStream, ResourceUsageQuery, Re
 use base::task;
 use bytes::Bytes;
 use consensus::RaftMemberHandle;
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
 use futures::StreamExt;
@@ -140,7 +140,7 @@ impl CurrentLeader {
 pub struct MasterClusterApi {
     local: LocalView,
     reporter: Arc<Reporter>,
-    settings: Arc<ControllerAndAdmissionConfig>,
+    settings: Arc<Services>,
     usages: Arc<dyn ResourceUsageSource>,
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
@@ -153,7 +153,7 @@ impl MasterClusterApi {
     pub fn new(
         local: LocalView,
         reporter: Arc<Reporter>,
-        settings: Arc<ControllerAndAdmissionConfig>,
+        settings: Arc<Services>,
         usages: Arc<dyn ResourceUsageSource>,
     ) -> Arc<Self> {
         Arc::new(Self {

@@ -211,7 +211,7 @@ fn rename_colour(review: &Value) -> Value {
 #[tokio::test]
 async fn a_webhook_converts_for_every_verb_and_selectable_fields_match_the_result() {
     let client = Arc::new(FakeWebhookClient::new(|_, review| Some(Ok(rename_colour(review)))));
-    let settings = control::ControllerAndAdmissionConfig { webhook_client: Some(client.clone()), ..Default::default() };
+    let settings = control::Services { webhook_client: Some(client.clone()), ..Default::default() };
     let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), Arc::new(()), settings.into());
     expect(api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await, 201);
     register(&api).await;

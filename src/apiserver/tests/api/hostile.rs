@@ -226,8 +226,7 @@ async fn a_webhook_can_add_a_reserved_key_but_no_excessive_depth() {
         let response = json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": patch});
         Some(Ok(json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})))
     });
-    let settings =
-        control::ControllerAndAdmissionConfig { webhook_client: Some(Arc::new(client)), ..Default::default() };
+    let settings = control::Services { webhook_client: Some(Arc::new(client)), ..Default::default() };
     let replica = TestApiServer::new().await.replica;
     let api = TestApiServer::with_settings(replica, Default::default(), Arc::new(()), Arc::new(settings));
 

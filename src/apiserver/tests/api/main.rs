@@ -108,7 +108,7 @@ impl TestApiServer {
         replica: replica::ReplicatedStoreHandle,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
-        settings: Arc<control::ControllerAndAdmissionConfig>,
+        settings: Arc<control::Services>,
     ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());

@@ -13,8 +13,8 @@ use state::{Key, State};
 
 use super::versions::{EquivalentVersionConverter, decode_error};
 use super::{AdmissionStatus, GroupVersion};
-use crate::ControllerAndAdmissionConfig;
-use crate::admission::{AdmissionError, AdmissionOperation, AdmissionWarningsAndAnnotations};
+use crate::Services;
+use crate::admission::{AdmissionError, AdmissionOperation, AdmissionOutput};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::backend::Flow;
 use crate::object::{record, write};
@@ -94,13 +94,13 @@ pub struct DynamicAdmissionRequest<'a> {
     /// The kinds that are served in that state.
     pub kinds: Arc<ServedKindSet>,
     /// The cluster-wide settings, which hold the clients for webhooks.
-    pub settings: &'a ControllerAndAdmissionConfig,
+    pub settings: &'a Services,
     /// The name of the addressed object.
     pub name: String,
     /// The namespace of the addressed object. For a Namespace it is its name, as in Kubernetes.
     pub namespace: String,
     /// The warnings and audit annotations of the policies and webhooks that have run.
-    pub diagnostics: AdmissionWarningsAndAnnotations,
+    pub diagnostics: AdmissionOutput,
     /// The source of the UIDs of AdmissionReviews.
     pub(super) seed: u64,
     requested_version: GroupVersion,
@@ -122,7 +122,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
         subject: DynamicAdmissionSubject,
         options: AdmissionRequestOptions,
         user: &'a UserIdentity,
-        (state, settings, seed): (&'a State, &'a ControllerAndAdmissionConfig, u64),
+        (state, settings, seed): (&'a State, &'a Services, u64),
     ) -> Self {
         let DynamicAdmissionSubject { name, namespace, object, old_object } = subject;
         let kind = target.kind;
@@ -134,7 +134,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
             settings,
             namespace: if kind.resource() == ("", "namespaces") { name.clone() } else { namespace },
             name,
-            diagnostics: AdmissionWarningsAndAnnotations::default(),
+            diagnostics: AdmissionOutput::default(),
             seed,
             requested_version: options.version.clone().unwrap_or_else(|| GroupVersion::new(&kind.group, &kind.version)),
             options,

@@ -3,7 +3,7 @@
 use objects::{FieldError, Kind, NonStorageApiVersion, ServedKindSet};
 use serde_json::Value;
 
-use crate::ControllerAndAdmissionConfig;
+use crate::Services;
 use crate::admission::AdmissionError;
 use crate::backend::Flow;
 use crate::registry::conversion::{self, ConversionError};
@@ -49,7 +49,7 @@ pub(super) struct EquivalentVersionConverter<'a> {
     /// The kind in whose version the write path holds the objects.
     pub kind: &'a Kind,
     pub kinds: &'a ServedKindSet,
-    pub settings: &'a ControllerAndAdmissionConfig,
+    pub settings: &'a Services,
     pub flow: Flow,
 }
 

@@ -1,4 +1,4 @@
-//! Admits a [`PreAdmissionWriteBatch`] and turns it into a command.
+//! Admits a [`WriteBatch`] and turns it into a command.
 //!
 //! An update arrives encoded, because its author had to find out whether it changes anything. It is parsed again only
 //! for a stage that applies to it or for a webhook, so status writes, bindings, Leases and Events cost nothing here.
@@ -21,9 +21,9 @@ use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
 use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
 use crate::object::{encryption, event, record};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
-/// The author of a [`PreAdmissionWriteBatch`], as whom it is admitted.
+/// The author of a [`WriteBatch`], as whom it is admitted.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteBatchAuthor<'a> {
     /// A controller, the scheduler or another part of a master. Its size limits are those of [`crate::budget`].
@@ -69,7 +69,7 @@ impl WriteAdmissionRejection {
         state: &State,
         (component, subject): (&str, &Key),
         cx: &mut ReconcileContext,
-    ) -> Option<PreAdmissionWriteBatch> {
+    ) -> Option<WriteBatch> {
         let (reason, message) = match (&self.error, self.operation) {
             (WriteAdmissionError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
             (error, AdmissionOperation::Create) => ("FailedCreate", format!("Error creating: {error}")),
@@ -96,7 +96,7 @@ impl WriteAdmissionRejection {
 /// # Errors
 /// Returns the first write that is rejected.
 pub async fn admit_intent(
-    intent: PreAdmissionWriteBatch,
+    intent: WriteBatch,
     author: WriteBatchAuthor<'_>,
     state: &State,
     cx: &ReconcileContext,
@@ -148,11 +148,7 @@ pub async fn admit_intent(
 ///
 /// # Errors
 /// Fails if a write is rejected, or if a webhook does not respond at once.
-pub fn admit_now(
-    intent: PreAdmissionWriteBatch,
-    state: &State,
-    cx: &ReconcileContext,
-) -> Result<Command, WriteAdmissionError> {
+pub fn admit_now(intent: WriteBatch, state: &State, cx: &ReconcileContext) -> Result<Command, WriteAdmissionError> {
     let admitted = poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
     admitted.ok_or(WriteAdmissionError::WebhookPending)?.map_err(|rejection| rejection.error)
 }

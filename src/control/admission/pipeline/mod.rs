@@ -3,11 +3,11 @@
 //! ```text
 //! client request ─ decode ─┐
 //!                          ├─▶ mutate ─▶ (mutating webhooks) ─▶ validate ─▶ (validating webhooks) ─▶ encode, limits
-//! PreAdmissionWriteBatch ──┘
+//! WriteBatch ──┘
 //! ```
 //!
 //! `stages` has the stages as pure functions, `driver` runs them and awaits policies and webhooks, `intent` turns a
-//! [`crate::PreAdmissionWriteBatch`] into a command, and `plan` does that for everything that a reconcile
+//! [`crate::WriteBatch`] into a command, and `plan` does that for everything that a reconcile
 //! returns. The caller proposes the command, and starts again if a precondition fails.
 
 mod driver;
@@ -19,7 +19,7 @@ mod tests;
 
 pub use driver::{admit, poll_once};
 pub use intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent, admit_now, controller_user};
-pub use plan::{AdmittedCommandsAndRejections, ReconcilePlanAdmissionResult, admit_all, admit_plan};
+pub use plan::{AdmittedBatches, AdmittedPlan, admit_all, admit_plan};
 pub use stages::{
-    ApiWriteAdmissionContext, WriteAdmissionError, WriteOrigin, WriteUnderAdmission, check_quota, check_size, encode,
+    WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission, check_quota, check_size, encode,
 };

@@ -21,7 +21,7 @@ use super::intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent};
 use super::stages::WriteAdmissionError;
 use crate::admission::AdmissionOperation;
 use crate::budget::{self, MAX_PLAN_BYTES};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The delay before a key whose write was rejected is reconciled again.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const MAX_CONCURRENT_INTENTS: usize = 16;
 
 /// The result of admitting a [`ReconcilePlan`].
 #[derive(Debug, Default)]
-pub struct ReconcilePlanAdmissionResult {
+pub struct AdmittedPlan {
     /// The commands to propose. Each has its own outcome.
     pub commands: Vec<Command>,
     /// Delay after which the key is reconciled again even if nothing changes.
@@ -48,8 +48,8 @@ pub async fn admit_plan(
     (controller, key): (&str, &Key),
     state: &State,
     cx: &mut ReconcileContext,
-) -> ReconcilePlanAdmissionResult {
-    let mut limits = ReconcilePlanQuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
+) -> AdmittedPlan {
+    let mut limits = QuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
     let mut commands = Vec::new();
     let mut bytes = 0;
     let mut first_rejection = None;
@@ -89,7 +89,7 @@ pub async fn admit_plan(
                 Err(rejection) if cx.rejection.is_none() => {
                     let requeue_after = plan.requeue_after;
                     let rejection = Some(rejection);
-                    return ReconcilePlanAdmissionResult { commands, requeue_after, rejection };
+                    return AdmittedPlan { commands, requeue_after, rejection };
                 }
                 Err(rejection) => {
                     if limits.is_tenant
@@ -113,14 +113,14 @@ pub async fn admit_plan(
         }
         plan.requeue_after(REJECTED_RETRY_DELAY);
     }
-    ReconcilePlanAdmissionResult { commands, requeue_after: plan.requeue_after, rejection: None }
+    AdmittedPlan { commands, requeue_after: plan.requeue_after, rejection: None }
 }
 
 /// Admits intents concurrently. If they had to wait for a webhook, `batch_size` doubles, as in the slow start of
 /// Kubernetes' controllers: a webhook that denies every pod is called once, and a large plan does not wait for each
 /// call in turn.
 async fn admit_batch(
-    batch: Vec<PreAdmissionWriteBatch>,
+    batch: Vec<WriteBatch>,
     batch_size: &mut usize,
     state: &State,
     cx: &ReconcileContext,
@@ -140,14 +140,14 @@ async fn admit_batch(
 }
 
 /// Checks the commands of one plan against the budgets and ResourceQuotas.
-struct ReconcilePlanQuotaChecker<'a> {
+struct QuotaChecker<'a> {
     state: &'a State,
     is_tenant: bool,
     /// The state after the plan's creations so far. Kept only for namespaces with a ResourceQuota.
     projected: Option<State>,
 }
 
-impl ReconcilePlanQuotaChecker<'_> {
+impl QuotaChecker<'_> {
     fn check(&mut self, command: &Command, created: Option<&Key>) -> Result<(), WriteAdmissionRejection> {
         let state = self.state;
         let reject = |error| {
@@ -172,7 +172,7 @@ impl ReconcilePlanQuotaChecker<'_> {
 
 /// The result of admitting independent intents.
 #[derive(Debug, Default)]
-pub struct AdmittedCommandsAndRejections {
+pub struct AdmittedBatches {
     /// The commands to propose: those of the admitted intents, and the Warning Events about the others.
     pub commands: Vec<Command>,
     /// The intents that were rejected. Their author should try again after a delay.
@@ -182,12 +182,12 @@ pub struct AdmittedCommandsAndRejections {
 /// Admits the intents of a control loop that has no work queue, such as the scheduler. A rejection is recorded as a
 /// Warning Event of `component` about the object that was to be written.
 pub async fn admit_all(
-    intents: Vec<PreAdmissionWriteBatch>,
+    intents: Vec<WriteBatch>,
     component: &str,
     state: &State,
     cx: &mut ReconcileContext,
-) -> AdmittedCommandsAndRejections {
-    let mut admitted = AdmittedCommandsAndRejections::default();
+) -> AdmittedBatches {
+    let mut admitted = AdmittedBatches::default();
     let mut intents = intents.into_iter();
     let mut batch_size = 1;
     while !intents.as_slice().is_empty() {

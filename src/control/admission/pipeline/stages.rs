@@ -11,11 +11,11 @@ use state::{PutObjectOp, QuotaExceeded, State};
 use crate::admission::dynamic::{
     AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
 };
-use crate::admission::{self, AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
+use crate::admission::{self, AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
-use crate::budget::{self, WriteLimitExceededError};
+use crate::budget::{self, BudgetExceeded};
 use crate::object::record::{self, MAX_OBJECT_BYTES};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
@@ -37,7 +37,7 @@ pub enum WriteAdmissionError {
     TooLarge,
     /// The write exceeds a budget of its namespace.
     #[error(transparent)]
-    OverBudget(#[from] WriteLimitExceededError),
+    OverBudget(#[from] BudgetExceeded),
     /// The write would exceed a ResourceQuota (403).
     #[error("{}", admission::quota_exceeded_message(.0))]
     QuotaExceeded(QuotaExceeded),
@@ -64,7 +64,7 @@ impl WriteAdmissionError {
 /// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.
 pub enum WriteOrigin<'a> {
     /// A request to the API server. All stages apply.
-    Client(ApiWriteAdmissionContext<'a>),
+    Client(WriteContext<'a>),
     /// A controller's new object, or its change to more than metadata and status. An update keeps the defaults that it
     /// was stored with, so an upgrade changes no template, and may change fields that are immutable for clients.
     Controller,
@@ -75,7 +75,7 @@ pub enum WriteOrigin<'a> {
 }
 
 /// The parts of an API request that the write path needs in addition to its [`AdmissionRequest`].
-pub struct ApiWriteAdmissionContext<'a> {
+pub struct WriteContext<'a> {
     /// The field manager and subresource to record in `managedFields`. `None` for a deletion, and for a server-side
     /// apply, whose result has up-to-date `managedFields`.
     pub field_manager: Option<(&'a str, &'a str)>,
@@ -94,7 +94,7 @@ pub struct WriteUnderAdmission<'a> {
     /// The write as plugins and webhooks see it. The stages change its object in place.
     pub request: AdmissionRequest<'a>,
     /// The warnings and audit annotations for a client.
-    pub diagnostics: AdmissionWarningsAndAnnotations,
+    pub diagnostics: AdmissionOutput,
     /// The parts of a client's request that only webhooks and policies see.
     pub options: AdmissionRequestOptions,
     state: &'a State,
@@ -108,7 +108,7 @@ pub struct WriteUnderAdmission<'a> {
 impl<'a> WriteUnderAdmission<'a> {
     /// Starts a write that is admitted against `state`.
     pub fn new(request: AdmissionRequest<'a>, writer: WriteOrigin<'a>, state: &'a State) -> Self {
-        let diagnostics = AdmissionWarningsAndAnnotations::default();
+        let diagnostics = AdmissionOutput::default();
         let options = AdmissionRequestOptions::default();
         Self { request, diagnostics, options, state, writer, managed_fields: None, before_webhooks: None }
     }
@@ -300,7 +300,7 @@ impl<'a> WriteUnderAdmission<'a> {
         {
             errors.extend(without_stored(kind.validate_update(object, before, target), before, FieldError::eq));
         }
-        if let WriteOrigin::Client(ApiWriteAdmissionContext { served_version: Some(version), .. }) = &self.writer {
+        if let WriteOrigin::Client(WriteContext { served_version: Some(version), .. }) = &self.writer {
             version.validate(object, self.request.old, &mut errors);
         }
 
@@ -310,7 +310,7 @@ impl<'a> WriteUnderAdmission<'a> {
     /// Checks that a client grants no permissions that it lacks, that it may read the parameters of an admission
     /// policy, and that it may approve or sign for the signer of a CertificateSigningRequest.
     fn authorize_content(&self) -> Result<(), WriteAdmissionError> {
-        let WriteOrigin::Client(ApiWriteAdmissionContext { authorizer, url_name, .. }) = &self.writer else {
+        let WriteOrigin::Client(WriteContext { authorizer, url_name, .. }) = &self.writer else {
             return Ok(());
         };
         let AdmissionRequest { kind, subresource, user, old, .. } = self.request;

@@ -11,7 +11,7 @@ use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::write;
 use crate::scheduler::{Scheduler, SchedulingDecision};
 use crate::test_webhooks::{self, FakePodAdmissionWebhooks};
-use crate::{PreAdmissionWriteBatch, ReconcilePlan};
+use crate::{ReconcilePlan, WriteBatch};
 
 fn with_webhooks() -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
@@ -87,7 +87,7 @@ fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
     let current = world.state.get(&key).expect("stored").clone();
     let stored = world.object(&key);
     let set = |path, value: i32| with(stored.clone(), path, value.into());
-    let admit = |intent: Option<PreAdmissionWriteBatch>| world.admit(intent.expect("a change"));
+    let admit = |intent: Option<WriteBatch>| world.admit(intent.expect("a change"));
     for intent in [
         write::update_spec(&key, &current, &mut set("spec.replicas", 2), &cx),
         write::update_status(&key, &current, &set("status.replicas", 1), &cx),

@@ -7,7 +7,7 @@ use objects::names;
 use objects::typed::{items, text};
 
 use super::input::{AnyContainer, CheckedPod, CommonContext};
-use super::policy::{PodSecurityLevel, PodSecurityLevelAndVersion};
+use super::policy::{LevelVersion, PodSecurityLevel};
 
 /// A pod's violation of one Pod Security check.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,8 +65,8 @@ const WINDOWS_EXEMPT_SINCE: u32 = 25;
 const USER_NAMESPACES_RELAXED_SINCE: u32 = 35;
 
 /// Returns a pod's violations of a Pod Security Standard.
-pub fn violations(standard: PodSecurityLevelAndVersion, pod: &CheckedPod) -> Vec<PodSecurityViolation> {
-    let PodSecurityLevelAndVersion { level, minor } = standard;
+pub fn violations(standard: LevelVersion, pod: &CheckedPod) -> Vec<PodSecurityViolation> {
+    let LevelVersion { level, minor } = standard;
     let minor = minor.unwrap_or(u32::MAX);
     let applies = |check: &&PodSecurityCheck| {
         let replaced = level == PodSecurityLevel::Restricted && check.replaced_from.is_some_and(|from| from <= minor);

@@ -26,8 +26,8 @@ use serde_json::Value;
 use state::{Key, State};
 
 use self::checks::{PodSecurityViolation, violations};
-use self::policy::{NamespacePodSecurityModes, PodSecurityLevel, PodSecurityLevelAndVersion};
-use super::{AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
+use self::policy::{LevelVersion, NamespacePolicy, PodSecurityLevel};
+use super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
 use crate::object::record;
 
 /// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
@@ -77,36 +77,28 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
 }
 
 /// Returns the Pod Security warnings and audit annotations for a write of a pod, a pod template or a Namespace.
-pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionWarningsAndAnnotations {
+pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionOutput {
     let (group, resource) = request.kind.resource();
     let object = &*request.object;
     if (group, resource) == ("", "pods") {
         return pod_diagnostics(request, object, true, state);
     }
     if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
-        return AdmissionWarningsAndAnnotations::default();
+        return AdmissionOutput::default();
     }
     if let (("", "namespaces"), Some(old)) = ((group, resource), request.old) {
-        return AdmissionWarningsAndAnnotations {
-            warnings: existing_pod_warnings(old, object, state),
-            ..AdmissionWarningsAndAnnotations::default()
-        };
+        return AdmissionOutput { warnings: existing_pod_warnings(old, object, state), ..AdmissionOutput::default() };
     }
     let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
     match template.and_then(|(_, path)| meta::at(object, path)) {
         Some(template) => pod_diagnostics(request, template, false, state),
-        None => AdmissionWarningsAndAnnotations::default(),
+        None => AdmissionOutput::default(),
     }
 }
 
-fn pod_diagnostics(
-    request: &AdmissionRequest<'_>,
-    pod: &Value,
-    enforced: bool,
-    state: &State,
-) -> AdmissionWarningsAndAnnotations {
+fn pod_diagnostics(request: &AdmissionRequest<'_>, pod: &Value, enforced: bool, state: &State) -> AdmissionOutput {
     let (policy, errors) = policy_for_namespace(meta::namespace(request.object), state);
-    let mut result = AdmissionWarningsAndAnnotations::default();
+    let mut result = AdmissionOutput::default();
     if (policy.is_fully_privileged() && errors.is_empty()) || (enforced && !is_significant_change(request)) {
         return result;
     }
@@ -137,22 +129,20 @@ fn pod_diagnostics(
 
 /// Describes a pod's violations of a standard, such as `PodSecurity "baseline:latest": host namespaces
 /// (hostNetwork=true)`. Returns `None` if there are none.
-fn describe_violations(standard: PodSecurityLevelAndVersion, pod: &CheckedPod) -> Option<String> {
+fn describe_violations(standard: LevelVersion, pod: &CheckedPod) -> Option<String> {
     let found = violations(standard, pod);
     let messages: Vec<String> =
         found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
     (!messages.is_empty()).then(|| format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
 }
 
-fn policy_from_object(namespace: &Value) -> (NamespacePodSecurityModes, Vec<FieldError>) {
-    NamespacePodSecurityModes::from_labels(|label| {
-        meta::at(namespace, &["metadata", "labels", label]).and_then(Value::as_str)
-    })
+fn policy_from_object(namespace: &Value) -> (NamespacePolicy, Vec<FieldError>) {
+    NamespacePolicy::from_labels(|label| meta::at(namespace, &["metadata", "labels", label]).and_then(Value::as_str))
 }
 
-fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePodSecurityModes, Vec<FieldError>) {
+fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePolicy, Vec<FieldError>) {
     let namespace = state.get(&Key::namespace(namespace));
-    NamespacePodSecurityModes::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
+    NamespacePolicy::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
 }
 
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.

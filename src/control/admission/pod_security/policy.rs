@@ -23,14 +23,14 @@ const LEVELS: [(&str, PodSecurityLevel); 3] = [
 
 /// A Pod Security level as defined in a specific Kubernetes version, such as `baseline:v1.25`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PodSecurityLevelAndVersion {
+pub struct LevelVersion {
     /// The level of the Pod Security Standards.
     pub level: PodSecurityLevel,
     /// The Kubernetes minor version whose rules apply, or `None` for `latest`.
     pub minor: Option<u32>,
 }
 
-impl Display for PodSecurityLevelAndVersion {
+impl Display for LevelVersion {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let (level, _) = LEVELS[self.level as usize];
         match self.minor {
@@ -42,13 +42,13 @@ impl Display for PodSecurityLevelAndVersion {
 
 /// The Pod Security Standards that one namespace enforces, audits and warns about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamespacePodSecurityModes {
+pub struct NamespacePolicy {
     /// Pods that violate this standard are rejected.
-    pub enforce: PodSecurityLevelAndVersion,
+    pub enforce: LevelVersion,
     /// Violations of this standard are recorded in the audit log.
-    pub audit: PodSecurityLevelAndVersion,
+    pub audit: LevelVersion,
     /// Violations of this standard are returned to the client as warnings.
-    pub warn: PodSecurityLevelAndVersion,
+    pub warn: LevelVersion,
 }
 
 /// For each mode: its level label, its version label, and the level to use if the label is invalid. An invalid enforce
@@ -59,7 +59,7 @@ const MODES: [(&str, &str, PodSecurityLevel); 3] = [
     ("pod-security.kubernetes.io/warn", "pod-security.kubernetes.io/warn-version", PodSecurityLevel::Privileged),
 ];
 
-impl NamespacePodSecurityModes {
+impl NamespacePolicy {
     /// Parses a namespace's labels. Returns a usable policy even if labels are invalid, together with their errors.
     pub fn from_labels<'a>(label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
@@ -85,7 +85,7 @@ impl NamespacePodSecurityModes {
                     minor
                 }
             };
-            PodSecurityLevelAndVersion { level, minor }
+            LevelVersion { level, minor }
         });
         let mut policy = Self { enforce, audit, warn };
         // Warn at the enforce level by default, so that the author of a template learns at once that its pods will be
@@ -131,7 +131,7 @@ mod tests {
                     labels.iter().find(|(short, _)| name.strip_prefix("pod-security.kubernetes.io/") == Some(*short));
                 found.map(|(_, value)| *value)
             };
-            let (policy, errors) = NamespacePodSecurityModes::from_labels(find);
+            let (policy, errors) = NamespacePolicy::from_labels(find);
             let standards = [policy.enforce, policy.audit, policy.warn].map(|standard| standard.to_string());
             (standards.join(" "), errors.iter().map(ToString::to_string).collect::<Vec<_>>())
         };

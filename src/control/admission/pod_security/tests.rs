@@ -3,9 +3,7 @@
 use objects::{ServedKindSet, patch};
 use serde_json::{Value, json};
 
-use super::super::{
-    AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations, diagnostics, validate,
-};
+use super::super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest, diagnostics, validate};
 use super::*;
 use crate::auth::authorizer::UserIdentity;
 use crate::harness::{ControllerTestHarness, deployment};
@@ -34,9 +32,7 @@ fn restricted_container() -> Value {
 fn each_standard_reports_its_violations() {
     let standard = |text: &'static str| {
         let (level, version) = text.split_once(':').expect("two parts");
-        NamespacePodSecurityModes::from_labels(|label| Some(if label.ends_with("version") { version } else { level }))
-            .0
-            .enforce
+        NamespacePolicy::from_labels(|label| Some(if label.ends_with("version") { version } else { level })).0.enforce
     };
     let context = |context: Value| json!({ "securityContext": context });
     let annotated = |name: &str, value: &str| {
@@ -158,7 +154,7 @@ fn admit(
     (group, resource, subresource): (&str, &str, &str),
     mut object: Value,
     old: Option<&Value>,
-) -> (Result<(), AdmissionError>, AdmissionWarningsAndAnnotations) {
+) -> (Result<(), AdmissionError>, AdmissionOutput) {
     let request = AdmissionRequest {
         kind: ServedKindSet::builtin().by_resource(group, resource).expect("a kind"),
         subresource,
@@ -186,7 +182,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
 
     let plain = pod(json!({}), json!({}));
     let would = format!("would violate {}", message("restricted", PLAIN));
-    let reported = AdmissionWarningsAndAnnotations {
+    let reported = AdmissionOutput {
         is_webhook_rejection: false,
         warnings: vec![would.clone()],
         audit_annotations: vec![
@@ -198,7 +194,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
     // An existing pod is checked again only after a significant change.
     let mut labelled = host.clone();
     labelled["metadata"]["labels"] = json!({"a": "b"});
-    assert_eq!(admit(&world, pods, labelled, Some(&host)), (Ok(()), AdmissionWarningsAndAnnotations::default()));
+    assert_eq!(admit(&world, pods, labelled, Some(&host)), (Ok(()), AdmissionOutput::default()));
     let mut another = host.clone();
     another["spec"]["containers"][0]["image"] = "i:2".into();
     assert!(admit(&world, pods, another, Some(&host)).0.is_err());
@@ -218,7 +214,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
         assert_eq!((allowed, reported.warnings), (Ok(()), vec![would.clone()]), "{resource}");
         assert_eq!(
             admit(&world, (group, resource, "scale"), object.clone(), Some(&object)).1,
-            AdmissionWarningsAndAnnotations::default()
+            AdmissionOutput::default()
         );
     }
 }
@@ -299,8 +295,7 @@ fn namespace_labels_are_validated_and_violating_pods_reported() {
 fn a_localhost_profile_named_unconfined_is_forbidden() {
     for level in [PodSecurityLevel::Baseline, PodSecurityLevel::Restricted] {
         let is_allowed = |pod: &Value| {
-            violations(PodSecurityLevelAndVersion { level, minor: None }, &CheckedPod::decode(pod).expect("a pod"))
-                .is_empty()
+            violations(LevelVersion { level, minor: None }, &CheckedPod::decode(pod).expect("a pod")).is_empty()
         };
         for (name, expected) in [("unconfined", false), (":ns:unconfined", false), ("profiles/web", true)] {
             for field in ["appArmorProfile", "seccompProfile"] {

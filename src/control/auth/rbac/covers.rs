@@ -24,29 +24,26 @@ const BYTES_PER_ENTRY: usize = 256;
 /// The error for RBAC rules that have too many entries to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the rules have too many entries to be compared with those held: split them over several roles")]
-pub struct TooManyRbacRulesError;
+pub struct TooManyRules;
 
 /// Returns the atomic rules of `requested` that no rule in `held` covers.
 ///
 /// # Errors
 /// Fails if the comparison would exceed the limits.
-pub fn uncovered(
-    held: &[&RbacPolicyRule],
-    requested: &[RbacPolicyRule],
-) -> Result<Vec<RbacPolicyRule>, TooManyRbacRulesError> {
+pub fn uncovered(held: &[&RbacPolicyRule], requested: &[RbacPolicyRule]) -> Result<Vec<RbacPolicyRule>, TooManyRules> {
     let within = |sum: usize, rule: &&RbacPolicyRule| Some(sum + entries(rule)).filter(|sum| *sum <= MAX_COMPARISONS);
-    held.iter().try_fold(0, within).ok_or(TooManyRbacRulesError)?;
-    let held: Vec<UserHeldRbacRule<'_>> = held.iter().map(|rule| UserHeldRbacRule::new(rule)).collect();
+    held.iter().try_fold(0, within).ok_or(TooManyRules)?;
+    let held: Vec<OwnerRule<'_>> = held.iter().map(|rule| OwnerRule::new(rule)).collect();
     let each = held.iter().map(|rule| 1 + weight(rule.urls)).sum();
     let affordable = |count: usize| count.saturating_mul(each) <= MAX_COMPARISONS;
     if !affordable(requested.iter().map(entries).sum()) {
-        return Err(TooManyRbacRulesError);
+        return Err(TooManyRules);
     }
     let is_covered = |rule: &RbacPolicyRule| held.iter().any(|held| held.covers(rule));
     let remaining: Vec<&RbacPolicyRule> = requested.iter().filter(|rule| !is_covered(rule)).collect();
     let count = remaining.iter().fold(0usize, |count, rule| count.saturating_add(atomic_rule_count(rule)));
     if count > MAX_ATOMIC_RULES || !affordable(count) {
-        return Err(TooManyRbacRulesError);
+        return Err(TooManyRules);
     }
     Ok(remaining.into_iter().flat_map(split_rule).filter(|part| !is_covered(part)).collect())
 }
@@ -120,7 +117,7 @@ fn split_rule(rule: &RbacPolicyRule) -> Vec<RbacPolicyRule> {
 }
 
 /// An RBAC rule that a user holds, indexed for checking whether it covers other rules.
-struct UserHeldRbacRule<'a> {
+struct OwnerRule<'a> {
     groups: BTreeSet<&'a str>,
     resources: BTreeSet<&'a str>,
     names: BTreeSet<&'a str>,
@@ -128,7 +125,7 @@ struct UserHeldRbacRule<'a> {
     urls: &'a [String],
 }
 
-impl<'a> UserHeldRbacRule<'a> {
+impl<'a> OwnerRule<'a> {
     fn new(rule: &'a RbacPolicyRule) -> Self {
         let set = |list: &'a [String]| list.iter().map(String::as_str).collect();
         Self {
@@ -241,13 +238,13 @@ mod tests {
         };
         let all = rule("*;*;*");
         let other = rule("get;a;b");
-        assert_eq!(uncovered(&[&other], &[huge()]), Err(TooManyRbacRulesError));
+        assert_eq!(uncovered(&[&other], &[huge()]), Err(TooManyRules));
         let one = |length| vec!["x".repeat(length)];
         let verbs = (0..MAX_ATOMIC_RULES).map(|number| number.to_string()).collect();
         let long = RbacPolicyRule { api_groups: one(1 << 20), resources: one(1), verbs, ..RbacPolicyRule::default() };
-        assert_eq!(uncovered(&[&other], &[long]), Err(TooManyRbacRulesError), "each part would copy the long group");
+        assert_eq!(uncovered(&[&other], &[long]), Err(TooManyRules), "each part would copy the long group");
         assert_eq!(uncovered(&[&other, &all], &[huge()]), Ok(Vec::new()), "covered as a whole");
         let held: Vec<&RbacPolicyRule> = std::iter::repeat_n(&all, MAX_COMPARISONS / 800 + 1).collect();
-        assert_eq!(uncovered(&held, &[huge()]), Err(TooManyRbacRulesError));
+        assert_eq!(uncovered(&held, &[huge()]), Err(TooManyRules));
     }
 }

@@ -42,27 +42,23 @@ struct DefaultClusterRole {
     aggregate_to: &'static str,
     /// Whether the role gets its rules by aggregation.
     aggregates: bool,
-    rules: &'static [DefaultRbacPolicyRule],
+    rules: &'static [DefaultRule],
     groups: &'static [&'static str],
     users: &'static [&'static str],
 }
 
-enum DefaultRbacPolicyRule {
+enum DefaultRule {
     Resources { group: &'static str, resources: &'static [&'static str], verbs: &'static [&'static str] },
     Object { group: &'static str, resource: &'static str, name: &'static str, verbs: &'static [&'static str] },
     Paths { paths: &'static [&'static str], verbs: &'static [&'static str] },
 }
 
-const fn on(
-    group: &'static str,
-    resources: &'static [&'static str],
-    verbs: &'static [&'static str],
-) -> DefaultRbacPolicyRule {
-    DefaultRbacPolicyRule::Resources { group, resources, verbs }
+const fn on(group: &'static str, resources: &'static [&'static str], verbs: &'static [&'static str]) -> DefaultRule {
+    DefaultRule::Resources { group, resources, verbs }
 }
 
-const fn get(paths: &'static [&'static str]) -> DefaultRbacPolicyRule {
-    DefaultRbacPolicyRule::Paths { paths, verbs: &["get"] }
+const fn get(paths: &'static [&'static str]) -> DefaultRule {
+    DefaultRule::Paths { paths, verbs: &["get"] }
 }
 
 impl DefaultClusterRole {
@@ -73,7 +69,7 @@ impl DefaultClusterRole {
 static ROLES: &[DefaultClusterRole] = &[
     DefaultClusterRole {
         name: "cluster-admin",
-        rules: &[on("*", &["*"], &["*"]), DefaultRbacPolicyRule::Paths { paths: &["*"], verbs: &["*"] }],
+        rules: &[on("*", &["*"], &["*"]), DefaultRule::Paths { paths: &["*"], verbs: &["*"] }],
         groups: &[MASTERS_GROUP],
         ..DefaultClusterRole::BASE
     },
@@ -266,7 +262,7 @@ static ROLES: &[DefaultClusterRole] = &[
             on("", &["events"], RECORD_EVENTS),
             on("events.k8s.io", &["events"], RECORD_EVENTS),
             on("coordination.k8s.io", &["leases"], &["create"]),
-            DefaultRbacPolicyRule::Object {
+            DefaultRule::Object {
                 group: "coordination.k8s.io",
                 resource: "leases",
                 name: "kube-scheduler",
@@ -399,7 +395,7 @@ static ROLES: &[DefaultClusterRole] = &[
     },
 ];
 
-impl DefaultRbacPolicyRule {
+impl DefaultRule {
     fn rule(&self) -> RbacPolicyRule {
         let list = |entries: &[&str]| entries.iter().map(|entry| (*entry).to_owned()).collect();
         match self {
@@ -442,7 +438,7 @@ impl DefaultClusterRole {
             let labels = json!({ format!("{AGGREGATE_TO}{}", self.name): "true" });
             role["aggregationRule"] = json!({ "clusterRoleSelectors": [{ "matchLabels": labels }] });
         } else {
-            role["rules"] = json!(self.rules.iter().map(DefaultRbacPolicyRule::rule).collect::<Vec<_>>());
+            role["rules"] = json!(self.rules.iter().map(DefaultRule::rule).collect::<Vec<_>>());
         }
         role
     }

@@ -32,7 +32,7 @@ pub struct ImpersonationRequest {
 /// The error for a request that impersonates groups, a UID or extra attributes, but no user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("requested groups, a uid or extras without impersonating a user")]
-pub struct MissingImpersonatedUserError;
+pub struct MissingUserError;
 
 impl ImpersonationRequest {
     /// Returns whether the request has no impersonation headers.
@@ -44,12 +44,12 @@ impl ImpersonationRequest {
     ///
     /// # Errors
     /// Fails if groups, a UID or extras are given without a user.
-    pub fn required_permissions(&self) -> Result<Vec<AuthorizationAttributes>, MissingImpersonatedUserError> {
+    pub fn required_permissions(&self) -> Result<Vec<AuthorizationAttributes>, MissingUserError> {
         if self.is_empty() {
             return Ok(Vec::new());
         }
         if self.user.is_empty() {
-            return Err(MissingImpersonatedUserError);
+            return Err(MissingUserError);
         }
         let ask = |group: &str, resource: &str, name: &str| AuthorizationAttributes {
             verb: "impersonate".to_owned(),

@@ -53,12 +53,12 @@ pub struct RbacIndex {
     defaults_stored: bool,
     roles: OrdMap<Key, Arc<[RbacPolicyRule]>>,
     bindings: OrdMap<Key, Arc<IndexedRoleBinding>>,
-    by_subject: OrdMap<RbacSubjectBindingKey, RoleBindingOfSubject>,
+    by_subject: OrdMap<BindingKey, SubjectBinding>,
 }
 
 /// The index key of a binding for one subject, ordered by subject, namespace (empty for cluster-wide) and binding name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct RbacSubjectBindingKey {
+struct BindingKey {
     subject: RbacSubject,
     namespace: String,
     binding: String,
@@ -77,11 +77,11 @@ struct IndexedRoleBinding {
     role: RoleRef,
     /// The storage key of the referenced role, or `None` if the reference has an unknown kind.
     role_key: Option<Key>,
-    subject_keys: Vec<RbacSubjectBindingKey>,
+    subject_keys: Vec<BindingKey>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct RoleBindingOfSubject {
+struct SubjectBinding {
     binding: Arc<IndexedRoleBinding>,
     /// The subject as the binding names it, for use in messages.
     subject_name: String,
@@ -90,7 +90,7 @@ struct RoleBindingOfSubject {
 /// The parsed fields of an RBAC object: `rules` for a role, `roleRef` and `subjects` for a binding.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct ParsedRoleOrBinding {
+struct RbacObject {
     rules: Vec<RbacPolicyRule>,
     role_ref: RoleRef,
     subjects: Vec<RoleBindingSubject>,
@@ -177,21 +177,21 @@ impl RbacIndex {
         }
     }
 
-    fn put(&mut self, key: &Key, body: ParsedRoleOrBinding) {
+    fn put(&mut self, key: &Key, body: RbacObject) {
         self.remove(key);
         if matches!(key.resource.as_str(), ROLES | CLUSTER_ROLES) {
             self.roles.insert(key.clone(), body.rules.into());
             return;
         }
         let subjects = body.subjects.iter().filter_map(|subject| subject.index_entry(key));
-        let (subject_keys, names): (Vec<RbacSubjectBindingKey>, Vec<String>) = subjects.unzip();
+        let (subject_keys, names): (Vec<BindingKey>, Vec<String>) = subjects.unzip();
         let role_key = body.role_ref.key(&key.namespace);
         let binding = Arc::new(IndexedRoleBinding { key: key.clone(), role: body.role_ref, role_key, subject_keys });
         for (subject_key, subject_name) in binding.subject_keys.iter().zip(names) {
             // If a binding lists the same subject twice, the first entry is used.
             self.by_subject
                 .entry(subject_key.clone())
-                .or_insert_with(|| RoleBindingOfSubject { binding: binding.clone(), subject_name });
+                .or_insert_with(|| SubjectBinding { binding: binding.clone(), subject_name });
         }
         self.bindings.insert(key.clone(), binding);
     }
@@ -243,7 +243,7 @@ impl RbacIndex {
         &'a self,
         user: &'a UserIdentity,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a RoleBindingOfSubject> {
+    ) -> impl Iterator<Item = &'a SubjectBinding> {
         let mut seen = BTreeSet::new();
         self.bindings_for_user(user, namespace)
             .filter(move |bound| bound.binding.role_key.as_ref().is_none_or(|role| seen.insert(role)))
@@ -292,7 +292,7 @@ impl RbacIndex {
         &'a self,
         user: &'a UserIdentity,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a RoleBindingOfSubject> {
+    ) -> impl Iterator<Item = &'a SubjectBinding> {
         let scopes = ["", namespace].into_iter().take(if namespace.is_empty() { 1 } else { 2 });
         scopes.flat_map(move |scope| {
             let groups = user.groups.iter().cloned().map(RbacSubject::Group);
@@ -301,12 +301,8 @@ impl RbacIndex {
         })
     }
 
-    fn bindings_for_subject(
-        &self,
-        subject: RbacSubject,
-        namespace: &str,
-    ) -> impl Iterator<Item = &RoleBindingOfSubject> {
-        let from = RbacSubjectBindingKey { subject, namespace: namespace.to_owned(), binding: String::new() };
+    fn bindings_for_subject(&self, subject: RbacSubject, namespace: &str) -> impl Iterator<Item = &SubjectBinding> {
+        let from = BindingKey { subject, namespace: namespace.to_owned(), binding: String::new() };
         self.by_subject
             .range(from.clone()..)
             .take_while(move |(subject_key, _)| {
@@ -328,7 +324,7 @@ impl RoleRef {
 
 impl RoleBindingSubject {
     /// Returns the index key and the display name of this subject in a binding, or `None` if it can match no user.
-    fn index_entry(&self, binding: &Key) -> Option<(RbacSubjectBindingKey, String)> {
+    fn index_entry(&self, binding: &Key) -> Option<(BindingKey, String)> {
         let named = |name: &str| format!("{} {name:?}", self.kind);
         let (subject, subject_name) = match self.kind.as_str() {
             "User" => (RbacSubject::User(self.name.clone()), named(&self.name)),
@@ -346,13 +342,13 @@ impl RoleBindingSubject {
             _ => return None,
         };
         Some((
-            RbacSubjectBindingKey { subject, namespace: binding.namespace.clone(), binding: binding.name.clone() },
+            BindingKey { subject, namespace: binding.namespace.clone(), binding: binding.name.clone() },
             subject_name,
         ))
     }
 }
 
-impl std::fmt::Display for RoleBindingOfSubject {
+impl std::fmt::Display for SubjectBinding {
     /// Formats the binding as `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let IndexedRoleBinding { key, role, .. } = &*self.binding;

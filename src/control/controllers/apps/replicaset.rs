@@ -13,11 +13,10 @@ use state::{Key, Precondition, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::replicaset_pods::{
-    ExclusivePodCounts, PodDeletionOrder, PodDeletionOrderInputs, ReplicaSetPodCounts, ReplicaSetPodIndex,
-    ReplicaSetPodInputs,
+    DeletionOrderInputs, ExclusivePodCounts, PodCounts, PodDeletionOrder, ReplicaSetPodIndex, ReplicaSetPodInputs,
 };
 use super::template_hash::HASH_LABEL;
-use super::workload::{self, PODS, WorkloadChildCreateError, WorkloadReconciler};
+use super::workload::{self, CreateError, PODS, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
@@ -56,24 +55,24 @@ pub const REPLICATION_CONTROLLER: Controller = Controller {
 };
 
 /// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
-trait ReplicaSetOrReplicationController: PodTemplateWorkload {
+trait ReplicaOwner: PodTemplateWorkload {
     /// The controller name that appears as the source of Events.
     const COMPONENT: &'static str;
 
     fn replicas(spec: &Self::Spec) -> Option<i32>;
-    fn set_counts(status: &mut Self::Status, counts: &ReplicaSetPodCounts, generation: i64);
+    fn set_counts(status: &mut Self::Status, counts: &PodCounts, generation: i64);
 }
 
 macro_rules! replicated_workload {
     ($kind:ty, $component:literal $(, $terminating:ident)?) => {
-        impl ReplicaSetOrReplicationController for $kind {
+        impl ReplicaOwner for $kind {
             const COMPONENT: &'static str = $component;
 
             fn replicas(spec: &Self::Spec) -> Option<i32> {
                 spec.replicas
             }
 
-            fn set_counts(status: &mut Self::Status, counts: &ReplicaSetPodCounts, generation: i64) {
+            fn set_counts(status: &mut Self::Status, counts: &PodCounts, generation: i64) {
                 status.replicas = typed::int32(counts.active);
                 status.fully_labeled_replicas = typed::nonzero(counts.fully_labeled);
                 status.ready_replicas = typed::nonzero(counts.ready);
@@ -88,7 +87,7 @@ macro_rules! replicated_workload {
 replicated_workload!(ReplicaSet, "replicaset-controller", terminating_replicas);
 replicated_workload!(ReplicationController, "replication-controller");
 
-fn reconcile<T: ReplicaSetOrReplicationController>(
+fn reconcile<T: ReplicaOwner>(
     state: &State,
     key: &Key,
     cx: &mut ReconcileContext,
@@ -126,9 +125,7 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
 }
 
 /// Adopts and releases pods, counts those of the ReplicaSet, and requeues it for the next one that becomes available.
-fn claim_and_count_pods<T: PodTemplateWorkload>(
-    set: &mut WorkloadReconciler<'_, T>,
-) -> Result<ReplicaSetPodCounts, DecodeError> {
+fn claim_and_count_pods<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'_, T>) -> Result<PodCounts, DecodeError> {
     let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let template_labels = LabelSelector::from_map(labels.into_iter().flatten());
     let inputs = ReplicaSetPodInputs { rule: set.claim_rule(), template_labels, min_ready_ms: set.min_ready_ms() };
@@ -161,7 +158,7 @@ fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>
     })
 }
 
-fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
+fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), CreateError> {
     let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
     let unchanged =
@@ -171,24 +168,19 @@ fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Res
 
 /// Sets the `ReplicaFailure` condition and records one warning per reason if pod creation failed. Otherwise removes the
 /// condition.
-fn sync_failure_condition<T: PodTemplateWorkload>(
-    set: &mut WorkloadReconciler<'_, T>,
-    failure: Option<WorkloadChildCreateError>,
-) {
+fn sync_failure_condition<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'_, T>, failure: Option<CreateError>) {
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
 
     // Each write of the status triggers another attempt, so the message must not change with every attempt.
     let (message, stable_part) = match (&error, &set.cx.rejection) {
-        (WorkloadChildCreateError::Forbidden { resource, cause, .. }, Some(rejection))
+        (CreateError::Forbidden { resource, cause, .. }, Some(rejection))
             if !CAUSES_BEFORE_NAMING.iter().any(|start| cause.starts_with(start)) =>
         {
             (format!("{resource} {:?} is forbidden: {cause}", rejection.key.name), cause.clone())
         }
         // A webhook or policy may word every denial differently.
         (
-            WorkloadChildCreateError::Rejected(WriteAdmissionError::Denied(
-                AdmissionError::Status(_) | AdmissionError::Internal(_),
-            )),
+            CreateError::Rejected(WriteAdmissionError::Denied(AdmissionError::Status(_) | AdmissionError::Internal(_))),
             _,
         ) => (error.to_string(), String::new()),
         _ => (error.to_string(), error.to_string()),
@@ -215,7 +207,7 @@ fn pods_to_delete(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>, count:
         .filter(|(key, _)| query::is_builtin(key, REPLICA_SETS.1) && key.namespace == *namespace && *key != set.key)
         .map(|(_, sibling)| sibling.header.uid.clone());
 
-    let inputs = PodDeletionOrderInputs { rule: set.claim_rule(), siblings: siblings.collect() };
+    let inputs = DeletionOrderInputs { rule: set.claim_rule(), siblings: siblings.collect() };
     let names = set.indexes().read::<PodDeletionOrder, _>(inputs, |order, _| order.first(count));
     names.iter().map(|name| Key::new(PODS.0, PODS.1, namespace, &**name)).collect()
 }

@@ -17,7 +17,7 @@ use crate::object::query;
 
 /// The numbers of a ReplicaSet's pods in each state.
 #[derive(Clone, Copy, Default)]
-pub struct ReplicaSetPodCounts {
+pub struct PodCounts {
     /// The pods that are neither finished nor terminating. The next three numbers count only such pods.
     pub active: usize,
     /// The pods that have all labels of the template.
@@ -49,7 +49,7 @@ pub struct ReplicaSetPodIndex {
     /// The pods to adopt and to release.
     pub claimed: ClaimedPods,
     /// The numbers of pods, as of the last call of [`Self::advance`].
-    pub counts: ReplicaSetPodCounts,
+    pub counts: PodCounts,
     /// The number of ready pods that become available at each time after `now_ms`.
     becoming_available: BTreeMap<i64, usize>,
     now_ms: Option<i64>,
@@ -145,7 +145,7 @@ impl PodsOnNode {
 
 /// The properties of a ReplicaSet on which [`PodDeletionOrder`] depends.
 #[derive(PartialEq)]
-pub struct PodDeletionOrderInputs {
+pub struct DeletionOrderInputs {
     /// The rule that selects the ReplicaSet's pods.
     pub rule: PodClaimRule,
     /// The UIDs of the other ReplicaSets of the same Deployment.
@@ -184,7 +184,7 @@ impl PodDeletionOrder {
 }
 
 impl PodIndex for PodDeletionOrder {
-    type Inputs = PodDeletionOrderInputs;
+    type Inputs = DeletionOrderInputs;
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut pods = inputs.rule.scan(state, namespace);

@@ -148,7 +148,7 @@ fn count_pods(workload: &mut WorkloadReconciler<'_, StatefulSet>, pods: &[KeyedR
 }
 
 /// A claim that one pod of a StatefulSet needs.
-struct StatefulSetPodVolumeClaim {
+struct PodClaim {
     key: Key,
     /// The position of the claim's template in `spec.volumeClaimTemplates`.
     template_index: usize,
@@ -161,12 +161,12 @@ impl StatefulSetReconciler<'_, '_> {
         typed::items(&self.workload.spec().volume_claim_templates)
     }
 
-    fn claims(&self, ordinal: usize) -> impl Iterator<Item = StatefulSetPodVolumeClaim> {
+    fn claims(&self, ordinal: usize) -> impl Iterator<Item = PodClaim> {
         let set = self.workload.key;
         self.claim_templates().iter().enumerate().map(move |(template_index, template)| {
             let volume_name = template.metadata.name.clone().unwrap_or_default();
             let key = storage::claim_key(&set.namespace, &format!("{volume_name}-{}-{ordinal}", set.name));
-            StatefulSetPodVolumeClaim { key, template_index, volume_name }
+            PodClaim { key, template_index, volume_name }
         })
     }
 
@@ -188,7 +188,7 @@ impl StatefulSetReconciler<'_, '_> {
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
             let goes_with_pod = !self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled;
-            for StatefulSetPodVolumeClaim { key, .. } in self.claims(*ordinal) {
+            for PodClaim { key, .. } in self.claims(*ordinal) {
                 let Some(claim) = state.get(&key) else { continue };
                 let is_handed_over = query::controller_of(claim) == Some(pod.header.uid.as_str());
                 let owner = if goes_with_pod && (may_shrink || is_handed_over) { Some(&***pod) } else { with_set };
@@ -319,7 +319,7 @@ impl StatefulSetReconciler<'_, '_> {
             pod.metadata.name = Some(name.clone());
             let spec = pod.spec.get_or_insert_default();
             (spec.hostname, spec.subdomain) = (Some(name), subdomain);
-            for StatefulSetPodVolumeClaim { key, volume_name, .. } in claims.into_iter().rev() {
+            for PodClaim { key, volume_name, .. } in claims.into_iter().rev() {
                 let volumes = spec.volumes.get_or_insert_default();
                 volumes.retain(|volume| volume.name != volume_name);
                 let source = PersistentVolumeClaimVolumeSource { claim_name: key.name.clone(), read_only: None };
@@ -330,7 +330,7 @@ impl StatefulSetReconciler<'_, '_> {
     }
 
     /// Creates a claim for the named pod. Returns false if it was rejected.
-    fn create_claim(&mut self, claim: &StatefulSetPodVolumeClaim, pod: &str) -> bool {
+    fn create_claim(&mut self, claim: &PodClaim, pod: &str) -> bool {
         let object = self.new_claim(claim);
         let name = &claim.key.name;
         let set = self.workload.key;
@@ -348,7 +348,7 @@ impl StatefulSetReconciler<'_, '_> {
         }
     }
 
-    fn new_claim(&self, claim: &StatefulSetPodVolumeClaim) -> Value {
+    fn new_claim(&self, claim: &PodClaim) -> Value {
         let template = &self.claim_templates()[claim.template_index].metadata;
         let mut labels = template.labels.clone().unwrap_or_default();
         labels.extend(self.workload.spec().selector.match_labels.clone().unwrap_or_default());

@@ -27,7 +27,7 @@ use crate::index_cache::PodIndexReader;
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// API group and resource name of pods.
 pub const PODS: (&str, &str) = ("", "pods");
@@ -82,7 +82,7 @@ pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, roundi
 
 /// The reason why a workload cannot create an object now. The controller reports it and retries later.
 #[derive(Debug, thiserror::Error)]
-pub enum WorkloadChildCreateError {
+pub enum CreateError {
     /// An admission plugin or a ResourceQuota forbade the object.
     #[error("{resource} {name:?} is forbidden: {cause}")]
     Forbidden {
@@ -205,11 +205,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the write path has just rejected an object of this resource.
-    pub fn creation(
-        &mut self,
-        resource: (&str, &str),
-        object: Value,
-    ) -> Result<PreAdmissionWriteBatch, WorkloadChildCreateError> {
+    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteBatch, CreateError> {
         self.check_not_rejected(resource, meta::name(&object), meta::text(&object, &["metadata", "generateName"]))?;
         Ok(write::create(resource, object, self.cx).require(self.exists()))
     }
@@ -223,7 +219,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
         resource: (&str, &str),
         name: &str,
         generate_name: &str,
-    ) -> Result<(), WorkloadChildCreateError> {
+    ) -> Result<(), CreateError> {
         let Some(error) = self.cx.rejected_create(resource) else { return Ok(()) };
         if !matches!(
             error,
@@ -232,7 +228,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
             return Err(error.clone().into());
         }
         let is_generated = self.generated_names.contains(name);
-        Err(WorkloadChildCreateError::Forbidden {
+        Err(CreateError::Forbidden {
             resource: write::kind(resource, self.cx)?.qualified_plural(),
             name: if is_generated { generate_name } else { name }.to_owned(),
             cause: error.to_string(),
@@ -265,7 +261,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     }
 
     /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
-    pub fn push(&mut self, mut intent: PreAdmissionWriteBatch, reason: &str, message: &str) {
+    pub fn push(&mut self, mut intent: WriteBatch, reason: &str, message: &str) {
         if self.plan.writes.len() < MAX_EVENTS_PER_SYNC {
             intent = intent.and(self.event("Normal", reason, message));
         }
@@ -273,7 +269,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     }
 
     /// Returns the write that records an Event of the type `Normal` or `Warning` about the workload.
-    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<PreAdmissionWriteBatch> {
+    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<WriteBatch> {
         let spec = event::EventSpec { component: self.component, event_type, reason, message };
         event::record_event(self.state, self.object.raw(), &spec, self.cx)
     }
@@ -285,7 +281,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     }
 
     /// Records a `FailedCreate` Event and requeues the workload.
-    pub fn report_failed_create(&mut self, error: &WorkloadChildCreateError) {
+    pub fn report_failed_create(&mut self, error: &CreateError) {
         self.retry_create(&format!("Error creating: {error}"));
     }
 
@@ -296,7 +292,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     }
 
     /// Returns the write that stores `status` and any edits of the workload's metadata, or `None` if nothing changed.
-    pub fn status_update(&mut self) -> Option<PreAdmissionWriteBatch> {
+    pub fn status_update(&mut self) -> Option<WriteBatch> {
         if self.object.status() != Some(&self.status) {
             self.object.edit().set_status(self.status.clone());
         }
@@ -405,11 +401,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the template does not describe a pod.
-    pub fn new_pod(
-        &mut self,
-        template: Option<&Value>,
-        name_prefix: &str,
-    ) -> Result<TypedApiObject<Pod>, WorkloadChildCreateError> {
+    pub fn new_pod(&mut self, template: Option<&Value>, name_prefix: &str) -> Result<TypedApiObject<Pod>, CreateError> {
         let name = loop {
             let name = meta::generated_name(name_prefix, self.cx.next_random());
             let is_taken = self.state.get(&Key::new(PODS.0, PODS.1, &self.key.namespace, &name)).is_some();
@@ -431,9 +423,9 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the selector does not match the object's labels.
-    pub fn check_selected(&self, metadata: &ObjectMeta) -> Result<(), WorkloadChildCreateError> {
+    pub fn check_selected(&self, metadata: &ObjectMeta) -> Result<(), CreateError> {
         let is_selected = self.selector().matches_with(|key| metadata.labels.as_ref()?.get(key).map(String::as_str));
-        if is_selected { Ok(()) } else { Err(WorkloadChildCreateError::NotSelected) }
+        if is_selected { Ok(()) } else { Err(CreateError::NotSelected) }
     }
 
     /// Adds the creation of a pod to the plan with an Event and an optional further precondition.
@@ -444,10 +436,10 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         &mut self,
         pod: TypedApiObject<Pod>,
         precondition: Option<Precondition>,
-    ) -> Result<(), WorkloadChildCreateError> {
+    ) -> Result<(), CreateError> {
         self.check_selected(&pod.metadata)?;
         if self.pending_bytes >= MAX_PENDING_BYTES {
-            return Err(WorkloadChildCreateError::TooManyPendingPods);
+            return Err(CreateError::TooManyPendingPods);
         }
         let message = self.success_message(("create", "Created"), typed::text(&pod.metadata.name));
         let mut creation = self.creation(PODS, pod.into_json())?;

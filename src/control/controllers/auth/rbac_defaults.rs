@@ -8,7 +8,7 @@ use state::{Key, ObjectChangeEvent, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
 use crate::object::write;
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The controller that restores the default RBAC roles and bindings.
 pub const CONTROLLER: Controller = Controller {
@@ -24,7 +24,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
         Some(current) => write::update(&key, current, &object, cx),
         None => Some(write::create((&key.group, &key.resource), object, cx)),
     });
-    let all = intents.fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and);
+    let all = intents.fold(WriteBatch::default(), WriteBatch::and);
 
     let mut plan = ReconcilePlan::default();
     if !all.is_empty() {

@@ -15,11 +15,11 @@ use serde_json::Value;
 use state::{Key, ObjectChangeEvent, State};
 
 use super::job::JOBS;
-use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadChildCreateError, WorkloadReconciler};
+use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadReconciler};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, budget};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, budget};
 
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 
@@ -89,7 +89,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 }
 
 /// Returns the Events about those of the formerly active Jobs that have finished or no longer exist.
-fn report_ended_jobs(cron_job: &mut CronJobSync<'_>, were_active: &[ObjectReference]) -> PreAdmissionWriteBatch {
+fn report_ended_jobs(cron_job: &mut CronJobSync<'_>, were_active: &[ObjectReference]) -> WriteBatch {
     let state = cron_job.state;
     let ended = were_active.iter().filter_map(|reference| {
         let name = typed::text(&reference.name);
@@ -103,7 +103,7 @@ fn report_ended_jobs(cron_job: &mut CronJobSync<'_>, were_active: &[ObjectRefere
     let events = BTreeSet::from_iter(ended.take(MAX_JOB_EVENTS)).into_iter();
     events
         .map(|(reason, message)| cron_job.event("Normal", reason, &message))
-        .fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and)
+        .fold(WriteBatch::default(), WriteBatch::and)
 }
 
 fn job_reference((key, job): &KeyedRecord<'_>) -> ObjectReference {
@@ -153,11 +153,7 @@ fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
 }
 
 /// Returns the write that creates the Job for a scheduled time, unless it is forbidden or rejected.
-fn start_job(
-    cron_job: &mut CronJobSync<'_>,
-    time: Timestamp,
-    active: &[KeyedRecord<'_>],
-) -> Option<PreAdmissionWriteBatch> {
+fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRecord<'_>]) -> Option<WriteBatch> {
     let policy = cron_job.spec().concurrency_policy.clone().unwrap_or_default();
     if policy == "Forbid" && !active.is_empty() {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
@@ -183,7 +179,7 @@ fn start_job(
         if time.as_second() % 60 == 0 { time.as_second() / 60 } else { time.as_second() }
     );
     let creation = match cron_job.state.get(&Key::new(JOBS.0, JOBS.1, &cron_job.key.namespace, &name)) {
-        Some(_) => Err(WorkloadChildCreateError::JobExists { name: name.clone() }),
+        Some(_) => Err(CreateError::JobExists { name: name.clone() }),
         None => {
             let job = new_job(cron_job, &name, time);
             cron_job.creation(JOBS, job)

@@ -9,7 +9,7 @@ use objects::typed::DecodeError;
 use state::{Key, ObjectChangeEvent, State};
 
 use crate::object::write;
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The API group in which `hactl bench` stores its objects.
 pub const GROUP: &str = "bench.hactl.io";
@@ -39,7 +39,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
         .take_while(|(_, record)| record.header.creation_ms < cutoff_ms)
         .map(|(key, _)| write::remove_key(key.clone()))
         .take(MAX_DELETIONS)
-        .fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and);
+        .fold(WriteBatch::default(), WriteBatch::and);
     let mut plan = ReconcilePlan::default();
     plan.requeue_after(if expired.len() == MAX_DELETIONS { Duration::from_secs(1) } else { RESYNC_INTERVAL });
     plan.writes.extend(Some(expired).filter(|expired| !expired.is_empty()));

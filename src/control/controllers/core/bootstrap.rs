@@ -232,11 +232,11 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
 }
 
 /// The masters' IP addresses by API port. Ports differ when several masters run on one machine.
-type MasterAddressesByPort = BTreeMap<u16, BTreeSet<String>>;
+type AddressesByPort = BTreeMap<u16, BTreeSet<String>>;
 
 /// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per port.
 fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) -> Result<(), DecodeError> {
-    let mut by_port = MasterAddressesByPort::new();
+    let mut by_port = AddressesByPort::new();
     for master in &cx.settings.masters {
         by_port.entry(master.port()).or_default().insert(master.ip().to_string());
     }
@@ -279,7 +279,7 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
 
 fn sync_endpoints_object(
     state: &State,
-    by_port: &MasterAddressesByPort,
+    by_port: &AddressesByPort,
     cx: &mut ReconcileContext,
     plan: &mut ReconcilePlan,
 ) -> Result<(), DecodeError> {

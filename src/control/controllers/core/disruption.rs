@@ -88,7 +88,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let selector = eviction::selector(&budget);
     let indexes = PodIndexReader::new(state, key, cx);
     let (pods, healthy, expected) = indexes.read::<SelectedPods, _>(selector.clone(), |pods, _| {
-        (pods.count, pods.healthy, PdbExpectedPodCounts::compute(state, &cx.kinds, &budget, pods))
+        (pods.count, pods.healthy, ExpectedPods::compute(state, &cx.kinds, &budget, pods))
     });
     let selected_pod = |name: &str| {
         let pod = state.get(&Key::new("", "pods", &key.namespace, name));
@@ -134,7 +134,7 @@ struct PdbMisconfigurationEvent {
 
 /// The reason why the number of pods that a PodDisruptionBudget expects is unknown.
 #[derive(Debug, thiserror::Error)]
-enum PdbExpectedPodCountError {
+enum ExpectedPodsError {
     /// The controller of the named pod does not exist.
     #[error("found no controllers for pod {0:?}")]
     NoController(String),
@@ -191,20 +191,20 @@ impl PodIndex for SelectedPods {
 }
 
 /// The number of pods that a PodDisruptionBudget expects, and how many of them must be healthy.
-struct PdbExpectedPodCounts {
+struct ExpectedPods {
     pods: i64,
     healthy: i64,
     /// Whether some selected pods have no controller, so that their expected number is unknown.
     unmanaged: bool,
 }
 
-impl PdbExpectedPodCounts {
+impl ExpectedPods {
     fn compute(
         state: &State,
         kinds: &ServedKindSet,
         budget: &PodDisruptionBudget,
         pods: &SelectedPods,
-    ) -> Result<Self, PdbExpectedPodCountError> {
+    ) -> Result<Self, ExpectedPodsError> {
         let max_unavailable = budget.spec.as_ref().and_then(|spec| spec.max_unavailable.as_ref());
         let min_available = budget.spec.as_ref().and_then(|spec| spec.min_available.as_ref());
         let amount = match (max_unavailable, min_available) {
@@ -215,8 +215,8 @@ impl PdbExpectedPodCounts {
             (Some(amount), _) | (None, Some(amount)) => amount,
         };
         let (scale, unmanaged) = expected_scale(state, kinds, pods)?;
-        let amount = typed::scaled(amount, scale, PercentRoundingDirection::Up)
-            .ok_or(PdbExpectedPodCountError::InvalidPercentage)?;
+        let amount =
+            typed::scaled(amount, scale, PercentRoundingDirection::Up).ok_or(ExpectedPodsError::InvalidPercentage)?;
         let healthy = if max_unavailable.is_some() { scale - amount } else { amount };
         Ok(Self { pods: scale, healthy: healthy.max(0), unmanaged })
     }
@@ -240,16 +240,12 @@ impl PdbExpectedPodCounts {
 }
 
 /// Returns the total desired replicas of the pods' controllers, and whether any pod has no controller.
-fn expected_scale(
-    state: &State,
-    kinds: &ServedKindSet,
-    pods: &SelectedPods,
-) -> Result<(i64, bool), PdbExpectedPodCountError> {
+fn expected_scale(state: &State, kinds: &ServedKindSet, pods: &SelectedPods) -> Result<(i64, bool), ExpectedPodsError> {
     let mut sizes: BTreeMap<&str, i64> = BTreeMap::new();
     // Ordered by the name of each controller's first pod, which an error reports.
     let controllers = pods.by_controller.iter().filter_map(|(uid, names)| Some((names.first()?, uid.as_str())));
     for (pod, owner) in BTreeMap::from_iter(controllers) {
-        let none = || PdbExpectedPodCountError::NoController(pod.clone());
+        let none = || ExpectedPodsError::NoController(pod.clone());
         let mut owner_key = state.by_uid(owner).ok_or_else(none)?;
         let mut owner = owner;
         // A Deployment gives the total for all its ReplicaSets.
@@ -266,7 +262,7 @@ fn expected_scale(
         let scaled = record::parse(state.get(owner_key).ok_or_else(none)?)?;
         let kind = kinds.version_of(kind, &scaled);
         if kind.scale.is_none() {
-            return Err(PdbExpectedPodCountError::NotScalable(kind.qualified_plural()));
+            return Err(ExpectedPodsError::NotScalable(kind.qualified_plural()));
         }
         sizes.insert(owner, kind.replicas(&scaled));
     }
@@ -288,7 +284,7 @@ fn prune_disrupted_pods(
     status.disrupted_pods = Some(disrupted).filter(|disrupted| !disrupted.is_empty());
 }
 
-fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &PdbExpectedPodCounts, healthy: i64) {
+fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &ExpectedPods, healthy: i64) {
     // If no pods are expected, none may be evicted, so that new pods are safe until they are counted.
     let allowed = if expected.pods > 0 { healthy - expected.healthy } else { 0 };
     status.disruptions_allowed = Some(typed::int32(allowed));
@@ -302,7 +298,7 @@ mod tests {
     use serde_json::{Map, Value, json};
 
     use super::*;
-    use crate::PreAdmissionWriteBatch;
+    use crate::WriteBatch;
     use crate::eviction::{DISRUPTION_ALLOWED, EvictionError};
     use crate::harness::{ControllerTestHarness, deployment, pod};
     use crate::object::json;
@@ -431,7 +427,7 @@ mod tests {
     }
 
     /// Returns the result of evicting the pod now.
-    fn charge(world: &mut ControllerTestHarness, pod: &Key) -> Result<Option<PreAdmissionWriteBatch>, EvictionError> {
+    fn charge(world: &mut ControllerTestHarness, pod: &Key) -> Result<Option<WriteBatch>, EvictionError> {
         let cx = world.cx();
         eviction::decrement_budget(&world.state, pod, world.state.get(pod).expect("there"), &cx)
     }

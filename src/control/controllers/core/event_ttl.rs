@@ -8,7 +8,7 @@ use objects::typed::DecodeError;
 use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::{record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// Maximum interval between checks for expired Events; a tenth of the TTL is used if that is shorter. Events may
 /// outlive their TTL by this much.
@@ -34,7 +34,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
     let now_ms = cx.now_ms();
     let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
     // One intent for each namespace: a tenant who keeps updating an expired Event fails only its own.
-    let mut expired = BTreeMap::<&str, PreAdmissionWriteBatch>::new();
+    let mut expired = BTreeMap::<&str, WriteBatch>::new();
     for (key, event) in state.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
         let intent = expired.entry(&key.namespace).or_default();
         if intent.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {

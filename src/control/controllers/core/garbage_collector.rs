@@ -21,7 +21,7 @@ use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State, WatchT
 use crate::aggregation::RemoteApiService;
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
 use crate::object::{query, record};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The garbage collector, which deletes objects whose owners no longer exist.
 pub const CONTROLLER: Controller = Controller { name: "gc", watches: &[], keys, reconcile, resync };
@@ -156,7 +156,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 }
 
 /// Deletes the object if no owner keeps it, and otherwise removes its obsolete owner references.
-fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     if record.header.deletion_ms != 0 {
         return None;
     }

@@ -15,7 +15,7 @@ use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::{record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
 const MAX_LISTED_FINALIZERS: usize = 100;
@@ -112,7 +112,7 @@ fn finalize(
     current: &Record,
     mut namespace: TypedApiObject<Namespace>,
     cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let finalizers = namespace.edit().spec.get_or_insert_default().finalizers.get_or_insert_default();
     finalizers.retain(|finalizer| finalizer != "kubernetes");
     if finalizers.is_empty() && current.header.finalizers.is_empty() {

@@ -28,7 +28,7 @@ use crate::network::backends::{self, ServiceBackendPort};
 use crate::node::placement;
 use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The API group of EndpointSlices.
 pub(crate) const GROUP: &str = "discovery.k8s.io";
@@ -126,7 +126,7 @@ struct EndpointSliceSources<'a> {
 
 /// The distribution of a Service's open pods over its open slices.
 struct EndpointAssignment<'a> {
-    groups: BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>>,
+    groups: BTreeMap<Vec<ServiceBackendPort>, PortGroup<'a>>,
     /// The slices whose ports no pod has.
     obsolete: Vec<(&'a Key, &'a Arc<Record>)>,
     /// The number of open pods that are backends.
@@ -165,7 +165,7 @@ impl<'a> EndpointSliceSources<'a> {
         }
         if groups.is_empty() {
             // A placeholder slice without ports and endpoints shows that the Service has been reconciled.
-            groups.insert(Vec::new(), EndpointSlicePortGroup::default());
+            groups.insert(Vec::new(), PortGroup::default());
         }
         let open = Vec::from_iter(self.slices.iter().copied().filter(|(key, _)| !index.is_settled(&key.name)));
         let mut obsolete = Vec::new();
@@ -199,7 +199,7 @@ fn update_slice(
     current: &Record,
     desired: EndpointSlice,
     cx: &ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     fn readiness(slice: &EndpointSlice) -> BTreeSet<(Option<&str>, Option<bool>)> {
         BTreeSet::from_iter(items(&slice.endpoints).iter().map(|endpoint| {
             let uid = endpoint.target_ref.as_ref().and_then(|pod| pod.uid.as_deref());
@@ -219,7 +219,7 @@ fn update_slice(
 
 /// The endpoints and stored slices of a Service that have the same ports.
 #[derive(Default)]
-struct EndpointSlicePortGroup<'a> {
+struct PortGroup<'a> {
     /// The desired endpoints that are in no stored slice, by pod UID.
     unassigned: BTreeMap<String, Endpoint>,
     slices: Vec<ExistingEndpointSlice<'a>>,
@@ -236,7 +236,7 @@ struct ExistingEndpointSlice<'a> {
     is_current: bool,
 }
 
-impl EndpointSlicePortGroup<'_> {
+impl PortGroup<'_> {
     /// Fills the free capacity of the stored slices with unassigned endpoints, updates the slices that change, and
     /// deletes empty ones. Returns the endpoints of each slice that must be created.
     fn sync_existing(
@@ -280,10 +280,10 @@ fn groups_by_ports<'a>(
     key: &Key,
     service: &Service,
     pods: &[Key],
-) -> BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>> {
+) -> BTreeMap<Vec<ServiceBackendPort>, PortGroup<'a>> {
     let publish_all = backends::publishes_not_ready(service);
     let distribution = traffic_distribution(service);
-    let mut groups = BTreeMap::<_, EndpointSlicePortGroup<'a>>::new();
+    let mut groups = BTreeMap::<_, PortGroup<'a>>::new();
     let pods = pods.iter().filter_map(|pod| Some((pod, state.get(pod)?)));
     for backend in backends::from_pods(key, service, pods.collect()) {
         let is_ready = publish_all || (backend.ready && !backend.terminating);
@@ -387,7 +387,7 @@ pub(crate) fn create_slice(
     owner: OwnerReference,
     mut slice: EndpointSlice,
     cx: &mut ReconcileContext,
-) -> PreAdmissionWriteBatch {
+) -> WriteBatch {
     let base = format!("{}-", owner_key.name);
     let owner_exists = Precondition::uid(owner_key.clone(), &owner.uid);
     slice.metadata.name = Some(meta::generated_name(&base, cx.next_random()));

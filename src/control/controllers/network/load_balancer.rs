@@ -35,7 +35,7 @@ pub const CONTROLLER: Controller = Controller {
 
 /// The reason why a Service gets no address from the pool.
 #[derive(Debug, thiserror::Error)]
-enum LoadBalancerIpAllocationError<'a> {
+enum AllocationError<'a> {
     #[error("there is no pool of addresses: set load-balancer-pool on the masters")]
     NoPool,
     #[error("every address of load-balancer-pool {0} is taken")]
@@ -87,7 +87,7 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
                 taken.insert(address);
             }
             // Without a pool, Ingress traffic uses the nodes' own ports.
-            Err(LoadBalancerIpAllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
+            Err(AllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
             Err(error) => {
                 let source = (COMPONENT, "AllocationFailed");
                 plan.writes.extend(event::warn_once(state, service.raw(), source, &error.to_string(), cx));
@@ -112,21 +112,17 @@ fn choose_address<'a>(
     service: &Service,
     pool: &'a Ipv4Ranges,
     taken: &BTreeSet<String>,
-) -> Result<String, LoadBalancerIpAllocationError<'a>> {
+) -> Result<String, AllocationError<'a>> {
     let current = address(service);
     match network::requested_address(service) {
-        _ if pool.is_empty() => Err(LoadBalancerIpAllocationError::NoPool),
+        _ if pool.is_empty() => Err(AllocationError::NoPool),
         "" if pool.contains(current) => Ok(current.to_owned()),
         "" => {
             let free = pool.iter().map(|address| address.to_string()).find(|address| !taken.contains(address));
-            free.ok_or(LoadBalancerIpAllocationError::Exhausted(pool))
+            free.ok_or(AllocationError::Exhausted(pool))
         }
-        requested if !pool.contains(requested) => {
-            Err(LoadBalancerIpAllocationError::OutsidePool(requested.into(), pool))
-        }
-        requested if requested != current && taken.contains(requested) => {
-            Err(LoadBalancerIpAllocationError::InUse(requested.into()))
-        }
+        requested if !pool.contains(requested) => Err(AllocationError::OutsidePool(requested.into(), pool)),
+        requested if requested != current && taken.contains(requested) => Err(AllocationError::InUse(requested.into())),
         requested => Ok(requested.to_owned()),
     }
 }

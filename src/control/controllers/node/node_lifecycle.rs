@@ -29,7 +29,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{quarantine, query, record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, eviction, storage};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
@@ -155,7 +155,7 @@ fn is_fenced_off(node: &Record, pod: &Record) -> bool {
 
 /// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
 /// `ContainersReady`.
-fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let node_header = NodeHeader::new(node);
     let pod_header = PodHeader::new(pod);
     let is_unreachable = !node_header.is_ready() && node_header.pods_unreachable_since_ms().is_some();

@@ -23,9 +23,9 @@ use crate::controllers::keys_of;
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
-use crate::storage::VolumeNotProvisionableReason::NoProvisioner;
+use crate::storage::NotProvisionable::NoProvisioner;
 use crate::storage::{self, CLAIMS, CLASSES, CandidatePersistentVolume, SELECTED_NODE, VOLUMES, csi};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 const COMPONENT: &str = "persistentvolume-controller";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -96,7 +96,7 @@ fn sync_claim(
     key: &Key,
     current: &Record,
     cx: &mut ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     if current.header.deletion_ms != 0 && !is_protected(state, key) {
         return Ok(write::remove_finalizer(key, current, storage::CLAIM_PROTECTION, cx));
     }
@@ -145,7 +145,7 @@ fn sync_external_claim(
     mut claim: TypedApiObject<PersistentVolumeClaim>,
     volume: &PersistentVolume,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let status = claim.edit().status.get_or_insert_default();
     status.access_modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.clone());
     let capacity = status.capacity.as_ref().and_then(|capacity| capacity.get(storage::STORAGE));
@@ -202,7 +202,7 @@ fn sync_unbound_claim(
     mut claim: TypedApiObject<PersistentVolumeClaim>,
     named: Option<(&Record, &PersistentVolume)>,
     cx: &mut ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let waits = storage::waits_for_consumer(state, &claim);
     let candidates = storage::candidate_volumes(state, key, &claim);
     let was_bound = claim.status.as_ref().is_some_and(|status| matches!(text(&status.phase), "Bound" | "Lost"))
@@ -288,7 +288,7 @@ fn bind(
     mut claim: TypedApiObject<PersistentVolumeClaim>,
     candidate: &CandidatePersistentVolume<'_>,
     cx: &ReconcileContext,
-) -> PreAdmissionWriteBatch {
+) -> WriteBatch {
     let edited = claim.edit();
     if storage::named_volume(edited).is_empty() {
         typed::set_annotation(&mut edited.metadata, storage::BOUND_BY_CONTROLLER, "yes");
@@ -303,7 +303,7 @@ fn bind(
         current_volume_attributes_class_name: offered.and_then(|spec| spec.volume_attributes_class_name.clone()),
         ..PersistentVolumeClaimStatus::default()
     });
-    let still_reserved = || PreAdmissionWriteBatch::default().if_unchanged(candidate.key, candidate.record);
+    let still_reserved = || WriteBatch::default().if_unchanged(candidate.key, candidate.record);
     candidate.bind_to(&claim, cx).unwrap_or_else(still_reserved).and(write::update(key, current, &claim.to_json(), cx))
 }
 
@@ -312,7 +312,7 @@ fn sync_volume(
     key: &Key,
     current: &Record,
     cx: &mut ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     let mut volume = record::read::<PersistentVolume>(current)?;
     let uid = storage::bound_uid(&volume);
     let provisioner = provision::provisioner_of(&volume);

@@ -22,7 +22,7 @@ use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, write};
 use crate::storage::{self, SELECTED_NODE, STORAGE, VOLUMES};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// StorageClass parameter that says that the driver exposes the same volume on every node.
@@ -57,7 +57,7 @@ pub fn provision_volume(
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
     cx: &mut ReconcileContext,
-) -> Result<PreAdmissionWriteBatch, VolumeProvisioningError> {
+) -> Result<WriteBatch, VolumeProvisioningError> {
     if let Some(rejected) = cx.rejected_create(("", VOLUMES)) {
         return Err(VolumeProvisioningError::Rejected(rejected.clone()));
     }
@@ -121,7 +121,7 @@ pub fn create_volume(
     (key, claim): (&Key, &PersistentVolumeClaim),
     volume: &PersistentVolume,
     cx: &mut ReconcileContext,
-) -> PreAdmissionWriteBatch {
+) -> WriteBatch {
     write::create(("", VOLUMES), volume.to_json(), cx)
         .require(Precondition::uid(key.clone(), text(&claim.metadata.uid)))
 }
@@ -137,7 +137,7 @@ pub fn expand(
     (claim_key, claim_record, mut claim): (&Key, &Record, TypedApiObject<PersistentVolumeClaim>),
     (volume_key, volume_record, mut volume): (&Key, &Record, TypedApiObject<PersistentVolume>),
     cx: &ReconcileContext,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     if storage::is_builtin_provisioner(provisioner_of(&volume))
         && storage::requested_bytes(&claim) > storage::capacity_bytes(&volume)
     {
@@ -158,7 +158,7 @@ pub fn reclaim(
     (key, current): (&Key, &Record),
     mut volume: TypedApiObject<PersistentVolume>,
     cx: &ReconcileContext,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     let selected_node = Key::node(typed::annotation(&volume.metadata, SELECTED_NODE).unwrap_or_default());
     let is_shared = volume.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none());
     let found = match state.get(&selected_node) {

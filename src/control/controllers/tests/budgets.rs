@@ -4,14 +4,14 @@
 use serde_json::{Value, json};
 use state::{Command, Key, SetStoreSizeQuotaOp, StoreTransactionOp, op};
 
-use crate::admission::ReconcilePlanAdmissionResult;
+use crate::admission::AdmittedPlan;
 use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::controllers::ALL;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pod, with};
 use crate::object::{event, json, record};
 
 /// Returns the admitted plan for a key. If a write is rejected, applies the writes before it and reconciles again.
-fn reconcile(world: &mut ControllerTestHarness, controller: &str, key: &Key) -> ReconcilePlanAdmissionResult {
+fn reconcile(world: &mut ControllerTestHarness, controller: &str, key: &Key) -> AdmittedPlan {
     let item = (ALL.iter().position(|found| found.name == controller).expect("a controller"), key.clone());
     let plan = world.plan(&item, None);
     if plan.rejection.is_none() {
@@ -21,7 +21,7 @@ fn reconcile(world: &mut ControllerTestHarness, controller: &str, key: &Key) -> 
     world.plan(&item, plan.rejection)
 }
 
-fn written(plan: &ReconcilePlanAdmissionResult, resource: &str) -> usize {
+fn written(plan: &AdmittedPlan, resource: &str) -> usize {
     plan.commands.iter().flat_map(budget::puts).filter(|put| put.key.resource == resource).count()
 }
 

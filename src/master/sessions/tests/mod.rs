@@ -29,19 +29,16 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
 pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders) {
-    sessions_with_settings(state, control::ControllerAndAdmissionConfig::default())
+    sessions_with_settings(state, control::Services::default())
 }
 
-fn sessions_with_settings(
-    state: State,
-    settings: control::ControllerAndAdmissionConfig,
-) -> (NodeSessionManager, SessionWatchSenders) {
+fn sessions_with_settings(state: State, settings: control::Services) -> (NodeSessionManager, SessionWatchSenders) {
     sessions_on(replica::memory::start_with(state), settings)
 }
 
 fn sessions_on(
     replica: ReplicatedStoreHandle,
-    settings: control::ControllerAndAdmissionConfig,
+    settings: control::Services,
 ) -> (NodeSessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = NodeSessionDependencies {
@@ -52,7 +49,7 @@ fn sessions_on(
         masters: senders.0.subscribe(),
         trust: senders.1.subscribe(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-        seeds: Arc::new(ReconcileRandomSeedGenerator::new(1)),
+        seeds: Arc::new(SeedGenerator::new(1)),
         settings: Arc::new(settings),
         encryptor: Arc::new(PlaintextTestEncryptor),
         epochs: None,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
+use control::{SeedGenerator, Services};
 use futures::FutureExt as _;
 use replica::memory::{self, StoreReplicaTestControls};
 use rpc::pb;
@@ -102,10 +102,10 @@ impl UpgradeSimulation {
                 usages: Arc::new(()),
                 aggregation: Arc::new(()),
                 replica: self.operations.replica.clone(),
-                settings: tokio::sync::watch::channel(Arc::new(ControllerAndAdmissionConfig::default())).1,
+                settings: tokio::sync::watch::channel(Arc::new(Services::default())).1,
                 heartbeats: Default::default(),
                 now: self.operations.now.clone(),
-                seeds: Arc::new(ReconcileRandomSeedGenerator::new(self.term)),
+                seeds: Arc::new(SeedGenerator::new(self.term)),
                 store_limits: Default::default(),
             };
             let driver = UpgradeDriver::new(self.operations.cluster.clone(), context, self.term);

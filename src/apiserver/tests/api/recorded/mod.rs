@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine;
-use control::ControllerAndAdmissionConfig;
+use control::Services;
 use control::backend::{BackendError, FakeWebhookClient};
 use serde_json::{Map, Value, json};
 
@@ -243,10 +243,7 @@ async fn replay(file: &str) {
         let (name, text) = case.split_once('\n').expect("a name and requests");
         let resources: Value = serde_json::from_str(&expand(&resources, name)).expect("JSON");
         let webhooks = FakeWebhookClient::new(|url, review| Some(scripted_webhook(url, review)));
-        let settings = ControllerAndAdmissionConfig {
-            webhook_client: Some(Arc::new(webhooks)),
-            ..ControllerAndAdmissionConfig::default()
-        };
+        let settings = Services { webhook_client: Some(Arc::new(webhooks)), ..Services::default() };
         let limits = apiserver::ApiServerLimits::default();
         let api = TestApiServer::with_settings(replica::memory::start(), limits, Arc::new(()), Arc::new(settings));
         assert!(api.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await.status.is_success());

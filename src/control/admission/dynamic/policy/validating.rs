@@ -9,7 +9,7 @@ use super::compiled::PolicyValidation;
 use super::evaluation::{PolicyEvaluator, PolicyExpressionError};
 use super::{PolicyDenial, PolicyInvocation, denied_status, object_name};
 use crate::admission::dynamic::{DynamicAdmissionRequest, VersionedAdmissionAttributes};
-use crate::admission::{AdmissionError, AdmissionWarningsAndAnnotations};
+use crate::admission::{AdmissionError, AdmissionOutput};
 
 /// The audit annotation that lists the failed validations of bindings with the action `Audit`.
 const FAILURES_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
@@ -164,7 +164,7 @@ impl PolicyValidationReport {
     }
 
     /// Moves the warnings and audit annotations to `diagnostics`, and returns the first denial.
-    fn finish(self, diagnostics: &mut AdmissionWarningsAndAnnotations) -> Option<PolicyDenial> {
+    fn finish(self, diagnostics: &mut AdmissionOutput) -> Option<PolicyDenial> {
         diagnostics.warnings.extend(self.warnings);
         let annotations = &mut diagnostics.audit_annotations;
         annotations.extend(self.annotations.into_iter().map(|(key, values)| (key, values.join(", "))));

@@ -22,7 +22,7 @@ use super::{
     AdmissionMatcher, AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP,
     GroupVersion, MatchConditions, VersionedAdmissionAttributes,
 };
-use crate::admission::{AdmissionError, AdmissionWarningsAndAnnotations};
+use crate::admission::{AdmissionError, AdmissionOutput};
 use crate::backend::{BackendError, WebhookClientConfig, WebhookRequest};
 pub use monitor::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, WebhookCallOutcome, WebhookCallPermit,
@@ -335,7 +335,7 @@ impl AdmissionWebhook {
         &self,
         result: Result<AdmissionResponse, WebhookCallError>,
         suffix: &str,
-        diagnostics: &mut AdmissionWarningsAndAnnotations,
+        diagnostics: &mut AdmissionOutput,
     ) -> Result<Option<Value>, AdmissionError> {
         diagnostics.is_webhook_rejection |= match &result {
             Ok(response) => response.denial.is_some(),

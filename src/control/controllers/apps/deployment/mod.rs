@@ -30,7 +30,7 @@ use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
-use super::workload::{KeyedRecord, WorkloadChildCreateError, WorkloadReconciler, resolve_int_or_percent};
+use super::workload::{CreateError, KeyedRecord, WorkloadReconciler, resolve_int_or_percent};
 use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
@@ -352,7 +352,7 @@ fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
 
     // The write path reports an exceeded limit itself, as `LimitExceeded`.
     if let Err(error) = deployment.check_not_rejected(REPLICA_SETS, &name, "")
-        && !matches!(error, WorkloadChildCreateError::Rejected(WriteAdmissionError::OverBudget(_)))
+        && !matches!(error, CreateError::Rejected(WriteAdmissionError::OverBudget(_)))
     {
         status::report_create_error(deployment, &name, &error);
         return Ok(false);

@@ -17,7 +17,7 @@ use crate::controllers::apps::{template_hash, workload};
 use crate::object::conditions::{self, Condition};
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::{query, record, write};
-use crate::{PreAdmissionWriteBatch, ReconcileContext};
+use crate::{ReconcileContext, WriteBatch};
 
 /// ReplicaSet annotation with the revision under which it was rolled back automatically.
 pub const UNDONE: &str = "hactl.io/undone";
@@ -93,7 +93,7 @@ pub fn exempt_if_paused(deployment: &DeploymentSync<'_>, sets: &mut DeploymentRe
 pub fn roll_back(
     deployment: &mut DeploymentSync<'_>,
     sets: &DeploymentReplicaSets,
-) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+) -> Result<Option<WriteBatch>, DecodeError> {
     let is_marked = |set: &OwnedReplicaSet, mark| set.annotation(mark) == set.annotation(REVISION);
     let opted_in = WorkloadHeader::new(deployment.current).has_auto_rollback()
         && deployment.status.observed_generation.unwrap_or(0) == deployment.current.header.generation
@@ -110,7 +110,7 @@ fn restore(
     failed: &OwnedReplicaSet,
     good: &OwnedReplicaSet,
     why: &str,
-) -> Option<PreAdmissionWriteBatch> {
+) -> Option<WriteBatch> {
     let from = failed.annotation(REVISION)?;
     let to = good.annotation(REVISION)?;
     let mut restored = deployment.object.to_json();
@@ -123,5 +123,5 @@ fn restore(
     });
     let event = deployment.event("Warning", "RolledBack", &format!("Rolled back from revision {from} to {to}: {why}"));
     let update = write::update_spec(deployment.key, deployment.current, &mut restored, deployment.cx)?;
-    Some(marks.into_iter().chain([event]).fold(update, PreAdmissionWriteBatch::and))
+    Some(marks.into_iter().chain([event]).fold(update, WriteBatch::and))
 }

@@ -11,7 +11,7 @@ use objects::typed;
 use super::{DeploymentReplicaSets, DeploymentRolloutParams, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::replicaset::REPLICA_FAILURE;
 use crate::controllers::apps::start_order::STARTED;
-use crate::controllers::apps::workload::{CREATE_RETRY_DELAY, WorkloadChildCreateError};
+use crate::controllers::apps::workload::{CREATE_RETRY_DELAY, CreateError};
 use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::WorkloadHeader;
 use crate::object::json;
@@ -100,7 +100,7 @@ pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet
 }
 
 /// Reports in a condition and an Event that the ReplicaSet with this name cannot be created, and retries later.
-pub fn report_create_error(deployment: &mut DeploymentSync<'_>, name: &str, error: &WorkloadChildCreateError) {
+pub fn report_create_error(deployment: &mut DeploymentSync<'_>, name: &str, error: &CreateError) {
     const REASON: &str = "ReplicaSetCreateError";
     let message = format!("Failed to create new replica set {name:?}: {error}");
     if deadline_s(deployment).is_some() {

@@ -28,7 +28,7 @@ use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
-use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 use indexes::CompletionIndexSet;
 use policy::{JobTerminationDecision, PodFailureAction};
 
@@ -97,7 +97,7 @@ struct JobReconciler<'a> {
     /// The failed indexes that may be retried, each with its failure count and its last pod.
     retries: BTreeMap<usize, (usize, &'a Record)>,
     /// The writes that are applied atomically with the Job's status update.
-    status_writes: PreAdmissionWriteBatch,
+    status_writes: WriteBatch,
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -169,7 +169,7 @@ impl<'a> JobReconciler<'a> {
             failed_indexes: indexes(status.failed_indexes.as_deref()),
             fail_job_message: None,
             retries: BTreeMap::new(),
-            status_writes: PreAdmissionWriteBatch::default(),
+            status_writes: WriteBatch::default(),
             workload,
         })
     }
@@ -189,7 +189,7 @@ impl<'a> JobReconciler<'a> {
         is_terminating(pod) && (waits_for_failure || fencing_lease::is_exclusive(pod))
     }
 
-    fn with_status(&mut self, intent: Option<PreAdmissionWriteBatch>) {
+    fn with_status(&mut self, intent: Option<WriteBatch>) {
         self.status_writes = std::mem::take(&mut self.status_writes).and(intent);
     }
 

@@ -37,15 +37,15 @@ fn run_pods(world: &mut ControllerTestHarness, code: impl Fn(&str) -> Option<i32
 
 #[test]
 fn jobs_end_with_the_expected_reason() {
-    type ExitCodeForIndex = fn(&str) -> Option<i32>;
+    type ExitCodeFn = fn(&str) -> Option<i32>;
     let on_7 = |action| json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [7]}}]});
     let indexed = |mut spec: Value| {
         (spec["completionMode"], spec["completions"], spec["parallelism"]) = ("Indexed".into(), 3.into(), 3.into());
         spec
     };
-    let [good, bad, one_bad]: [ExitCodeForIndex; 3] =
+    let [good, bad, one_bad]: [ExitCodeFn; 3] =
         [|_| Some(0), |_| Some(7), |index| Some(if index == "1" { 7 } else { 0 })];
-    let cases: [(Value, ExitCodeForIndex, _, _); _] = [
+    let cases: [(Value, ExitCodeFn, _, _); _] = [
         (json!({"completions": 5, "parallelism": 2}), good, 5, "CompletionsReached"),
         (json!({"parallelism": 3}), good, 3, "CompletionsReached"),
         (json!({}), bad, 7, "BackoffLimitExceeded"),
