@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use daemon::installation::{DEFAULT_DATA_DIR, InstalledMachineConfig};
+use daemon::installation::{DEFAULT_DATA_DIR, Installation};
 use daemon::roles;
 use daemon::settings::SettingFlags;
 
@@ -28,7 +28,7 @@ pub struct DaemonRunArgs {
 impl DaemonRunArgs {
     /// Loads the installation and runs its roles until a signal arrives or a role fails.
     pub async fn run(self) -> Result<()> {
-        let installation = InstalledMachineConfig::load(&self.data_dir)?;
+        let installation = Installation::load(&self.data_dir)?;
         Ok(roles::run(&self.data_dir, &installation, &self.flags, COMMIT).await?)
     }
 }

@@ -16,8 +16,8 @@ use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::error::{DataDirError, ErrorContextExt, InvalidNetworkAddressError, Result};
-use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use crate::error::{AddressError, DataDirError, ErrorContextExt, Result};
+use crate::installation::{ADMIN_KUBECONFIG, Installation};
 use crate::settings::Settings;
 
 /// The file in the data dir that holds the [`AdvertisedAddressRecord`].
@@ -45,7 +45,7 @@ pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
     let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
     let is_valid = (is_name || text.parse::<SocketAddr>().is_ok()) && port != Some(None);
     if !is_valid {
-        return Err(InvalidNetworkAddressError::Malformed(text.to_owned()).into());
+        return Err(AddressError::Malformed(text.to_owned()).into());
     }
     Ok((host.to_owned(), port.flatten()))
 }
@@ -94,18 +94,18 @@ fn default_address(
         IpAddr::V6(_) => None,
     });
     let preferred = node_ip.into_iter().chain(towards_master).find(|address| interfaces.is_usable(*address));
-    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(InvalidNetworkAddressError::NoDefault)?)
+    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(AddressError::NoDefault)?)
 }
 
 fn validate_advertised_ip(interfaces: &InterfaceAddresses, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
     if address.is_unspecified() || address.is_multicast() {
-        return Err(InvalidNetworkAddressError::NotUnicast(address).into());
+        return Err(AddressError::NotUnicast(address).into());
     }
     match address {
-        IpAddr::V6(_) if !listens_on_ipv6 => Err(InvalidNetworkAddressError::NotListeningOnIpv6(address).into()),
+        IpAddr::V6(_) if !listens_on_ipv6 => Err(AddressError::NotListeningOnIpv6(address).into()),
         IpAddr::V4(address) if !address.is_loopback() && interfaces.name_of(address).is_none() => {
             match interfaces.on_link_with(address) {
-                Some(own) => Err(InvalidNetworkAddressError::OtherMachine { address, own }.into()),
+                Some(own) => Err(AddressError::OtherMachine { address, own }.into()),
                 // The address may reach this machine through NAT.
                 None => Ok(()),
             }
@@ -126,7 +126,7 @@ pub fn local_api(settings: &Settings) -> Option<String> {
 
 /// Returns the master addresses that the kubelet must never forget: the local master (`local_api`) and the first master
 /// recorded at join.
-fn pinned_masters(installation: &InstalledMachineConfig, local_api: Option<&str>) -> Vec<String> {
+fn pinned_masters(installation: &Installation, local_api: Option<&str>) -> Vec<String> {
     let own = local_api.filter(|_| installation.master.is_some()).map(str::to_owned);
     own.into_iter().chain(installation.node.as_ref().and_then(|node| node.masters.first().cloned())).collect()
 }
@@ -175,7 +175,7 @@ pub fn is_copied_master(data_dir: &Path) -> bool {
 /// # Errors
 /// Fails if this machine is not a master, or a file cannot be written.
 pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<()> {
-    let mut installation = InstalledMachineConfig::load(data_dir)?;
+    let mut installation = Installation::load(data_dir)?;
     let role = installation.master.as_mut().ok_or(DataDirError::NotAMaster)?;
     let previous = std::mem::replace(&mut role.advertise_api, api.clone());
     role.advertise_peer = peer;
@@ -200,7 +200,7 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
 
 /// Whether a master's advertised IPv4 address is still assigned to its machine.
 #[derive(Debug, PartialEq, Eq)]
-enum AdvertisedIpAssignmentStatus {
+enum AddressState {
     /// The address is on the machine. Holds the interface name if it is that interface's first address.
     Present(Option<String>),
     ReplacedBy(Ipv4Addr),
@@ -215,23 +215,17 @@ fn address_presence(
     record: &AdvertisedAddressRecord,
     machine: &str,
     interfaces: &InterfaceAddresses,
-) -> AdvertisedIpAssignmentStatus {
+) -> AddressState {
     if let Some(interface) = interfaces.name_of(address) {
-        return AdvertisedIpAssignmentStatus::Present(
-            (interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()),
-        );
+        return AddressState::Present((interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()));
     }
     if record.address != Some(address) {
-        return if interfaces.may_be_nat(address) {
-            AdvertisedIpAssignmentStatus::BehindNat
-        } else {
-            AdvertisedIpAssignmentStatus::Missing
-        };
+        return if interfaces.may_be_nat(address) { AddressState::BehindNat } else { AddressState::Missing };
     }
     let interface = record.interface.as_ref().filter(|_| record.machine == machine);
     let primary = interface.and_then(|interface| interfaces.primary(interface));
     let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
-    replacement.map_or(AdvertisedIpAssignmentStatus::Missing, AdvertisedIpAssignmentStatus::ReplacedBy)
+    replacement.map_or(AddressState::Missing, AddressState::ReplacedBy)
 }
 
 /// Polls for address changes and publishes them to the master and the kubelet of the running process.
@@ -253,7 +247,7 @@ pub(crate) struct HostAddressWatcher {
 
 impl HostAddressWatcher {
     /// Creates a watcher for a process that starts with this installation and these settings.
-    pub fn new(data_dir: &Path, installation: &InstalledMachineConfig, settings: &Settings) -> Self {
+    pub fn new(data_dir: &Path, installation: &Installation, settings: &Settings) -> Self {
         let local_api = local_api(settings);
         Self {
             data_dir: data_dir.to_owned(),
@@ -283,7 +277,7 @@ impl HostAddressWatcher {
 
     /// Checks the addresses once and publishes any change. Performs blocking IO.
     fn poll(&mut self) -> Result<()> {
-        let installation = InstalledMachineConfig::load(&self.data_dir)?;
+        let installation = Installation::load(&self.data_dir)?;
         let pinned = pinned_masters(&installation, self.local_api.as_deref());
         self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
         let Some(role) = installation.master else { return Ok(()) };
@@ -313,7 +307,7 @@ impl HostAddressWatcher {
         let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
         match address_presence(address, record, &machine, &interfaces) {
-            AdvertisedIpAssignmentStatus::Present(interface) => {
+            AddressState::Present(interface) => {
                 let has_no_subnet = interfaces.has_no_subnet(address);
                 let changed_at = record.changed_at;
                 let current =
@@ -322,7 +316,7 @@ impl HostAddressWatcher {
                     current.save(&self.data_dir)?;
                 }
             }
-            AdvertisedIpAssignmentStatus::ReplacedBy(new) => {
+            AddressState::ReplacedBy(new) => {
                 let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
                 self.replacement = Some((new, polls));
                 if polls >= STABLE_POLLS {
@@ -335,11 +329,11 @@ impl HostAddressWatcher {
                     );
                 }
             }
-            AdvertisedIpAssignmentStatus::Missing => {
+            AddressState::Missing => {
                 self.missing_polls = missing_polls.wrapping_add(1);
                 return Ok(self.missing_problem(api, missing_polls, &interfaces));
             }
-            AdvertisedIpAssignmentStatus::BehindNat => {}
+            AddressState::BehindNat => {}
         }
         Ok(None)
     }
@@ -433,45 +427,39 @@ mod tests {
             ..AdvertisedAddressRecord::default()
         };
         let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
-        assert_eq!(
-            address_presence(old, &record(Some("eth0")), "m", &renumbered),
-            AdvertisedIpAssignmentStatus::ReplacedBy(new)
-        );
-        assert_eq!(
-            address_presence(old, &record(Some("eth0")), "clone", &renumbered),
-            AdvertisedIpAssignmentStatus::Missing
-        );
+        assert_eq!(address_presence(old, &record(Some("eth0")), "m", &renumbered), AddressState::ReplacedBy(new));
+        assert_eq!(address_presence(old, &record(Some("eth0")), "clone", &renumbered), AddressState::Missing);
         assert_eq!(
             address_presence(old, &record(Some("eth1")), "m", &renumbered),
-            AdvertisedIpAssignmentStatus::Missing,
+            AddressState::Missing,
             "it comes up late"
         );
         let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &link_local),
-            AdvertisedIpAssignmentStatus::Missing,
+            AddressState::Missing,
             "DHCP has failed"
         );
         let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &only_virtual),
-            AdvertisedIpAssignmentStatus::Missing,
+            AddressState::Missing,
             "the lease has ended"
         );
         let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
         assert_eq!(
             address_presence(old, &AdvertisedAddressRecord::default(), "m", &floating),
-            AdvertisedIpAssignmentStatus::Present(None)
+            AddressState::Present(None)
         );
         assert_eq!(
             address_presence(old, &record(None), "m", &renumbered),
-            AdvertisedIpAssignmentStatus::Missing,
+            AddressState::Missing,
             "it has floated away"
         );
         let public = Ipv4Addr::new(203, 0, 113, 1);
         assert_eq!(
             address_presence(public, &AdvertisedAddressRecord::default(), "m", &renumbered),
-            AdvertisedIpAssignmentStatus::BehindNat
+            AddressState::BehindNat
         );
     }
 }

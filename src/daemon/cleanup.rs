@@ -84,7 +84,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// The entries of a data dir, by who created them. `volumes`, `auto-snapshots`, `lost+found` and a `kubelet` that
 /// holds only the user's seccomp profiles are in neither list.
 #[derive(Debug, Default)]
-pub struct DataDirEntriesByCreator {
+pub struct DataDirEntries {
     /// Names of the entries that hactl created, in removal order.
     pub owned: Vec<String>,
     /// Names of the entries that hactl did not create.
@@ -93,7 +93,7 @@ pub struct DataDirEntriesByCreator {
 
 /// The paths that [`empty_data_dir`] did not remove.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PathsKeptByCleanup {
+pub struct KeptPaths {
     /// The directory with the data of local PersistentVolumes, if it holds any.
     pub volumes: Option<PathBuf>,
     /// The directory of automatic snapshots, if it holds any.
@@ -103,7 +103,7 @@ pub struct PathsKeptByCleanup {
 }
 
 /// Writes one line for each path that was not removed.
-impl std::fmt::Display for PathsKeptByCleanup {
+impl std::fmt::Display for KeptPaths {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(volumes) = self.volumes.as_deref().map(Path::display) {
             writeln!(f, "kept the data of local volumes in {volumes}; remove that directory by hand to delete it")?;
@@ -131,9 +131,9 @@ fn removal_order(name: &str) -> Option<usize> {
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
-pub fn list_entries(data_dir: &Path) -> Result<DataDirEntriesByCreator> {
+pub fn list_entries(data_dir: &Path) -> Result<DataDirEntries> {
     let volumes = kubelet::provisioned_volumes(data_dir);
-    let mut entries = DataDirEntriesByCreator::default();
+    let mut entries = DataDirEntries::default();
     for path in children(data_dir)?.into_iter().filter(|path| *path != volumes && !path.ends_with(AUTO_SNAPSHOTS)) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name == "kubelet" && path.is_dir() && children(&path)? == [data_dir.join(SECCOMP_PROFILES)] {
@@ -169,7 +169,7 @@ pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Removes one of [`DataDirEntriesByCreator::owned`], except the user's files in it. For a symbolic link to a
+/// Removes one of [`DataDirEntries::owned`], except the user's files in it. For a symbolic link to a
 /// directory, removes the link and hactl's key files, and returns the link's target.
 ///
 /// # Errors
@@ -205,8 +205,8 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
 ///
 /// # Errors
 /// Fails if something cannot be unmounted or removed. The call can be retried.
-pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKeptByCleanup> {
-    let mut kept = PathsKeptByCleanup::default();
+pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths> {
+    let mut kept = KeptPaths::default();
     if !data_dir.exists() {
         return Ok(kept);
     }
@@ -225,7 +225,7 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKept
     let snapshots = data_dir.join(AUTO_SNAPSHOTS);
     remove_if_empty(&snapshots)?;
     kept.snapshots = Some(snapshots).filter(|snapshots| snapshots.exists());
-    let DataDirEntriesByCreator { owned, unknown } = list_entries(data_dir)?;
+    let DataDirEntries { owned, unknown } = list_entries(data_dir)?;
     for name in owned {
         kept.others.extend(remove_entry(data_dir, &name)?);
     }
@@ -332,7 +332,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         write(dir.path(), &["hactl.json", "auto-snapshots/last.snapshot"]);
         assert_eq!(empty_data_dir(dir.path(), true).expect("emptied").snapshots, Some(dir.path().join(AUTO_SNAPSHOTS)));
-        drop(crate::installation::DataDirSetupGuard::begin(dir.path()).expect("accepted"));
+        drop(crate::installation::SetupGuard::begin(dir.path()).expect("accepted"));
         assert!(dir.path().join("auto-snapshots/last.snapshot").exists());
     }
 
@@ -357,7 +357,7 @@ mod tests {
         let data_dir = temp_dir.path().join("data");
         write(&data_dir, &["hactl.json", "pki/node.key"]);
         fs::create_dir(data_dir.join("volumes")).expect("directory");
-        assert_eq!(empty_data_dir(&data_dir, false).expect("emptied"), PathsKeptByCleanup::default());
+        assert_eq!(empty_data_dir(&data_dir, false).expect("emptied"), KeptPaths::default());
         assert!(!data_dir.exists());
     }
 }

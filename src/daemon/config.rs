@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorContextExt, Result};
-use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig};
+use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
 use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
 use crate::{cleanup, setting};
 
@@ -34,7 +34,7 @@ pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
 /// Fails if a setting is out of range or conflicts with another.
 pub fn master_config(
     data_dir: &Path,
-    installation: &InstalledMachineConfig,
+    installation: &Installation,
     role: &InstalledMasterConfig,
     settings: &ResolvedSettings,
 ) -> Result<master::Config> {
@@ -211,7 +211,7 @@ fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, m
 /// Builds the kubelet's configuration, without its links to the other roles.
 pub(crate) fn node_config(
     data_dir: &Path,
-    installation: &InstalledMachineConfig,
+    installation: &Installation,
     role: &InstalledNodeConfig,
     settings: &Settings,
 ) -> kubelet::Config {
@@ -265,11 +265,7 @@ pub(crate) fn node_config(
 }
 
 /// Builds the node proxy's configuration.
-pub(crate) fn proxy_config(
-    data_dir: &Path,
-    installation: &InstalledMachineConfig,
-    role: &InstalledNodeConfig,
-) -> proxy::Config {
+pub(crate) fn proxy_config(data_dir: &Path, installation: &Installation, role: &InstalledNodeConfig) -> proxy::Config {
     proxy::Config {
         data_dir: data_dir.to_owned(),
         cluster_id: installation.cluster_id.clone(),

@@ -21,7 +21,7 @@ pub enum Error {
     DataDir(#[from] DataDirError),
     /// An address, a name or a range must be corrected.
     #[error(transparent)]
-    Address(#[from] InvalidNetworkAddressError),
+    Address(#[from] AddressError),
     /// Another Docker Engine must be selected.
     #[error(transparent)]
     DockerHost(#[from] DockerHostError),
@@ -122,7 +122,7 @@ pub enum DataDirError {
 
 /// An address, a machine name or a CIDR range that cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum InvalidNetworkAddressError {
+pub enum AddressError {
     /// The text is not `host` or `host:port`.
     #[error("`{0}` is not a host name or an address, with an optional port")]
     Malformed(String),

@@ -25,7 +25,7 @@ const DRAFT_MARKER: &str = "draft";
 /// Contents of `hactl.json`: the cluster that this machine belongs to, its roles, and its recorded settings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct InstalledMachineConfig {
+pub struct Installation {
     /// ID of the cluster.
     pub cluster_id: String,
     /// Epoch of the cluster when this machine joined, or was last restored or recovered.
@@ -65,7 +65,7 @@ pub struct InstalledNodeConfig {
     pub masters: Vec<String>,
 }
 
-impl InstalledMachineConfig {
+impl Installation {
     /// Checks that `dir` holds no installation.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl InstalledMachineConfig {
 
 /// Guard for a data directory that `init` or `join` is preparing. Unless committed, it removes the created files on
 /// drop. If the process is killed first, the next `init` or `join` removes them.
-pub struct DataDirSetupGuard {
+pub struct SetupGuard {
     /// Keeps other processes from preparing the same directory.
     _lock: Flock<File>,
     dir: PathBuf,
@@ -134,13 +134,13 @@ pub struct DataDirSetupGuard {
     committed: bool,
 }
 
-impl DataDirSetupGuard {
+impl SetupGuard {
     /// Creates and locks the data directory, and removes the leftovers of an interrupted command.
     ///
     /// # Errors
     /// Fails if the directory is in use, or holds something other than what `hactl cluster leave` keeps.
     pub fn begin(dir: &Path) -> Result<Self> {
-        InstalledMachineConfig::reject_existing(dir)?;
+        Installation::reject_existing(dir)?;
         let created = !dir.exists();
         base::fs::create_dirs(dir, 0o700).with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
         let lock = lock::lock_data_dir(dir)?;
@@ -184,7 +184,7 @@ impl DataDirSetupGuard {
     }
 }
 
-impl Drop for DataDirSetupGuard {
+impl Drop for SetupGuard {
     fn drop(&mut self) {
         if self.committed {
             return;
@@ -234,7 +234,7 @@ mod tests {
     fn an_uncommitted_data_dir_is_removed() {
         let dir = tempfile::tempdir().expect("dir");
         let data = dir.path().join("data");
-        let pending = DataDirSetupGuard::begin(&data).expect("begin");
+        let pending = SetupGuard::begin(&data).expect("begin");
         std::fs::create_dir(data.join("pki")).expect("pki");
         drop(pending);
         assert!(!data.exists());
@@ -243,14 +243,14 @@ mod tests {
     #[test]
     fn only_leftovers_of_an_interrupted_command_are_removed() {
         let dir = tempfile::tempdir().expect("dir");
-        let mut pending = DataDirSetupGuard::begin(dir.path()).expect("begin");
+        let mut pending = SetupGuard::begin(dir.path()).expect("begin");
         let nonce = pending.nonce().expect("nonce");
         std::fs::create_dir(dir.path().join("pki")).expect("pki");
         std::fs::write(dir.path().join("hactl.log"), "said").expect("write");
         // Simulate a kill: the lock is released and all files remain.
         pending.committed = true;
         drop(pending);
-        let again = DataDirSetupGuard::begin(dir.path()).expect("begin again");
+        let again = SetupGuard::begin(dir.path()).expect("begin again");
         assert!(!dir.path().join("pki").exists() && dir.path().join("hactl.log").exists());
         assert_eq!(again.nonce().expect("nonce"), nonce, "the masters recognise it");
         again.commit();
@@ -264,7 +264,7 @@ mod tests {
         kept.iter().for_each(|path| std::fs::create_dir_all(path).expect("directory"));
         cleanup::empty_data_dir(dir.path(), false).expect("left");
         for is_killed in [true, false] {
-            let mut pending = DataDirSetupGuard::begin(dir.path()).expect("begin");
+            let mut pending = SetupGuard::begin(dir.path()).expect("begin");
             std::fs::create_dir(dir.path().join("pki")).expect("pki");
             pending.committed = is_killed;
         }
@@ -275,10 +275,10 @@ mod tests {
     fn a_used_or_foreign_directory_is_rejected() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::write(dir.path().join("letters.txt"), "dear").expect("write");
-        let error = DataDirSetupGuard::begin(dir.path()).err().expect("refused").to_string();
+        let error = SetupGuard::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("letters.txt"), "{error}");
         std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
-        let installation = InstalledMachineConfig {
+        let installation = Installation {
             cluster_id: "c1".into(),
             epoch: 1,
             name: "m".into(),
@@ -287,7 +287,7 @@ mod tests {
             settings: BTreeMap::new(),
         };
         installation.save(dir.path()).expect("save");
-        let error = DataDirSetupGuard::begin(dir.path()).err().expect("refused").to_string();
+        let error = SetupGuard::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("belongs to cluster c1"), "{error}");
     }
 }

@@ -30,4 +30,4 @@ pub mod settings;
 pub mod systemd;
 pub mod upgrade;
 
-pub use error::{DataDirError, DockerHostError, Error, InvalidNetworkAddressError, Result, SystemdError};
+pub use error::{AddressError, DataDirError, DockerHostError, Error, Result, SystemdError};

@@ -8,10 +8,8 @@ use std::path::PathBuf;
 use futures::future::LocalBoxFuture;
 use ipnet::Ipv4Net;
 
-use crate::error::{ErrorContextExt, InvalidNetworkAddressError, Result};
-use crate::installation::{
-    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
-};
+use crate::error::{AddressError, ErrorContextExt, Result};
+use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig, SetupGuard};
 use crate::settings::{self, SettingFlags, Settings};
 use crate::{config, routes, setting};
 
@@ -81,7 +79,7 @@ impl MachineJoinOptions {
 ///
 /// # Errors
 /// Fails if a check fails, a setting is invalid, or the directory is in use or cannot be written.
-pub fn init(options: ClusterInitOptions) -> Result<InstalledMachineConfig> {
+pub fn init(options: ClusterInitOptions) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     check_ports(&settings)?;
     check_ranges(&settings)?;
@@ -92,10 +90,10 @@ pub fn init(options: ClusterInitOptions) -> Result<InstalledMachineConfig> {
 ///
 /// # Errors
 /// Fails if a setting is invalid, or the directory is in use or cannot be written.
-pub fn init_after_preflight(options: ClusterInitOptions) -> Result<InstalledMachineConfig> {
+pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     config::check_snapshot_dir(&options.data_dir, &settings)?;
-    let pending = DataDirSetupGuard::begin(&options.data_dir)?;
+    let pending = SetupGuard::begin(&options.data_dir)?;
     let created = master::create(&master::CreateClusterOptions {
         data_dir: options.data_dir.clone(),
         kubeconfig: options.data_dir.join(ADMIN_KUBECONFIG),
@@ -110,7 +108,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<InstalledMach
         uid,
         masters: vec![options.advertise_api.clone()],
     });
-    let installation = InstalledMachineConfig {
+    let installation = Installation {
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         name: options.name,
@@ -131,7 +129,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<InstalledMach
 ///
 /// # Errors
 /// Fails if a check fails, the masters reject the machine, or the directory is in use or cannot be written.
-pub fn join(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<InstalledMachineConfig>> {
+pub fn join(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<Installation>> {
     join_instance(options, None)
 }
 
@@ -142,9 +140,9 @@ pub fn join(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<Insta
 pub fn join_instance(
     options: MachineJoinOptions,
     cloud: Option<&control::cloud::CloudSettings>,
-) -> LocalBoxFuture<'_, Result<InstalledMachineConfig>> {
+) -> LocalBoxFuture<'_, Result<Installation>> {
     Box::pin(async move {
-        InstalledMachineConfig::reject_existing(&options.data_dir)?;
+        Installation::reject_existing(&options.data_dir)?;
         if options.master.is_some() {
             let settings = options.flags.resolve(&Default::default())?;
             check_ports(&settings)?;
@@ -158,19 +156,16 @@ pub fn join_instance(
 ///
 /// # Errors
 /// Fails like [`join`].
-pub fn join_after_preflight(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<InstalledMachineConfig>> {
+pub fn join_after_preflight(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<Installation>> {
     Box::pin(register(options, None))
 }
 
-async fn register(
-    options: MachineJoinOptions,
-    cloud: Option<&control::cloud::CloudSettings>,
-) -> Result<InstalledMachineConfig> {
+async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::CloudSettings>) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
         config::check_snapshot_dir(&options.data_dir, &settings)?;
     }
-    let pending = DataDirSetupGuard::begin(&options.data_dir)?;
+    let pending = SetupGuard::begin(&options.data_dir)?;
     let request = options.request(pending.nonce()?);
     let joined = match master::join_instance(&request, cloud).await {
         Ok(joined) => joined,
@@ -196,7 +191,7 @@ async fn register(
     let mut shared = settings.immutable_values();
     shared.extend(joined.settings);
     let recorded = settings_to_record(options.flags.given(), shared);
-    let installation = InstalledMachineConfig {
+    let installation = Installation {
         cluster_id: joined.cluster_id,
         epoch: joined.epoch,
         name: options.name,
@@ -229,11 +224,11 @@ pub fn settings_to_record(
 }
 
 /// Returns an error for each of a master's listen addresses that cannot be bound.
-pub(crate) fn unavailable_ports(settings: &Settings) -> Vec<InvalidNetworkAddressError> {
+pub(crate) fn unavailable_ports(settings: &Settings) -> Vec<AddressError> {
     let ports = [(setting!(listen_api).name, settings.listen_api), (setting!(listen_peer).name, settings.listen_peer)];
     let errors = ports.into_iter().filter_map(|(setting, address)| {
         let reason = std::net::TcpListener::bind(address).err()?;
-        Some(InvalidNetworkAddressError::CannotListen { address, setting, reason })
+        Some(AddressError::CannotListen { address, setting, reason })
     });
     errors.collect()
 }
@@ -255,12 +250,12 @@ fn check_ranges(settings: &Settings) -> Result<()> {
 pub fn machine_name(given: Option<&str>) -> Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
-        None => config::host_name().ok_or(InvalidNetworkAddressError::NoHostName)?.to_lowercase(),
+        None => config::host_name().ok_or(AddressError::NoHostName)?.to_lowercase(),
     };
     let part = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
     let letters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
     if name.len() > 253 || !letters || !name.split('.').all(part) {
-        return Err(InvalidNetworkAddressError::InvalidName(name).into());
+        return Err(AddressError::InvalidName(name).into());
     }
     Ok(name)
 }
@@ -278,7 +273,7 @@ pub fn free_range(taken: Ipv4Net) -> Result<Ipv4Net> {
     let first = rand::random::<u8>() % 127;
     let mut ranges = (0..127).map(|step| Ipv4Net::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
     let free = ranges.find(|range| !networks.iter().any(|network| routes::overlap(*range, *network)));
-    Ok(free.ok_or(InvalidNetworkAddressError::NoFreeRange)?)
+    Ok(free.ok_or(AddressError::NoFreeRange)?)
 }
 
 #[cfg(test)]

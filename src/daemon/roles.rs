@@ -19,7 +19,7 @@ use crate::advertise::HostAddressWatcher;
 use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
 use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
-use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
+use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, init_logging, raise_open_file_limit};
 use crate::settings::{ResolvedSettings, SettingFlags};
@@ -39,19 +39,14 @@ const MUTANT_ENV: &str = "HACTL_MUTANT";
 /// Fails if a setting is invalid, the data directory is locked or needs repair, or a role fails.
 pub fn run<'a>(
     data_dir: &'a Path,
-    installation: &'a InstalledMachineConfig,
+    installation: &'a Installation,
     flags: &'a SettingFlags,
     commit: &'a str,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(run_roles(data_dir, installation, flags, commit))
 }
 
-async fn run_roles(
-    data_dir: &Path,
-    installation: &InstalledMachineConfig,
-    flags: &SettingFlags,
-    commit: &str,
-) -> Result<()> {
+async fn run_roles(data_dir: &Path, installation: &Installation, flags: &SettingFlags, commit: &str) -> Result<()> {
     let settings = flags.resolve(&installation.settings)?;
     init_logging(&settings)?;
     if installation.node.is_some()
@@ -300,7 +295,7 @@ fn flatten_join_result(ended: Result<Result<()>, tokio::task::JoinError>) -> Res
 /// Fails if a setting is invalid, or the kernel rejects a change.
 pub fn remove_network<'a>(
     data_dir: &'a Path,
-    installation: &'a InstalledMachineConfig,
+    installation: &'a Installation,
     role: &'a InstalledNodeConfig,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 use kubelet::node::interfaces::InterfaceAddresses;
 
-use crate::error::{ErrorContextExt, InvalidNetworkAddressError, Result};
+use crate::error::{AddressError, ErrorContextExt, Result};
 use crate::setting;
 use crate::settings::Settings;
 
@@ -56,18 +56,14 @@ pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
 pub fn check_disjoint(settings: &Settings) -> Result<()> {
     let pods = settings.cluster_cidr;
     let services = settings.service_cluster_ip_range;
-    if overlap(pods, services) {
-        Err(InvalidNetworkAddressError::RangesOverlap { pods, services }.into())
-    } else {
-        Ok(())
-    }
+    if overlap(pods, services) { Err(AddressError::RangesOverlap { pods, services }.into()) } else { Ok(()) }
 }
 
 /// Returns an error for each range of a new cluster that overlaps a route of this machine.
 ///
 /// # Errors
 /// Fails if the routes cannot be read.
-pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<InvalidNetworkAddressError>> {
+pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<AddressError>> {
     let routes = read()?;
     let ranges = [
         (setting!(cluster_cidr).name, settings.cluster_cidr),
@@ -75,7 +71,7 @@ pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<InvalidNetwor
     ];
     let conflicts = ranges.into_iter().filter_map(|(setting, range)| {
         let HostRoute { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?.clone();
-        Some(InvalidNetworkAddressError::RangeInUse { range, setting, network, interface })
+        Some(AddressError::RangeInUse { range, setting, network, interface })
     });
     Ok(conflicts.collect())
 }

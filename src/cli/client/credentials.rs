@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use daemon::advertise;
-use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, Installation};
 use kube::config::{Cluster, KubeConfigOptions, Kubeconfig};
 use rpc::http_proxy::{HttpProxyConnector, HttpProxyOrDirectTransport, HttpProxyRules};
 use rpc::transport::ByteStreamTransport;
@@ -51,7 +51,7 @@ impl KubeconfigFlags {
     pub fn with_local_master(mut self) -> Self {
         // Any other kubeconfig has no installation beside it.
         let local = || {
-            let installation = InstalledMachineConfig::load(self.path().ok()?.parent()?).ok()?;
+            let installation = Installation::load(self.path().ok()?.parent()?).ok()?;
             let settings = installation.resolve_settings().ok()?;
             installation.master.and(advertise::local_api(&settings))
         };
@@ -127,7 +127,7 @@ impl KubeconfigFlags {
             }
         }
         kubectl_config.with_context(|| {
-            if InstalledMachineConfig::load(&self.data_dir()).is_ok_and(|installation| installation.master.is_none()) {
+            if Installation::load(&self.data_dir()).is_ok_and(|installation| installation.master.is_none()) {
                 return "no credentials found: this machine is a node, and only masters have an administrator's \
                         kubeconfig. \
                         Run this on a master, or pass --kubeconfig (`hactl cluster kubeconfig -o FILE` on a master \
@@ -147,7 +147,7 @@ impl KubeconfigFlags {
     /// in its own data directory, because it then talks to its own cluster.
     fn environment_proxies(&self, path: &Path) -> HttpProxyRules {
         let is_users_choice = !self.is_internal && (self.kubeconfig.is_some() || self.kubeconfig_env().is_some());
-        if !is_users_choice && path.parent().is_some_and(InstalledMachineConfig::exists) {
+        if !is_users_choice && path.parent().is_some_and(Installation::exists) {
             return HttpProxyRules::default();
         }
         HttpProxyRules::from_env()

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{DEFAULT_DATA_DIR, InstalledMachineConfig};
+use daemon::installation::{DEFAULT_DATA_DIR, Installation};
 use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::{ResolvedSettings, SettingFlags};
 use daemon::{advertise, config};
@@ -42,7 +42,7 @@ impl CloudBootArgs {
         let settings = self.flags.resolve(&Default::default())?;
         let data_dir = Path::new(DEFAULT_DATA_DIR);
         let installation = match self.founder {
-            _ if InstalledMachineConfig::exists(data_dir) => InstalledMachineConfig::load(data_dir)?,
+            _ if Installation::exists(data_dir) => Installation::load(data_dir)?,
             Some(_) => {
                 let (advertise_api, advertise_peer) = advertise::advertised_addresses(None, None, &settings)?;
                 let name = self.name(&settings).await?;
@@ -85,7 +85,7 @@ impl CloudBootArgs {
 
     /// Joins the cluster, with retries: the token is valid only after the leader has seen this machine in the cloud's
     /// instance list.
-    async fn join(&self, settings: &ResolvedSettings) -> Result<InstalledMachineConfig> {
+    async fn join(&self, settings: &ResolvedSettings) -> Result<Installation> {
         let name = self.name(settings).await?;
         let since = Instant::now();
         let cloud = config::cloud_settings(settings)?.filter(|_| self.instance_identity);

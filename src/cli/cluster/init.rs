@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::prepare::{self, ClusterInitOptions};
 use daemon::settings::SettingFlags;
 use daemon::systemd::{self, environment};
@@ -98,7 +98,7 @@ impl ClusterInitArgs {
 /// Starts the installation as a systemd unit or in this process, and runs `announce` while it starts up.
 pub async fn serve(
     data_dir: &Path,
-    installation: &InstalledMachineConfig,
+    installation: &Installation,
     foreground: bool,
     flags: &SettingFlags,
     announce: impl Future<Output = Result<()>>,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, systemd};
@@ -102,7 +102,7 @@ impl ClusterJoinArgs {
 }
 
 /// Waits until the installation's master, if it has one, is a Raft voter, and prints the result.
-pub async fn announce(data_dir: &Path, installation: &InstalledMachineConfig) -> Result<()> {
+pub async fn announce(data_dir: &Path, installation: &Installation) -> Result<()> {
     let Some(role) = &installation.master else { return Ok(()) };
     let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG));
     let mut progress = ProgressLine::start("waiting until this master is a voter");

@@ -3,7 +3,7 @@
 //! is given.
 
 use anyhow::{Result, ensure};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::{advertise, cleanup, lock, roles, systemd};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
@@ -41,7 +41,7 @@ impl ClusterLeaveArgs {
     /// Deregisters this machine, stops hactl, and removes its pods, network rules and files.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = InstalledMachineConfig::load(&data_dir)?;
+        let installation = Installation::load(&data_dir)?;
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
         let is_copy = has_copied_node || advertise::is_copied_master(&data_dir);
         if is_copy {
@@ -102,7 +102,7 @@ impl ClusterLeaveArgs {
         Ok(())
     }
 
-    async fn deregister(&self, installation: &InstalledMachineConfig) -> Result<()> {
+    async fn deregister(&self, installation: &Installation) -> Result<()> {
         let mut client = self.connect(installation).await?;
         let mut member_id = 0;
         if let Some(master) = &installation.master {
@@ -139,11 +139,11 @@ impl ClusterLeaveArgs {
     }
 
     /// Returns whether this machine is only a node, which deregisters itself with its node certificate.
-    fn uses_node_certificate(&self, installation: &InstalledMachineConfig) -> bool {
+    fn uses_node_certificate(&self, installation: &Installation) -> bool {
         self.kubeconfig.is_none() && installation.master.is_none() && !self.own_kubeconfig().exists()
     }
 
-    async fn connect(&self, installation: &InstalledMachineConfig) -> Result<ClusterClient<Channel>> {
+    async fn connect(&self, installation: &Installation) -> Result<ClusterClient<Channel>> {
         let node = match &installation.node {
             Some(node) if self.uses_node_certificate(installation) => node,
             _ => {

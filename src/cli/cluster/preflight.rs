@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use daemon::preflight::{FindingStatus, PreflightCheck, PreflightFindings};
 use futures::future::LocalBoxFuture;
 
@@ -34,7 +34,7 @@ impl PreflightFlags {
         data_dir: &Path,
         check: impl FnOnce(Vec<PreflightCheck>) -> LocalBoxFuture<'a, daemon::Result<PreflightFindings>>,
     ) -> Result<()> {
-        InstalledMachineConfig::reject_existing(data_dir)?;
+        Installation::reject_existing(data_dir)?;
         let progress = ProgressLine::start("checking this machine");
         let findings = check(self.ignore_preflight_errors.clone()).await?;
         let errors = findings.messages(FindingStatus::Failed);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use control::object::json;
-use daemon::installation::{InstalledMachineConfig, InstalledNodeConfig};
+use daemon::installation::{Installation, InstalledNodeConfig};
 use http_body_util::BodyExt;
 use rpc::client::MasterFailoverClient;
 use rpc::pki;
@@ -34,12 +34,7 @@ pub const PROBLEM_WATCH: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// Fails with the Node's reported reason if it does not become Ready in time.
-pub async fn wait(
-    data_dir: &Path,
-    installation: &InstalledMachineConfig,
-    is_server: bool,
-    watch: Duration,
-) -> Result<()> {
+pub async fn wait(data_dir: &Path, installation: &Installation, is_server: bool, watch: Duration) -> Result<()> {
     let Some(role) = &installation.node else { return Ok(()) };
     let result = async {
         let reader = NodeReader::new(data_dir, role)?;

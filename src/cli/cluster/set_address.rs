@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 use daemon::advertise;
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 
 use crate::cli::flags::DataDirFlag;
 
@@ -34,7 +34,7 @@ impl SetAddressArgs {
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
-            let settings = InstalledMachineConfig::load(&data_dir)?.resolve_settings()?;
+            let settings = Installation::load(&data_dir)?.resolve_settings()?;
             let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
             println!("This master advertises {api} now; no restart is needed.");
@@ -42,7 +42,7 @@ impl SetAddressArgs {
         }
         if let Some(master) = &self.master {
             let address = advertise::master_address(master)?;
-            let mut installation = InstalledMachineConfig::load(&data_dir)?;
+            let mut installation = Installation::load(&data_dir)?;
             let node = installation.node.as_mut().context("this machine is not a node")?;
             node.masters.retain(|known| *known != address);
             node.masters.insert(0, address.clone());

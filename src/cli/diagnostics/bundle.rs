@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use daemon::diagnostics::{self, SecretRedactor};
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use futures::stream::{self, LocalBoxStream, StreamExt, TryStreamExt};
 use rpc::pb::{self, cluster_client::ClusterClient};
 use serde_json::Value;
@@ -196,7 +196,7 @@ impl SupportBundleArgs {
             Some(dir) => std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect(),
             None => vec![self.access.data_dir()],
         };
-        let installed = dirs.into_iter().filter_map(|dir| Some((InstalledMachineConfig::load(&dir).ok()?, dir)));
+        let installed = dirs.into_iter().filter_map(|dir| Some((Installation::load(&dir).ok()?, dir)));
         let mut machines: BTreeMap<String, PathBuf> = installed
             .filter(|(machine, _)| status.is_none_or(|status| status.cluster_id == machine.cluster_id))
             .filter(|(machine, _)| self.is_selected(&machine.name))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use daemon::advertise;
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::preflight::doctor::{self, DoctorOptions, DoctorReport};
 use daemon::preflight::{FindingStatus, PreflightCheck, PreflightFinding, PreflightFindings};
 use daemon::settings::SettingFlags;
@@ -108,7 +108,7 @@ impl DoctorArgs {
 
 /// Fetches the cluster's status with this master's own kubeconfig. Returns `None` on any other machine.
 async fn fetch_status(data_dir: &Path) -> Option<Result<pb::ClusterStatusResponse>> {
-    InstalledMachineConfig::load(data_dir).ok()?.master?;
+    Installation::load(data_dir).ok()?.master?;
     let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).with_local_master();
     let status = tokio::time::timeout(STATUS_TIMEOUT, admin::status_with_leader(&access)).await;
     Some(status.unwrap_or_else(|_| Err(anyhow::anyhow!("no response within {} s", STATUS_TIMEOUT.as_secs()))))

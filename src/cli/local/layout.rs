@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use serde::{Deserialize, Serialize};
 
 use super::ports::LocalPortAllocator;
@@ -103,12 +103,8 @@ impl LocalClusterLayout {
         if !formed {
             layout.spec.port = ports.reserve_or_allocate(layout.spec.port)?;
         }
-        let created: Vec<bool> = layout
-            .spec
-            .masters
-            .iter()
-            .map(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)))
-            .collect();
+        let created: Vec<bool> =
+            layout.spec.masters.iter().map(|master| Installation::exists(&layout.data_dir(&master.name))).collect();
         let plan = &mut layout.spec;
         for (master, _) in plan.masters.iter_mut().zip(created).filter(|(_, created)| !created) {
             let mut chosen =

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::cleanup::{self, PathsKeptByCleanup};
-use daemon::installation::InstalledMachineConfig;
+use daemon::cleanup::{self, KeptPaths};
+use daemon::installation::Installation;
 use daemon::roles;
 use rpc::pki;
 
@@ -127,7 +127,7 @@ fn delete(layout: &LocalClusterLayout, delete_volumes: bool) -> Result<()> {
         has_unknown_files |= !kept.others.is_empty();
         print!("{kept}");
     }
-    let mut others = PathsKeptByCleanup::default();
+    let mut others = KeptPaths::default();
     let mut keys = Vec::new();
     for path in cleanup::children(&layout.dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -168,10 +168,10 @@ fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
 /// Removes a node's containers, network and nftables rules. Does nothing if the node never joined.
 async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     let data_dir = layout.data_dir(name);
-    if !InstalledMachineConfig::exists(&data_dir) {
+    if !Installation::exists(&data_dir) {
         return Ok(());
     }
-    let installation = InstalledMachineConfig::load(&data_dir)?;
+    let installation = Installation::load(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = installation.resolve_settings()?.docker_host.clone();
     roles::remove_network(&data_dir, &installation, node).await?;
@@ -194,7 +194,7 @@ impl KillArgs {
         note(format!("{} {}", self.name, if killed { "killed" } else { "was dead already" }));
         if self.with_pods {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
-            let installation = InstalledMachineConfig::load(&layout.data_dir(&self.name))?;
+            let installation = Installation::load(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
             let docker = installation.resolve_settings()?.docker_host.clone();
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
@@ -314,9 +314,9 @@ async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -
 /// Fails if the machine never joined, or its data is gone.
 pub fn start(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
-    if !InstalledMachineConfig::exists(&data_dir) {
+    if !Installation::exists(&data_dir) {
         bail!("{name} has no data any more; `hactl local up --dir {}` creates it again", layout.dir.display());
     }
-    InstalledMachineConfig::load(&data_dir)?;
+    Installation::load(&data_dir)?;
     up::start_machine(layout, name)
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{config, docker_host, setting};
@@ -83,9 +83,7 @@ impl UpArgs {
         // The ports stay reserved until every process listens.
         let (layout, _ports) = LocalClusterLayout::load_or_create(&dir, masters, nodes)?;
         // Start the existing masters first, because one master out of three has no quorum.
-        for master in
-            layout.spec.masters.iter().filter(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)))
-        {
+        for master in layout.spec.masters.iter().filter(|master| Installation::exists(&layout.data_dir(&master.name))) {
             start_machine(&layout, &master.name)?;
         }
         let first = bootstrap_master(&layout)?;
@@ -109,11 +107,11 @@ impl UpArgs {
     fn select_docker(&mut self, current: Option<&LocalClusterLayout>) -> Result<()> {
         let mut nodes =
             current.into_iter().flat_map(|layout| layout.spec.nodes.iter().map(|node| layout.data_dir(&node.name)));
-        let existing = nodes.find(|data_dir| InstalledMachineConfig::exists(data_dir));
+        let existing = nodes.find(|data_dir| Installation::exists(data_dir));
         let Some(data_dir) = existing.filter(|_| !self.flags.is_given(setting!(docker_host))) else {
             return flags::select_docker_host(&mut self.flags);
         };
-        let settings = self.flags.resolve(&InstalledMachineConfig::load(&data_dir)?.settings)?;
+        let settings = self.flags.resolve(&Installation::load(&data_dir)?.settings)?;
         if let Some(warning) = docker_host::mismatch_warning(&settings) {
             print_warning(warning);
         }
@@ -139,7 +137,7 @@ impl UpArgs {
 
     async fn start_first_master(&self, layout: &LocalClusterLayout, first: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&first.name);
-        if !InstalledMachineConfig::exists(&data_dir) {
+        if !Installation::exists(&data_dir) {
             let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
             let mut flags = self.master_settings(first);
             let settings = flags.resolve(&Default::default())?;
@@ -200,7 +198,7 @@ impl UpArgs {
 
     async fn join_master(&self, layout: &LocalClusterLayout, master: &LocalMaster) -> Result<()> {
         let data_dir = layout.data_dir(&master.name);
-        if !InstalledMachineConfig::exists(&data_dir) {
+        if !Installation::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {}", master.name));
             let token = LocalJoinToken::create(layout, true).await?;
             let replaces = self.lost_member(layout, master).await?;
@@ -233,7 +231,7 @@ impl UpArgs {
 
     async fn join_node(&self, layout: &LocalClusterLayout, name: &str) -> Result<()> {
         let data_dir = layout.data_dir(name);
-        if !InstalledMachineConfig::exists(&data_dir) {
+        if !Installation::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {name}"));
             let mut flags = self.settings();
             split_node_capacity(&mut flags, layout.spec.nodes.len())?;
@@ -404,7 +402,7 @@ async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
 /// which then creates the cluster.
 fn bootstrap_master(layout: &LocalClusterLayout) -> Result<&LocalMaster> {
     let mut masters = layout.spec.masters.iter();
-    let created = masters.find(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)));
+    let created = masters.find(|master| Installation::exists(&layout.data_dir(&master.name)));
     created.or(layout.spec.masters.first()).context("a cluster has a master")
 }
 
@@ -426,7 +424,7 @@ pub fn lock(dir: &Path) -> Result<Flock<std::fs::File>> {
 /// Fails if all masters have lost their data but nodes or the recovery key remain, because creating a new cluster would
 /// discard those.
 fn reject_orphaned_cluster(layout: &LocalClusterLayout) -> Result<()> {
-    let created = |name: &String| InstalledMachineConfig::exists(&layout.data_dir(name));
+    let created = |name: &String| Installation::exists(&layout.data_dir(name));
     let nodes: Vec<&str> = layout.spec.nodes.iter().map(|node| node.name.as_str()).collect();
     let left =
         nodes.iter().any(|name| created(&(*name).to_owned())) || layout.dir.join(recovery_key::LOCAL_FILE).exists();
@@ -485,7 +483,7 @@ fn write_kubeconfig(layout: &LocalClusterLayout) -> Result<()> {
         .into_iter()
         .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
-    let installation = InstalledMachineConfig::load(&layout.data_dir(&first.name))?;
+    let installation = Installation::load(&layout.data_dir(&first.name))?;
     let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
     chown_to_sudo_user(&layout.kubeconfig())

@@ -18,7 +18,7 @@ use kubelet::runtime::docker::DockerRuntime;
 use rpc::machine::{CHUNK_BYTES, FileStream, MachineError};
 use rpc::pb;
 
-use crate::installation::InstalledMachineConfig;
+use crate::installation::Installation;
 use crate::preflight::doctor;
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::systemd;
@@ -86,7 +86,7 @@ fn redact_all(files: Vec<(&'static str, String)>) -> io::Result<Vec<pb::FileChun
 fn sources(data_dir: &Path, running: Option<ResolvedSettings>, commit: &str, log_age: u64) -> Vec<DiagnosticSource> {
     let ready = |text: String| std::future::ready(Ok(text)).boxed();
     // The findings of doctor explain why there is no installation.
-    let installation = InstalledMachineConfig::load(data_dir).ok();
+    let installation = Installation::load(data_dir).ok();
     let mut sources: Vec<DiagnosticSource> = Vec::new();
     sources.push(("version.txt", ready(version(commit, running.is_some(), installation.as_ref()))));
     if running.is_some() {
@@ -151,7 +151,7 @@ fn entries_since(journal: &str, start: jiff::Timestamp) -> String {
 }
 
 /// Blocks.
-fn version(commit: &str, is_running: bool, installation: Option<&InstalledMachineConfig>) -> String {
+fn version(commit: &str, is_running: bool, installation: Option<&Installation>) -> String {
     let source = if is_running { "the running process" } else { "the command that wrote the bundle" };
     let kernel = std::fs::read_to_string("/proc/version").unwrap_or_else(|error| error.to_string());
     let system = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
@@ -164,7 +164,7 @@ fn version(commit: &str, is_running: bool, installation: Option<&InstalledMachin
         kernel.trim(),
         jiff::Timestamp::now(),
     );
-    if let Some(InstalledMachineConfig { cluster_id, epoch, name, .. }) = installation {
+    if let Some(Installation { cluster_id, epoch, name, .. }) = installation {
         text.push_str(&format!("name: {name}\ncluster: {cluster_id}\nepoch: {epoch}\n"));
     }
     text

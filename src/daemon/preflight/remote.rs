@@ -225,10 +225,10 @@ impl JoinPreflightContext<'_> {
         socket: &UdpSocket,
         own: SocketAddr,
         peer: Ipv4Addr,
-    ) -> Result<OverlayTunnelProbeResult, OverlayTunnelProbeError> {
+    ) -> Result<TunnelProbeResult, TunnelProbeError> {
         // The tunnel too sends from other ports, so a stateful firewall never takes its packets for responses.
         let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
-        let mut result = OverlayTunnelProbeResult::default();
+        let mut result = TunnelProbeResult::default();
         for _ in 0..PROBE_ATTEMPTS {
             let probes = pb::JoinRequest { tunnel_probe_address: own.to_string(), ..Default::default() };
             let response = tokio::select! {
@@ -236,7 +236,7 @@ impl JoinPreflightContext<'_> {
                 never = keep_sending(&sender, SocketAddr::from((peer, own.port()))) => match never {},
             };
             if !response.tunnel_error.is_empty() {
-                return Err(OverlayTunnelProbeError::MasterCannotSend { to: own, reason: response.tunnel_error });
+                return Err(TunnelProbeError::MasterCannotSend { to: own, reason: response.tunnel_error });
             }
             result.outgoing |= !response.tunnel_probe_missed;
             if !result.incoming {
@@ -276,14 +276,14 @@ fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[HostRoute]) -> Op
 
 /// The directions in which tunnel probes have arrived.
 #[derive(Default)]
-struct OverlayTunnelProbeResult {
+struct TunnelProbeResult {
     incoming: bool,
     outgoing: bool,
 }
 
 /// A reason why the tunnel's port could not be tested.
 #[derive(Debug, thiserror::Error)]
-enum OverlayTunnelProbeError {
+enum TunnelProbeError {
     #[error(transparent)]
     Socket(#[from] std::io::Error),
     #[error(transparent)]

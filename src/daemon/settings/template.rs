@@ -9,7 +9,7 @@ use std::path::Path;
 use super::catalog::definitions;
 use super::file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
 use crate::error::{ErrorContextExt, Result};
-use crate::installation::InstalledMachineConfig;
+use crate::installation::Installation;
 
 /// Width in columns to which the descriptions are wrapped.
 const WIDTH: usize = 100;
@@ -33,7 +33,7 @@ const INTRODUCTION: &str = "\
 ///
 /// # Errors
 /// Fails if one of them cannot be created.
-pub fn create_default_files(installation: &InstalledMachineConfig) -> Result<bool> {
+pub fn create_default_files(installation: &Installation) -> Result<bool> {
     let is_written = create(Path::new(DEFAULT_CONFIG_FILE), &render(&installation.settings))
         .with_context(|| format!("cannot write {DEFAULT_CONFIG_FILE}"))?;
     if installation.master.is_some() {

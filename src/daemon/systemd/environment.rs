@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::error::{ErrorContextExt, Result, SystemdError};
-use crate::installation::InstalledMachineConfig;
+use crate::installation::Installation;
 use crate::settings::{SettingFlags, Settings};
 
 /// Path of the systemd unit's `EnvironmentFile`.
@@ -23,7 +23,7 @@ const AWS_SESSION: [&str; 3] = ["AWS_SESSION_TOKEN", "AWS_ACCESS_KEY_ID", "AWS_S
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or a value cannot be represented in it.
-pub fn write(installation: &InstalledMachineConfig, flags: &SettingFlags) -> Result<Vec<String>> {
+pub fn write(installation: &Installation, flags: &SettingFlags) -> Result<Vec<String>> {
     let settings = flags.resolve(&installation.settings)?;
     let variables =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));

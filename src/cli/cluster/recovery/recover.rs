@@ -5,7 +5,7 @@ use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
 use master::membership::epoch::{self, PreRecoveryPeerProbeResult, StoppedMember};
 use rpc::pki::{CertificateLifetimes, RaftPeerCertSubject};
@@ -46,7 +46,7 @@ impl ClusterRecoverArgs {
     /// only member.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = InstalledMachineConfig::load(&data_dir)?;
+        let installation = Installation::load(&data_dir)?;
         let role =
             installation.master.clone().context("this machine is not a master; run this on one that survived")?;
         let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
@@ -89,7 +89,7 @@ impl ClusterRecoverArgs {
     async fn inspect_and_confirm(
         &self,
         data_dir: &Path,
-        installation: &InstalledMachineConfig,
+        installation: &Installation,
         role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
     ) -> Result<StoppedMember> {
@@ -122,12 +122,7 @@ impl ClusterRecoverArgs {
     }
 
     /// Stops the master that runs on this machine, after checking that the cluster has no leader.
-    async fn stop(
-        &self,
-        data_dir: &Path,
-        installation: &InstalledMachineConfig,
-        role: &InstalledMasterConfig,
-    ) -> Result<()> {
+    async fn stop(&self, data_dir: &Path, installation: &Installation, role: &InstalledMasterConfig) -> Result<()> {
         let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
         else {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
@@ -196,7 +191,7 @@ fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PreRecoveryPe
 }
 
 fn describe(
-    installation: &InstalledMachineConfig,
+    installation: &Installation,
     role: &InstalledMasterConfig,
     survey: &StoppedMember,
     others: &[PreRecoveryPeerProbeResult],
@@ -237,7 +232,7 @@ fn describe(
 /// Describes a running member like `describe`, but from its reported status, because it holds the lock on its data
 /// directory.
 fn describe_running(
-    installation: &InstalledMachineConfig,
+    installation: &Installation,
     role: &InstalledMasterConfig,
     status: &rpc::pb::ClusterStatusResponse,
 ) -> String {
@@ -265,7 +260,7 @@ fn describe_running(
 
 async fn recover(
     data_dir: &Path,
-    mut installation: InstalledMachineConfig,
+    mut installation: Installation,
     role: &InstalledMasterConfig,
     survey: StoppedMember,
     lifetimes: CertificateLifetimes,

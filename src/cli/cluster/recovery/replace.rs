@@ -10,9 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{
-    self, ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
-};
+use daemon::installation::{self, ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
 use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, systemd};
@@ -78,8 +76,8 @@ impl ReplaceMasterArgs {
             rpc::token::JoinToken::parse(token)?;
         }
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = if InstalledMachineConfig::exists(&data_dir) {
-            self.repair(&data_dir, InstalledMachineConfig::load(&data_dir)?).await?
+        let installation = if Installation::exists(&data_dir) {
+            self.repair(&data_dir, Installation::load(&data_dir)?).await?
         } else {
             self.join_from_empty_data_dir(&data_dir).await?
         };
@@ -97,7 +95,7 @@ impl ReplaceMasterArgs {
     }
 
     /// Joins from an empty data directory. The failed member is removed before the new one is added.
-    async fn join_from_empty_data_dir(&self, data_dir: &Path) -> Result<InstalledMachineConfig> {
+    async fn join_from_empty_data_dir(&self, data_dir: &Path) -> Result<Installation> {
         let settings = self.flags.resolve(&Default::default())?;
         let (Some(dead), Some(from), Some(token)) = (&self.dead, &self.from, &self.token) else {
             bail!(
@@ -123,7 +121,7 @@ impl ReplaceMasterArgs {
     }
 
     /// Rejoins a machine whose database is lost or corrupt. Its node, name, addresses and settings are kept.
-    async fn repair(&self, data_dir: &Path, current: InstalledMachineConfig) -> Result<InstalledMachineConfig> {
+    async fn repair(&self, data_dir: &Path, current: Installation) -> Result<Installation> {
         let Some(role) = current.master.clone() else {
             bail!(
                 "{} belongs to a machine that is only a node. To make it a master too, run `hactl cluster leave`, \
@@ -195,7 +193,7 @@ impl ReplaceMasterArgs {
         let aside = move_aside(data_dir, &aside_name(&current), &DATABASE_ENTRIES)?;
         let mut given = current.settings.clone();
         given.extend(self.flags.given());
-        let installation = InstalledMachineConfig {
+        let installation = Installation {
             cluster_id: joined.cluster_id,
             epoch: joined.epoch,
             name,
@@ -289,7 +287,7 @@ impl ReplaceMasterArgs {
 
 /// Returns this machine's credentials with the address of every master that it has recorded, including those from
 /// before an interrupted restore or recovery.
-async fn known_masters(data_dir: &Path, current: &InstalledMachineConfig) -> Result<KubeconfigFlags> {
+async fn known_masters(data_dir: &Path, current: &Installation) -> Result<KubeconfigFlags> {
     // The kubeconfig lists only the masters that existed when it was written; on the first master, only itself.
     let dir = data_dir.to_owned();
     let aside = data_dir.join(aside_name(current));
@@ -309,7 +307,7 @@ async fn known_masters(data_dir: &Path, current: &InstalledMachineConfig) -> Res
 /// credentials, prints a note and returns nothing, so that disaster recovery stays possible.
 pub(crate) async fn other_masters(
     data_dir: &Path,
-    current: &InstalledMachineConfig,
+    current: &Installation,
 ) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
     let access = known_masters(data_dir, current).await?;
     let mut statuses = admin::all_statuses(&access).await.unwrap_or_else(|error| {
@@ -322,7 +320,7 @@ pub(crate) async fn other_masters(
 
 /// Fails if other masters have a leader that this machine can rejoin, because completing an interrupted restore or
 /// recovery would undo their changes.
-pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &InstalledMachineConfig) -> Result<()> {
+pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &Installation) -> Result<()> {
     let statuses = other_masters(data_dir, present).await?;
     let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
     if let Some(leader) = current.find_map(|(_, status)| admin::leader_name(status)) {
@@ -348,7 +346,7 @@ async fn is_registered(data_dir: &Path, address: &str, node: &InstalledNodeConfi
 
 /// Fails if this machine's master is running and healthy. If its health cannot be determined, the replacement is
 /// allowed.
-async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &InstalledMachineConfig) -> Result<()> {
+async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &Installation) -> Result<()> {
     let statuses = admin::all_statuses(access).await.unwrap_or_default();
     let (Some((_, status)), Some(role)) = (statuses.first(), &current.master) else { return Ok(()) };
     let own = status.members.iter().find(|one| one.member.as_ref().is_some_and(|info| info.id == role.member_id));
@@ -366,7 +364,7 @@ async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &
 
 /// Returns the name of the directory that this machine's current database is moved to. Member IDs can repeat after a
 /// restore, but not within one epoch.
-pub(crate) fn aside_name(current: &InstalledMachineConfig) -> String {
+pub(crate) fn aside_name(current: &Installation) -> String {
     let member = current.master.as_ref().map_or(0, |role| role.member_id);
     match current.epoch {
         1 => format!("replaced-{member}"),

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use base::task::blocking;
-use daemon::installation::{
-    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
-};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig, SetupGuard};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
@@ -307,14 +305,10 @@ impl SnapshotRestoreArgs {
         if self.start && local.is_none() {
             systemd::check(&data_dir, false)?;
         }
-        let current = if InstalledMachineConfig::exists(&data_dir) {
-            Some(InstalledMachineConfig::load(&data_dir)?)
-        } else {
-            None
-        };
+        let current = if Installation::exists(&data_dir) { Some(Installation::load(&data_dir)?) } else { None };
         let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
         let name = prepare::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
-        let pending = if current.is_none() { Some(DataDirSetupGuard::begin(&data_dir)?) } else { None };
+        let pending = if current.is_none() { Some(SetupGuard::begin(&data_dir)?) } else { None };
         let key = self.key.require()?;
         let progress = ProgressLine::start("reading and checking the snapshot");
         let file = self.file.clone();
@@ -381,7 +375,7 @@ impl SnapshotRestoreArgs {
             uid,
             masters: vec![advertise_api.clone()],
         });
-        let installation = InstalledMachineConfig {
+        let installation = Installation {
             cluster_id: new_epoch.cluster_id.clone(),
             epoch: new_epoch.epoch,
             name,
@@ -461,7 +455,7 @@ impl SnapshotRestoreArgs {
     async fn confirm(
         &self,
         data_dir: &Path,
-        current: &InstalledMachineConfig,
+        current: &Installation,
         opened: &DecryptedSnapshot,
         issuers_differ: bool,
     ) -> Result<()> {
@@ -520,7 +514,7 @@ impl SnapshotRestoreArgs {
 
 /// Returns whether the snapshot has other certificate authorities than this machine, as after `rotate-issuers`. Returns
 /// `false` if this machine's cannot be read, because the restore also replaces corrupt keys.
-fn has_other_issuers(data_dir: &Path, current: &InstalledMachineConfig, opened: &DecryptedSnapshot) -> bool {
+fn has_other_issuers(data_dir: &Path, current: &Installation, opened: &DecryptedSnapshot) -> bool {
     let manifest = &opened.manifest;
     let saved = pki::CaBundles {
         peer: manifest.peer_issuer_pem.clone(),
@@ -543,7 +537,7 @@ struct InPlaceRestore {
 
 impl InPlaceRestore {
     /// Stops hactl and moves the database and its keys aside. The node's files and containers are not touched.
-    async fn begin(data_dir: &Path, current: &InstalledMachineConfig) -> Result<Self> {
+    async fn begin(data_dir: &Path, current: &Installation) -> Result<Self> {
         let was_running = lock::is_daemon_running(data_dir)?;
         if was_running {
             lock::reject_container_init(data_dir)?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::{config, lock};
 use rpc::pb;
 use rpc::pb::rotate_request::What;
@@ -210,7 +210,7 @@ impl CertsRenewArgs {
 
     async fn offline(self) -> Result<()> {
         let data_dir = std::path::absolute(self.access.data_dir())?;
-        let installation = InstalledMachineConfig::load(&data_dir)?;
+        let installation = Installation::load(&data_dir)?;
         let role = installation.master.clone().context(
             "this machine is not a master: a node gets a new certificate from a running master, even after expiry",
         )?;

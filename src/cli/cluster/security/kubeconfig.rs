@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use daemon::config;
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use daemon::settings::DEFAULT_CONFIG_FILE;
 
 use super::user_access::UserAccessFlags;
@@ -61,7 +61,7 @@ impl ClusterKubeconfigArgs {
             return Ok(());
         };
         let data_dir = &self.access.data_dir();
-        let installation = InstalledMachineConfig::load(data_dir)?;
+        let installation = Installation::load(data_dir)?;
         let master = installation.master.clone().context("this machine is not a master; run this on a master")?;
         let settings = installation.resolve_settings()?;
         let address = config::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());

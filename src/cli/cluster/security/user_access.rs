@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base::fs::Replacement;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use daemon::installation::InstalledMachineConfig;
+use daemon::installation::Installation;
 use daemon::settings::units;
 use http::Method;
 use objects::{meta, names};
@@ -284,8 +284,8 @@ fn create_pending_file(output: &Path, in_use: &Path) -> Result<Replacement> {
 /// Returns a URL of the API that other machines can use: the virtual IP if this machine's installation has one, or else
 /// `own_url` unless that is a loopback address, or else the advertised address of a master.
 async fn server_url(access: &KubeconfigFlags, own_url: &http::Uri) -> Result<String> {
-    if let Some(dir) = access.path()?.parent().filter(|dir| InstalledMachineConfig::exists(dir)) {
-        let settings = InstalledMachineConfig::load(dir)?.resolve_settings()?;
+    if let Some(dir) = access.path()?.parent().filter(|dir| Installation::exists(dir)) {
+        let settings = Installation::load(dir)?.resolve_settings()?;
         if let Some(address) = daemon::config::virtual_api(&settings) {
             return Ok(format!("https://{address}"));
         }

@@ -22,7 +22,7 @@ use super::findings::{FindingStatus, PreflightCheck, PreflightFindings};
 use super::{host, remote};
 use crate::diagnostics::node_report::{self, NodeSelfReport};
 use crate::error::Result;
-use crate::installation::InstalledMachineConfig;
+use crate::installation::Installation;
 use crate::prepare::{self, MachineJoinOptions};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::{advertise, config, docker_host, systemd};
@@ -91,7 +91,7 @@ struct ExaminedMachine {
     /// Whether this process may read the firewall's rules and test the kernel's parameters.
     is_privileged: bool,
     settings: ResolvedSettings,
-    installation: Option<InstalledMachineConfig>,
+    installation: Option<Installation>,
     process: Option<DaemonProcess>,
     node_report: Option<NodeSelfReport>,
 }
@@ -178,7 +178,7 @@ fn examine(
     };
     let mut installation = None;
     if is_installed == Some(true) {
-        let loaded = InstalledMachineConfig::load(&options.data_dir);
+        let loaded = Installation::load(&options.data_dir);
         findings.require(PreflightCheck::Settings, loaded.map(|loaded| installation = Some(loaded)));
     }
     let (is_master, is_node) = match &installation {

@@ -14,7 +14,7 @@ use rpc::pb::{self, network_client::NetworkClient};
 use rpc::pki::{CertificateValidity, PkiDir, files, inspect};
 
 use crate::error::{ErrorContextExt, Result};
-use crate::installation::InstalledMachineConfig;
+use crate::installation::Installation;
 use crate::preflight::host;
 use crate::preflight::remote::now_ms;
 
@@ -162,7 +162,7 @@ pub(super) struct CertificateFile {
 /// The name of the file with the certificate authority that clients trust.
 pub(super) const AUTHORITY: &str = "client-issuer";
 
-pub(super) fn certificates(data_dir: &Path, installation: &InstalledMachineConfig) -> Vec<CertificateFile> {
+pub(super) fn certificates(data_dir: &Path, installation: &Installation) -> Vec<CertificateFile> {
     let master = [files::API, files::PEER].into_iter().filter(|_| installation.master.is_some());
     let names = master.chain(installation.node.as_ref().map(|_| files::NODE)).chain([AUTHORITY]);
     let read = |name: &'static str| {
