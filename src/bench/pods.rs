@@ -13,7 +13,7 @@ use hactl::cli::client::{admin, api};
 use hactl::cli::output::Progress;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, PostParams, WatchEvent, WatchParams};
-use kubelet::runtime::docker::{DockerRuntime, PlainDockerBenchBaseline};
+use kubelet::runtime::docker::{DockerBaseline, DockerRuntime};
 use kubelet::runtime::{RuntimeService, label};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +55,7 @@ impl PodsBenchArgs {
         let host = self.docker_host.clone().map_or_else(docker_host::current, Ok)?;
         let engine = DockerRuntime::new(&host, &admin::fetch_status(&self.access).await?.cluster_id, &uid);
         let api = Api::default_namespaced_with(client, &ApiResource::erase::<Pod>(&()));
-        let bare = PlainDockerBenchBaseline::connect(&host, IMAGE).await?;
+        let bare = DockerBaseline::connect(&host, IMAGE).await?;
         let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
         let measured = stop.run_until_cancelled(self.measure(&api, &engine, &bare)).await;
@@ -64,12 +64,7 @@ impl PodsBenchArgs {
         measured.unwrap_or(Ok(()))
     }
 
-    async fn measure(
-        &self,
-        api: &Api<DynamicObject>,
-        engine: &DockerRuntime,
-        bare: &PlainDockerBenchBaseline,
-    ) -> Result<()> {
+    async fn measure(&self, api: &Api<DynamicObject>, engine: &DockerRuntime, bare: &DockerBaseline) -> Result<()> {
         let mut ours = Vec::new();
         let mut dockers = Vec::new();
         let mut restarts = Vec::new();

@@ -77,7 +77,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         None => start_tasks(data_dir, &master_health),
     };
 
-    let restart = kubelet::KubeletPlannedRestartNotifier::default();
+    let restart = kubelet::RestartNotifier::default();
     let agent =
         LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart, &tasks);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);

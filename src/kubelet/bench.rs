@@ -20,12 +20,12 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
+use crate::client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
 use crate::config::Config;
 use crate::dependencies::{KubeletDependencies, Options};
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
-use crate::node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
+use crate::node::host::{Host, HostStats, HostSystemIdentifiers};
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 use crate::{Error, run_with_certificates};
@@ -83,10 +83,10 @@ impl HollowNodeThreads {
         let node = async move {
             let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
             runtime.publish("*");
-            let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
+            let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
             let dependencies = |masters| KubeletDependencies {
                 services: ContainerRuntimeServices::new(runtime),
-                uplink: Arc::new(HollowNodeMasterConnector(masters)),
+                uplink: Arc::new(HollowConnector(masters)),
                 host: Arc::new(HollowNodeHost),
                 guard,
                 options,
@@ -99,7 +99,7 @@ impl HollowNodeThreads {
 
 struct HollowNodeHost;
 
-impl KubeletHostInterface for HollowNodeHost {
+impl Host for HollowNodeHost {
     fn stats(&self, _: &Path) -> HostStats {
         HostStats {
             cores: 32,
@@ -128,7 +128,7 @@ fn strip_host_access(pod: &mut core::Pod) {
 }
 
 /// Uplink of a hollow node. Limits concurrent handshakes, and gives all nodes the same pod CIDR.
-struct HollowNodeMasterConnector(Arc<dyn MasterConnector>);
+struct HollowConnector(Arc<dyn MasterConnector>);
 
 fn replace_pod_cidr(mut message: pb::MasterMessage) -> pb::MasterMessage {
     if let Some(Down::Assignment(assignment)) = &mut message.message {
@@ -139,14 +139,14 @@ fn replace_pod_cidr(mut message: pb::MasterMessage) -> pb::MasterMessage {
 }
 
 #[async_trait]
-impl MasterConnector for HollowNodeMasterConnector {
+impl MasterConnector for HollowConnector {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
         static HANDSHAKE_PERMITS: Semaphore = Semaphore::const_new(MAX_HANDSHAKES);
         let turn = tokio::time::timeout(HANDSHAKE_QUEUE_TIMEOUT, HANDSHAKE_PERMITS.acquire()).await;
-        let _turn = turn.map_err(|_| MasterConnectError::Throttled)?;
+        let _turn = turn.map_err(|_| ConnectError::Throttled)?;
         let (address, down) = self.0.open(up).await?;
         Ok((address, down.map_ok(replace_pod_cidr).boxed()))
     }

@@ -7,8 +7,8 @@ use rpc::pb;
 use rpc::pki::NodeCertificateReport;
 use tokio::sync::watch;
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::config::Config;
 use crate::dependencies::KubeletDependencies;
 use crate::fencing::lease::FencingLeaseManager;
@@ -16,26 +16,26 @@ use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::{PodBridge, PodBridgeError};
-use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::network::proxy::ProxyClient;
 use crate::node::pressure::EvictionManager;
 use crate::pod::worker::PodWorkerContext;
 use crate::runtime::ContainerRuntimeServices;
 use crate::spec::podspec;
 use crate::stats::disk_usage::DiskUsageMeter;
-use crate::stats::endpoint::KubeletStatsSources;
-use crate::store::KubeletStateStore;
-use crate::streams::KubeletStreamingServer;
+use crate::stats::endpoint::StatsSources;
+use crate::store::Store;
+use crate::streams::StreamingServer;
 use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
 use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
-use crate::volumes::limits::EphemeralStorageLimitEnforcer;
+use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
-use crate::volumes::tokens::ServiceAccountTokenClient;
+use crate::volumes::tokens::TokenClient;
 
 /// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
-pub(crate) struct KubeletSharedComponents {
+pub(crate) struct Components {
     pub workers: Arc<PodWorkerContext>,
-    pub storage: Arc<EphemeralStorageLimitEnforcer>,
+    pub storage: Arc<StorageLimitEnforcer>,
     pub garbage_collector: Arc<ImageGarbageCollector>,
     pub eviction: Arc<EvictionManager>,
     pub csi: Arc<CsiPlugin>,
@@ -44,14 +44,9 @@ pub(crate) struct KubeletSharedComponents {
     pub shutting_down: watch::Sender<bool>,
 }
 
-impl KubeletSharedComponents {
+impl Components {
     /// Creates and connects the parts. It starts no task.
-    pub fn new(
-        config: &Config,
-        dependencies: &KubeletDependencies,
-        store: Arc<KubeletStateStore>,
-        host_ip: String,
-    ) -> Self {
+    pub fn new(config: &Config, dependencies: &KubeletDependencies, store: Arc<Store>, host_ip: String) -> Self {
         let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
         let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
         let data_dir = &config.data_dir;
@@ -61,11 +56,11 @@ impl KubeletSharedComponents {
         let shutting_down = watch::Sender::new(false);
         let pressures = watch::Sender::new(BTreeSet::new());
         let disks = MountedCloudDisks::default();
-        let outbox = Arc::new(KubeletStatusUpdateQueue::default());
-        let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
+        let outbox = Arc::new(Outbox::default());
+        let recorder = Arc::new(EventRecorder::new(&store.node_name, outbox.clone()));
         let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(&services, host.clone(), data_dir.clone(), name_prefix.clone()));
-        let tokens = Arc::new(ServiceAccountTokenClient::new(uplink.client()));
+        let tokens = Arc::new(TokenClient::new(uplink.client()));
 
         let csi = Arc::new(CsiPlugin::new(CsiPluginConfig {
             data_dir: data_dir.clone(),
@@ -83,7 +78,7 @@ impl KubeletSharedComponents {
             runtime: runtime.profile(),
         });
 
-        let storage = Arc::new(EphemeralStorageLimitEnforcer {
+        let storage = Arc::new(StorageLimitEnforcer {
             runtime: runtime.clone(),
             store: store.clone(),
             volumes: volumes.clone(),
@@ -116,7 +111,7 @@ impl KubeletSharedComponents {
                 pressures.subscribe(),
             ),
             leases: Arc::new(FencingLeaseManager::new(guard)),
-            proxy: KubeletToKubeProxyClient(config.proxy.clone()),
+            proxy: ProxyClient(config.proxy.clone()),
             bridge: PodBridge::new(Err(PodBridgeError::Starting)),
             host_ip: host_ip.subscribe(),
             pressures: pressures.subscribe(),
@@ -145,9 +140,9 @@ impl KubeletSharedComponents {
         config: &Config,
         usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
         certificate: watch::Receiver<NodeCertificateReport>,
-    ) -> KubeletStreamingServer {
+    ) -> StreamingServer {
         let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
-        let stats = KubeletStatsSources {
+        let stats = StatsSources {
             runtime: runtime.clone(),
             store: store.clone(),
             proxy: proxy.clone(),
@@ -160,7 +155,7 @@ impl KubeletSharedComponents {
             metrics: config.metrics,
             cache: Default::default(),
         };
-        KubeletStreamingServer {
+        StreamingServer {
             runtime: runtime.clone(),
             store: store.clone(),
             host_ip: host_ip.clone(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::client::restart_announcement::KubeletPlannedRestartNotifier;
+use crate::client::restart_announcement::RestartNotifier;
 use crate::image::gc::ImageGcPolicy;
 use crate::node::pressure::EvictionThresholds;
 
@@ -53,7 +53,7 @@ pub struct Config {
     /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
-    pub restart: KubeletPlannedRestartNotifier,
+    pub restart: RestartNotifier,
     /// Thresholds for the garbage collection of unused images.
     pub images: ImageGcPolicy,
     /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.

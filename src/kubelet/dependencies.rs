@@ -7,8 +7,8 @@ use rpc::pb;
 use tokio::runtime::Handle;
 
 use crate::client::uplink::MasterConnector;
-use crate::fencing::guard::PodFencingWatchdog;
-use crate::node::host::KubeletHostInterface;
+use crate::fencing::guard::FencingGuard;
+use crate::node::host::Host;
 use crate::runtime::ContainerRuntimeServices;
 
 /// The external systems that a kubelet uses. Tests, simulations and hollow nodes replace them with fakes.
@@ -19,9 +19,9 @@ pub struct KubeletDependencies {
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// Provides statistics and identifiers of the machine.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// Stops pods whose fencing leases expire.
-    pub guard: Arc<dyn PodFencingWatchdog>,
+    pub guard: Arc<dyn FencingGuard>,
     /// Adapts the kubelet to these systems.
     pub options: Options,
 }

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::node::certificate::UnreadableNodeCertError;
-use crate::pod::checkpoint::KubeletCheckpointError;
+use crate::node::certificate::UnreadableCertificate;
+use crate::pod::checkpoint::CheckpointError;
 use crate::runtime;
 use crate::volumes::VolumeError;
 
@@ -20,10 +20,10 @@ pub enum Error {
     },
     /// The node's certificate cannot be read.
     #[error(transparent)]
-    Certificate(#[from] UnreadableNodeCertError),
+    Certificate(#[from] UnreadableCertificate),
     /// The checkpoint's key cannot be read or created.
     #[error(transparent)]
-    Checkpoint(#[from] KubeletCheckpointError),
+    Checkpoint(#[from] CheckpointError),
     /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),

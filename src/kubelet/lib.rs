@@ -38,14 +38,14 @@ mod tests;
 pub mod util;
 mod volumes;
 
-pub use client::restart_announcement::KubeletPlannedRestartNotifier;
-pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
+pub use client::restart_announcement::RestartNotifier;
+pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
 pub use config::{Config, NodeCapacityOverrides, ReservedResources};
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
-pub use node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
+pub use node::host::{Host, HostStats, HostSystemIdentifiers};
 pub use node::ownership::{is_copy, machine_id};
 pub use node::pressure::EvictionThresholds;
 pub use pod::checkpoint::checkpointed_masters;

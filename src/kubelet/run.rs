@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::session::{self, KubeletSession};
 use crate::client::uplink::MasterConnector;
-use crate::components::KubeletSharedComponents;
+use crate::components::Components;
 use crate::config::{Config, LOG_CHECKPOINTS_DIR};
 use crate::dependencies::{KubeletDependencies, Options};
 use crate::error::Error;
@@ -28,17 +28,17 @@ use crate::network::bridge_manager::PodBridgeManager;
 use crate::node::address::{NodeAddressSubscribers, NodeAddressTracker};
 use crate::node::certificate::NodeCertificateManager;
 use crate::node::host::LinuxHost;
-use crate::node::ownership::MachineClaimOnNodeName;
+use crate::node::ownership::NodeOwnership;
 use crate::node::status::{NodeStatusInputs, Reporter};
 use crate::node::{self, MachineInfo};
-use crate::pod::checkpoint::KubeletCheckpointStore;
+use crate::pod::checkpoint::CheckpointStore;
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::worker::PodWorkerContext;
 use crate::pod::{checkpoint_writer, quarantine, static_pods};
 use crate::runtime;
-use crate::stats::server::KubeletApiListener;
+use crate::stats::server::ApiListener;
 use crate::stats::usage;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 /// The directory of the links to the containers' log files, as in Kubernetes.
 const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
@@ -54,7 +54,7 @@ pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Re
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
     let services = runtime::instrumented::instrument(services);
     let host = Arc::new(LinuxHost);
-    let guard = Arc::new(guard::PodFencingWatchdogProcess::for_node(&config.cluster_id, &config.node_uid));
+    let guard = Arc::new(guard::GuardProcess::for_node(&config.cluster_id, &config.node_uid));
 
     let dependencies = move |uplink| KubeletDependencies { services, uplink, host, guard, options: Options::default() };
     Box::pin(run_with_certificates(config, dependencies, shutdown))
@@ -70,7 +70,7 @@ pub async fn run_with_certificates(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let (manager, channels) = NodeCertificateManager::load(&config)?;
-    let api_listener = KubeletApiListener::open(&config, channels.masters.clone()).await;
+    let api_listener = ApiListener::open(&config, channels.masters.clone()).await;
     let tls = Tls {
         manager: Some(manager),
         api_listener,
@@ -131,7 +131,7 @@ async fn run_tasks(
 /// The components and channels that depend on the node's certificate.
 struct Tls {
     manager: Option<NodeCertificateManager>,
-    api_listener: Option<KubeletApiListener>,
+    api_listener: Option<ApiListener>,
     trust_updates: watch::Sender<Option<pb::Trust>>,
     certificate: watch::Receiver<NodeCertificateReport>,
 }
@@ -142,12 +142,12 @@ struct Kubelet {
     tls: Tls,
     problems: NodeProblemRegistry,
     uplink: Arc<dyn MasterConnector>,
-    checkpoint_file: Arc<KubeletCheckpointStore>,
+    checkpoint_file: Arc<CheckpointStore>,
     has_rebooted: bool,
     address: NodeAddressTracker,
-    claim: Arc<MachineClaimOnNodeName>,
+    claim: Arc<NodeOwnership>,
     machine: MachineInfo,
-    components: KubeletSharedComponents,
+    components: Components,
     runtime_health: watch::Sender<runtime::Health>,
     usage: watch::Sender<Option<Arc<pb::NodeUsage>>>,
 }
@@ -166,7 +166,7 @@ impl Kubelet {
         let absolute = std::fs::create_dir_all(&config.data_dir).and_then(|()| config.data_dir.canonicalize());
         config.data_dir = absolute.map_err(|cause| Error::Io { path: config.data_dir.clone(), cause })?;
 
-        let checkpoint_file = Arc::new(KubeletCheckpointStore::open(&config.data_dir)?);
+        let checkpoint_file = Arc::new(CheckpointStore::open(&config.data_dir)?);
         let identity = host.identity();
         let mut checkpoint = checkpoint_file.load();
         let has_rebooted = checkpoint.resume(config.epoch, &identity.boot_id);
@@ -177,10 +177,10 @@ impl Kubelet {
             NodeAddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
         address.start().await;
 
-        let claim = MachineClaimOnNodeName::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
+        let claim = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
         let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
-        let store = Arc::new(KubeletStateStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
-        let components = KubeletSharedComponents::new(&config, &dependencies, store, address.announced());
+        let store = Arc::new(Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
+        let components = Components::new(&config, &dependencies, store, address.announced());
 
         Ok(Self {
             config,
@@ -280,7 +280,7 @@ impl Kubelet {
     }
 
     fn status_reporter(&self) -> Reporter {
-        let KubeletSharedComponents { workers, host_ip, eviction, shutting_down, disks, .. } = &self.components;
+        let Components { workers, host_ip, eviction, shutting_down, disks, .. } = &self.components;
         let inputs = NodeStatusInputs {
             runtime: workers.runtime.clone(),
             images: workers.images.clone(),

@@ -13,14 +13,14 @@ use tokio::sync::{Notify, watch};
 
 use crate::network::PodIpAllocator;
 use crate::pod::allocation::{InsufficientResource, PodResourceAllocation};
-use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint, KubeletPodCheckpoint, STATIC_PODS};
-use crate::pod::pod_failure::KubeletPodFailureReason;
-use crate::spec::env::{NodeResourceAmounts, PodReferencedObjectSource};
+use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
+use crate::pod::pod_failure::PodFailure;
+use crate::spec::env::{NodeResourceAmounts, ObjectSource};
 use crate::stats::probes::ProbeMetricsRegistry;
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
-pub struct KubeletStateStore {
+pub struct Store {
     /// Name of this node's Node object.
     pub node_name: String,
     /// The node's resources that are available to pods.
@@ -42,13 +42,13 @@ pub struct KubeletStateStore {
 
 struct KubeletState {
     checkpoint: KubeletCheckpoint,
-    objects: BTreeMap<(String, String, String), KubeletCachedApiObject>,
+    objects: BTreeMap<(String, String, String), CachedObject>,
     addresses: PodIpAllocator,
     /// Pod failures that the pods' workers have not picked up yet, by pod UID.
-    pending_failures: BTreeMap<String, KubeletPodFailureReason>,
+    pending_failures: BTreeMap<String, PodFailure>,
 }
 
-impl KubeletStateStore {
+impl Store {
     /// Creates the store, and restores the assigned objects and pod IP addresses from the checkpoint.
     pub fn new(
         mut checkpoint: KubeletCheckpoint,
@@ -94,7 +94,7 @@ impl KubeletStateStore {
     /// Modifies the checkpoint and the assigned objects, and schedules a write to disk.
     pub fn update_checkpoint<T>(
         &self,
-        change: impl FnOnce(&mut KubeletCheckpoint, &mut BTreeMap<(String, String, String), KubeletCachedApiObject>) -> T,
+        change: impl FnOnce(&mut KubeletCheckpoint, &mut BTreeMap<(String, String, String), CachedObject>) -> T,
     ) -> T {
         let result = {
             let mut state = self.state();
@@ -124,14 +124,14 @@ impl KubeletStateStore {
     }
 
     /// Returns the assigned objects of one resource, such as `pods`.
-    pub fn objects_of(&self, resource: &str) -> Vec<KubeletCachedApiObject> {
+    pub fn objects_of(&self, resource: &str) -> Vec<CachedObject> {
         let state = self.state();
         let from = state.objects.range((resource.to_owned(), String::new(), String::new())..);
         from.take_while(|(key, _)| key.0 == resource).map(|(_, object)| object.clone()).collect()
     }
 
     /// Returns all pods of this node, including static pods.
-    pub fn pods(&self) -> Vec<KubeletCachedApiObject> {
+    pub fn pods(&self) -> Vec<CachedObject> {
         [self.objects_of("pods"), self.objects_of(STATIC_PODS)].concat()
     }
 
@@ -168,12 +168,12 @@ impl KubeletStateStore {
     }
 
     /// Returns a copy of a pod's checkpoint, or an empty one for an unknown pod.
-    pub fn pod_checkpoint(&self, uid: &str) -> KubeletPodCheckpoint {
+    pub fn pod_checkpoint(&self, uid: &str) -> PodCheckpoint {
         self.state().checkpoint.pods.get(uid).cloned().unwrap_or_default()
     }
 
     /// Replaces a pod's checkpoint, and schedules a write to disk if it has changed.
-    pub fn set_pod_checkpoint(&self, uid: &str, record: KubeletPodCheckpoint) {
+    pub fn set_pod_checkpoint(&self, uid: &str, record: PodCheckpoint) {
         let mut state = self.state();
         if state.checkpoint.pods.get(uid) != Some(&record) {
             state.checkpoint.pods.insert(uid.to_owned(), record);
@@ -182,13 +182,13 @@ impl KubeletStateStore {
     }
 
     /// Asks the pod's worker to fail the pod.
-    pub fn request_pod_failure(&self, uid: &str, end: KubeletPodFailureReason) {
+    pub fn request_pod_failure(&self, uid: &str, end: PodFailure) {
         self.state().pending_failures.insert(uid.to_owned(), end);
         self.pod_failed.notify_one();
     }
 
     /// Removes and returns the pending failure of a pod, if there is one.
-    pub fn take_pod_failure(&self, uid: &str) -> Option<KubeletPodFailureReason> {
+    pub fn take_pod_failure(&self, uid: &str) -> Option<PodFailure> {
         self.state().pending_failures.remove(uid)
     }
 
@@ -225,23 +225,23 @@ impl KubeletStateStore {
     }
 
     /// Returns a view of the assigned objects that pods of this namespace may use.
-    pub fn source<'a>(&'a self, namespace: &'a str) -> NamespacedPodObjectSource<'a> {
-        NamespacedPodObjectSource { store: self, namespace }
+    pub fn source<'a>(&'a self, namespace: &'a str) -> NamespaceObjects<'a> {
+        NamespaceObjects { store: self, namespace }
     }
 }
 
 /// Returns the resource, namespace and name that identify an assigned object.
-pub fn key(object: &KubeletCachedApiObject) -> (String, String, String) {
+pub fn key(object: &CachedObject) -> (String, String, String) {
     (object.resource.clone(), object.namespace.clone(), object.name.clone())
 }
 
 /// The assigned objects that a pod of this namespace may use.
-pub struct NamespacedPodObjectSource<'a> {
-    store: &'a KubeletStateStore,
+pub struct NamespaceObjects<'a> {
+    store: &'a Store,
     namespace: &'a str,
 }
 
-impl PodReferencedObjectSource for NamespacedPodObjectSource<'_> {
+impl ObjectSource for NamespaceObjects<'_> {
     fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
         self.store.object("configmaps", self.namespace, name)
     }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn a_service_with_a_condition_without_a_time_is_readable() {
         let condition = json!({"type": "A", "status": "True", "reason": "", "message": "", "lastTransitionTime": null});
-        let service = KubeletCachedApiObject {
+        let service = CachedObject {
             resource: "services".into(),
             namespace: "default".into(),
             name: "web".into(),
@@ -292,7 +292,7 @@ mod tests {
             node_fit: None,
         };
         let checkpoint = KubeletCheckpoint { objects: vec![service], ..Default::default() };
-        let store = KubeletStateStore::new(checkpoint, "n", Default::default(), 1);
+        let store = Store::new(checkpoint, "n", Default::default(), 1);
         assert_eq!(store.source("default").services().len(), 1);
     }
 }

@@ -31,7 +31,7 @@ pub fn kill_containers<'a>(
                 removed?;
             }
         }
-        guard::PodFencingWatchdogProcess::for_node(cluster_id, node_uid).remove();
+        guard::GuardProcess::for_node(cluster_id, node_uid).remove();
         Ok(containers.len())
     })
 }

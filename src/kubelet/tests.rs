@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::client::uplink::tests::NoMasters;
-use crate::fencing::guard::HollowNodeFencingWatchdog;
+use crate::fencing::guard::HollowGuard;
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 
@@ -19,7 +19,7 @@ struct FaultyHost {
     panics_once: AtomicBool,
 }
 
-impl KubeletHostInterface for FaultyHost {
+impl Host for FaultyHost {
     fn stats(&self, _: &Path) -> HostStats {
         assert!(!self.panics_once.swap(false, Ordering::Relaxed), "an injected panic");
         HostStats {
@@ -55,7 +55,7 @@ async fn a_task_runs_again_after_a_panic_and_is_a_node_condition_meanwhile() {
         services: ContainerRuntimeServices::new(runtime.clone()),
         uplink,
         host: host.clone(),
-        guard: Arc::new(HollowNodeFencingWatchdog::start(runtime)),
+        guard: Arc::new(HollowGuard::start(runtime)),
         options: Options::default(),
     };
     let stop = CancellationToken::new();

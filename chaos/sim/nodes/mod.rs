@@ -12,8 +12,8 @@ use kubelet::fencing::guard;
 use kubelet::runtime::hollow::HollowRuntime;
 use kubelet::runtime::{ContainerRuntimeServices, RuntimeContainer, RuntimeContainerState, RuntimeService as _, label};
 use kubelet::{
-    Config, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies, KubeletHostInterface,
-    KubeletPlannedRestartNotifier, MasterConnectError, MasterConnector, NodeCapacityOverrides,
+    Config, ConnectError, Host, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies,
+    MasterConnector, NodeCapacityOverrides, RestartNotifier,
 };
 use parking_lot::{Mutex, MutexGuard};
 use rpc::client::MasterFailoverClient;
@@ -45,7 +45,7 @@ const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
 pub struct SimNodes(Mutex<BTreeMap<u64, SimNode>>);
 
 struct SimNode {
-    guard: Arc<guard::HollowNodeFencingWatchdog>,
+    guard: Arc<guard::HollowGuard>,
     runtime: Arc<HollowRuntime>,
     machine: Arc<SimNodeMachine>,
     data_dir: PathBuf,
@@ -55,7 +55,7 @@ struct SimNode {
 
 impl SimNode {
     fn new(runtime: Arc<HollowRuntime>, data_dir: PathBuf) -> Self {
-        let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
+        let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
         Self { guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
     }
 }
@@ -101,7 +101,7 @@ impl SimHost {
 }
 
 #[async_trait]
-impl KubeletHostInterface for SimHost {
+impl Host for SimHost {
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
         let mut results = Vec::from_iter(targets.iter().map(failure));
@@ -146,7 +146,7 @@ impl KubeletHostInterface for SimHost {
 
 struct SimKubeletProcess {
     uplink: Arc<SimConnector>,
-    restart: KubeletPlannedRestartNotifier,
+    restart: RestartNotifier,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
@@ -338,7 +338,7 @@ impl SimCluster {
             node.runtime.exit_container(&container.id, 137);
         }
         // Fencing leases do not survive a reboot.
-        node.guard = Arc::new(guard::HollowNodeFencingWatchdog::start(node.runtime.clone()));
+        node.guard = Arc::new(guard::HollowGuard::start(node.runtime.clone()));
         ran
     }
 
@@ -426,7 +426,7 @@ impl MasterConnector for SimConnector {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
         let addresses = MasterConnector::addresses(self);
         let net = &self.world.net;
         let mut up = Some(up);
@@ -445,7 +445,7 @@ impl MasterConnector for SimConnector {
                 () = process.shutdown.cancelled() => Err(closed()),
                 opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
             };
-            let down = opened.map_err(|status| MasterConnectError::rejected(address, &status))?;
+            let down = opened.map_err(|status| ConnectError::rejected(address, &status))?;
             let down = net.deliver_stream((id, self.node), "down", down, ends).map(|message| message?);
             return Ok((address.clone(), down.boxed()));
         }

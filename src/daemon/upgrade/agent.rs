@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use base::task::{self, Supervisor};
 use futures::StreamExt;
-use kubelet::KubeletPlannedRestartNotifier;
+use kubelet::RestartNotifier;
 use parking_lot::Mutex;
 use rpc::link::{DataplaneHealth, KubeletKubeProxyChannels};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, VersionInfo};
@@ -137,7 +137,7 @@ impl LocalMachineAgent {
         settings: &ResolvedSettings,
         commit: &str,
         link: &KubeletKubeProxyChannels,
-        restart: &KubeletPlannedRestartNotifier,
+        restart: &RestartNotifier,
         tasks: &Supervisor,
     ) -> Self {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());

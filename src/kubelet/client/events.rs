@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::outbox::Outbox;
 use crate::runtime::ContainerRole;
 use crate::spec::{podspec, roles};
 
@@ -40,16 +40,16 @@ struct EventRecorderState {
 }
 
 /// Aggregates and rate limits the kubelet's Events, and queues them for the masters.
-pub struct KubeletEventRecorder {
+pub struct EventRecorder {
     node: String,
-    outbox: Arc<KubeletStatusUpdateQueue>,
+    outbox: Arc<Outbox>,
     state: Mutex<EventRecorderState>,
 }
 
-impl KubeletEventRecorder {
+impl EventRecorder {
     /// Creates a recorder that names `node` as the source of its Events.
-    pub fn new(node: &str, outbox: Arc<KubeletStatusUpdateQueue>) -> KubeletEventRecorder {
-        KubeletEventRecorder { node: node.to_owned(), outbox, state: Mutex::new(EventRecorderState::default()) }
+    pub fn new(node: &str, outbox: Arc<Outbox>) -> EventRecorder {
+        EventRecorder { node: node.to_owned(), outbox, state: Mutex::new(EventRecorderState::default()) }
     }
 
     /// Records an Event about a pod, or about one of its containers. `kind` is `Normal` or `Warning`.

@@ -19,7 +19,7 @@ const MAX_STATUS_BYTES: usize = 1536 * 1024;
 
 /// Identifies a queued or in-flight write to the masters. A newer write with the same key replaces a queued one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StatusUpdateDedupKey {
+pub enum UpdateKey {
     /// The status of this Node.
     Node,
     /// The status of the pod with this UID.
@@ -41,30 +41,30 @@ pub enum StatusUpdateDedupKey {
 }
 
 #[derive(Debug, Default)]
-struct PendingKubeletStatusUpdates {
+struct PendingUpdates {
     node: Option<Bytes>,
     statuses: BTreeMap<String, pb::PodStatus>,
     removed_pods: BTreeMap<String, pb::PodGone>,
     mirrors: BTreeMap<String, pb::Mirror>,
     volumes: BTreeSet<String>,
-    storage: BTreeMap<StatusUpdateDedupKey, pb::write::Write>,
+    storage: BTreeMap<UpdateKey, pb::write::Write>,
     /// The newest lists of CSI drivers and volumes in use, which every session sends.
-    storage_lists: BTreeMap<StatusUpdateDedupKey, pb::write::Write>,
+    storage_lists: BTreeMap<UpdateKey, pb::write::Write>,
     events: VecDeque<(String, Bytes)>,
 }
 
 /// Queue of status updates and Events that the kubelet has yet to send to a master.
 #[derive(Debug, Default)]
-pub struct KubeletStatusUpdateQueue {
-    queues: Mutex<PendingKubeletStatusUpdates>,
+pub struct Outbox {
+    queues: Mutex<PendingUpdates>,
     changed: Notify,
 }
 
 /// A write to the masters, with the key that identifies it in the outbox.
-pub type OutboxEntry = (StatusUpdateDedupKey, pb::write::Write);
+pub type OutboxEntry = (UpdateKey, pb::write::Write);
 
-impl KubeletStatusUpdateQueue {
-    fn with<T>(&self, change: impl FnOnce(&mut PendingKubeletStatusUpdates) -> T) -> T {
+impl Outbox {
+    fn with<T>(&self, change: impl FnOnce(&mut PendingUpdates) -> T) -> T {
         change(&mut self.queues.lock())
     }
 
@@ -102,16 +102,16 @@ impl KubeletStatusUpdateQueue {
     /// Queues the complete list of the node's CSI drivers, if it has changed.
     pub fn push_csi_drivers(&self, drivers: Vec<pb::CsiDriver>) {
         let write = pb::write::Write::CsiDrivers(pb::CsiDrivers { drivers });
-        self.push_storage_list(StatusUpdateDedupKey::CsiDrivers, write);
+        self.push_storage_list(UpdateKey::CsiDrivers, write);
     }
 
     /// Queues the complete list of the attachable volumes that the node uses, if it has changed.
     pub fn push_volumes_in_use(&self, names: Vec<String>) {
         let write = pb::write::Write::VolumesInUse(pb::VolumesInUse { names });
-        self.push_storage_list(StatusUpdateDedupKey::VolumesInUse, write);
+        self.push_storage_list(UpdateKey::VolumesInUse, write);
     }
 
-    fn push_storage_list(&self, key: StatusUpdateDedupKey, write: pb::write::Write) {
+    fn push_storage_list(&self, key: UpdateKey, write: pb::write::Write) {
         self.with(|queues| {
             if queues.storage_lists.insert(key.clone(), write.clone()).as_ref() != Some(&write) {
                 queues.storage.insert(key, write);
@@ -129,7 +129,7 @@ impl KubeletStatusUpdateQueue {
 
     /// Queues the progress of a volume's expansion, replacing a queued report for the same claim.
     pub fn push_claim_expansion(&self, expansion: pb::ClaimExpansion) {
-        let key = StatusUpdateDedupKey::ClaimExpansion(expansion.uid.clone());
+        let key = UpdateKey::ClaimExpansion(expansion.uid.clone());
         self.with(|queues| queues.storage.insert(key, pb::write::Write::ClaimExpansion(expansion)));
         self.changed.notify_one();
     }
@@ -162,47 +162,41 @@ impl KubeletStatusUpdateQueue {
 
     /// Removes and returns the next write whose key is not in flight, because a master may apply concurrent writes in
     /// any order. Statuses are sent before Events, and a pod's last status before its removal.
-    pub fn take(&self, in_flight: &BTreeSet<StatusUpdateDedupKey>) -> Option<OutboxEntry> {
+    pub fn take(&self, in_flight: &BTreeSet<UpdateKey>) -> Option<OutboxEntry> {
         use pb::write::Write as W;
         self.with(|queues| {
-            if !in_flight.contains(&StatusUpdateDedupKey::Node)
+            if !in_flight.contains(&UpdateKey::Node)
                 && let Some(json) = queues.node.take()
             {
-                return Some((StatusUpdateDedupKey::Node, W::NodeStatus(json)));
+                return Some((UpdateKey::Node, W::NodeStatus(json)));
             }
             if let Some(key) = queues.storage.keys().find(|key| !in_flight.contains(*key)).cloned() {
                 return queues.storage.remove_entry(&key);
             }
-            let free = |uid: &&String| !in_flight.contains(&StatusUpdateDedupKey::Status((*uid).clone()));
+            let free = |uid: &&String| !in_flight.contains(&UpdateKey::Status((*uid).clone()));
             let status = queues.statuses.keys().find(free).cloned();
             if let Some((uid, status)) = status.and_then(|uid| queues.statuses.remove_entry(&uid)) {
-                return Some((StatusUpdateDedupKey::Status(uid), W::PodStatus(status)));
+                return Some((UpdateKey::Status(uid), W::PodStatus(status)));
             }
             let gone = queues
                 .removed_pods
                 .keys()
-                .find(|uid| free(uid) && !in_flight.contains(&StatusUpdateDedupKey::PodRemoved((*uid).clone())))
+                .find(|uid| free(uid) && !in_flight.contains(&UpdateKey::PodRemoved((*uid).clone())))
                 .cloned();
             if let Some((uid, gone)) = gone.and_then(|uid| queues.removed_pods.remove_entry(&uid)) {
-                return Some((StatusUpdateDedupKey::PodRemoved(uid), W::PodGone(gone)));
+                return Some((UpdateKey::PodRemoved(uid), W::PodGone(gone)));
             }
-            let mirror = queues
-                .mirrors
-                .keys()
-                .find(|name| !in_flight.contains(&StatusUpdateDedupKey::Mirror((*name).clone())))
-                .cloned();
+            let mirror =
+                queues.mirrors.keys().find(|name| !in_flight.contains(&UpdateKey::Mirror((*name).clone()))).cloned();
             if let Some((name, mirror)) = mirror.and_then(|name| queues.mirrors.remove_entry(&name)) {
-                return Some((StatusUpdateDedupKey::Mirror(name), W::Mirror(mirror)));
+                return Some((UpdateKey::Mirror(name), W::Mirror(mirror)));
             }
             if let Some(uid) = queues.volumes.pop_first() {
-                return Some((StatusUpdateDedupKey::Volume(uid.clone()), W::VolumeGone(uid)));
+                return Some((UpdateKey::Volume(uid.clone()), W::VolumeGone(uid)));
             }
-            let at = queues
-                .events
-                .iter()
-                .position(|(name, _)| !in_flight.contains(&StatusUpdateDedupKey::Event(name.clone())))?;
+            let at = queues.events.iter().position(|(name, _)| !in_flight.contains(&UpdateKey::Event(name.clone())))?;
             let (name, json) = queues.events.remove(at)?;
-            Some((StatusUpdateDedupKey::Event(name), W::Event(json)))
+            Some((UpdateKey::Event(name), W::Event(json)))
         })
     }
 
@@ -210,22 +204,22 @@ impl KubeletStatusUpdateQueue {
     pub fn requeue(&self, (key, write): OutboxEntry) {
         use pb::write::Write as W;
         self.with(|queues| match (key, write) {
-            (StatusUpdateDedupKey::Node, W::NodeStatus(json)) => {
+            (UpdateKey::Node, W::NodeStatus(json)) => {
                 queues.node.get_or_insert(json);
             }
-            (StatusUpdateDedupKey::Status(uid), W::PodStatus(status)) => {
+            (UpdateKey::Status(uid), W::PodStatus(status)) => {
                 queues.statuses.entry(uid).or_insert(status);
             }
-            (StatusUpdateDedupKey::Mirror(name), W::Mirror(mirror)) => {
+            (UpdateKey::Mirror(name), W::Mirror(mirror)) => {
                 queues.mirrors.entry(name).or_insert(mirror);
             }
-            (StatusUpdateDedupKey::PodRemoved(uid), W::PodGone(gone)) => {
+            (UpdateKey::PodRemoved(uid), W::PodGone(gone)) => {
                 queues.removed_pods.entry(uid).or_insert(gone);
             }
             (key, write @ (W::CsiDrivers(_) | W::VolumesInUse(_) | W::ClaimExpansion(_))) => {
                 queues.storage.entry(key).or_insert(write);
             }
-            (StatusUpdateDedupKey::Event(name), W::Event(json))
+            (UpdateKey::Event(name), W::Event(json))
                 if queues.events.len() < MAX_QUEUED_EVENTS
                     && !queues.events.iter().any(|(known, _)| *known == name) =>
             {
@@ -256,46 +250,37 @@ mod tests {
 
     #[test]
     fn newest_status_wins_and_is_sent_before_the_removal() {
-        let outbox = KubeletStatusUpdateQueue::default();
+        let outbox = Outbox::default();
         outbox.push_pod_removed(pb::PodGone { uid: "a".to_owned(), ..Default::default() });
         outbox.push_pod_status(status("a", "1"));
         let first = outbox.take(&BTreeSet::new()).expect("a status");
-        assert_eq!(first.0, StatusUpdateDedupKey::Status("a".to_owned()));
+        assert_eq!(first.0, UpdateKey::Status("a".to_owned()));
         outbox.push_pod_status(status("a", "2"));
         outbox.requeue(first);
         match outbox.take(&BTreeSet::new()) {
             Some((_, pb::write::Write::PodStatus(status))) => assert_eq!(status.status_json, b"2".to_vec()),
             other => panic!("{other:?}"),
         }
-        assert_eq!(
-            outbox.take(&BTreeSet::new()).map(|(key, _)| key),
-            Some(StatusUpdateDedupKey::PodRemoved("a".to_owned()))
-        );
+        assert_eq!(outbox.take(&BTreeSet::new()).map(|(key, _)| key), Some(UpdateKey::PodRemoved("a".to_owned())));
         assert!(outbox.take(&BTreeSet::new()).is_none());
         outbox.push_pod_status(status("a", "3"));
-        assert!(outbox.take(&BTreeSet::from([StatusUpdateDedupKey::Status("a".to_owned())])).is_none());
+        assert!(outbox.take(&BTreeSet::from([UpdateKey::Status("a".to_owned())])).is_none());
     }
 
     #[test]
     fn a_status_that_no_master_accepts_is_not_sent() {
-        let outbox = KubeletStatusUpdateQueue::default();
+        let outbox = Outbox::default();
         outbox.push_pod_status(status("a", &"x".repeat(MAX_STATUS_BYTES + 1)));
         outbox.push_pod_status(status("b", "1"));
-        assert_eq!(
-            outbox.take(&BTreeSet::new()).map(|(key, _)| key),
-            Some(StatusUpdateDedupKey::Status("b".to_owned()))
-        );
+        assert_eq!(outbox.take(&BTreeSet::new()).map(|(key, _)| key), Some(UpdateKey::Status("b".to_owned())));
     }
 
     #[test]
     fn events_are_bounded() {
-        let outbox = KubeletStatusUpdateQueue::default();
+        let outbox = Outbox::default();
         for at in 0..MAX_QUEUED_EVENTS + 3 {
             outbox.push_event(format!("e{at}"), Bytes::new());
         }
-        assert_eq!(
-            outbox.take(&BTreeSet::new()).map(|(key, _)| key),
-            Some(StatusUpdateDedupKey::Event("e3".to_owned()))
-        );
+        assert_eq!(outbox.take(&BTreeSet::new()).map(|(key, _)| key), Some(UpdateKey::Event("e3".to_owned())));
     }
 }

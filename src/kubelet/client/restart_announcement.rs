@@ -12,13 +12,13 @@ const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects the code that stops a kubelet with that kubelet's session. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct KubeletPlannedRestartNotifier {
+pub struct RestartNotifier {
     pub(crate) requested: CancellationToken,
     pub(crate) acknowledged: CancellationToken,
     keeps_extended_leases: Arc<AtomicBool>,
 }
 
-impl KubeletPlannedRestartNotifier {
+impl RestartNotifier {
     /// Announces the restart and waits up to 3 s for the masters to record it and extend the leases. Returns whether
     /// they did. The kubelet must still be running, and should be stopped soon afterwards: its node gets no new pods
     /// from now on.

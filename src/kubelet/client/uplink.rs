@@ -22,7 +22,7 @@ pub type IncomingMasterMessages = BoxStream<'static, Result<pb::MasterMessage, S
 
 /// The reason why no session with a master was opened.
 #[derive(Debug, thiserror::Error)]
-pub enum MasterConnectError {
+pub enum ConnectError {
     /// None of the known addresses responds.
     #[error(transparent)]
     Unreachable(#[from] MastersUnreachable),
@@ -39,7 +39,7 @@ pub enum MasterConnectError {
     Throttled,
 }
 
-impl MasterConnectError {
+impl ConnectError {
     /// Returns the error for a call that the master at `address` ended with `status`.
     pub fn rejected(address: &str, status: &Status) -> Self {
         Self::Rejected { address: address.to_owned(), message: status.message().to_owned() }
@@ -53,10 +53,8 @@ pub trait MasterConnector: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if no master can be reached, or the one that was reached rejects the call.
-    async fn open(
-        &self,
-        up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), MasterConnectError>;
+    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>)
+    -> Result<(String, IncomingMasterMessages), ConnectError>;
 
     /// Makes the next session start with a different master.
     fn switch_master(&self);
@@ -76,11 +74,11 @@ impl MasterConnector for MasterFailoverClient {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
         let (address, channel) = self.with_ping_interval(PING_INTERVAL).connect().await?;
         let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = client.session(ReceiverStream::new(up)).await;
-        let response = session.map_err(|status| MasterConnectError::rejected(&address, &status))?;
+        let response = session.map_err(|status| ConnectError::rejected(&address, &status))?;
         Ok((address, response.into_inner().boxed()))
     }
 
@@ -117,7 +115,7 @@ pub mod tests {
         async fn open(
             &self,
             mut up: mpsc::Receiver<pb::NodeMessage>,
-        ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
+        ) -> Result<(String, IncomingMasterMessages), ConnectError> {
             if let Some(pb::node_message::Message::Hello(hello)) = up.recv().await.and_then(|first| first.message) {
                 self.hello.send_replace(hello);
             }

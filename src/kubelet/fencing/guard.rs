@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::node::host::{KubeletHostInterface, LinuxHost};
+use crate::node::host::{Host, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::processes;
 
@@ -96,7 +96,7 @@ fn parse_signal(text: &str) -> Option<Signal> {
 pub type LeaseDeadlines = BTreeMap<String, FencingLeaseDeadline>;
 
 /// Enforces fencing lease deadlines independently of the kubelet, and outlives it.
-pub trait PodFencingWatchdog: Send + Sync + 'static {
+pub trait FencingGuard: Send + Sync + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine is suspended.
     fn now(&self) -> Duration;
     /// Returns the deadlines that were last stored since the machine booted.
@@ -111,11 +111,11 @@ pub trait PodFencingWatchdog: Send + Sync + 'static {
 }
 
 /// The fencing guard of a real node, which runs as a separate `hactl guard` process.
-pub struct PodFencingWatchdogProcess {
+pub struct GuardProcess {
     dir: PathBuf,
 }
 
-impl PodFencingWatchdogProcess {
+impl GuardProcess {
     pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
         let name =
             format!("{}-{}", crate::spec::podspec::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
@@ -174,7 +174,7 @@ impl PodFencingWatchdogProcess {
     }
 }
 
-impl PodFencingWatchdog for PodFencingWatchdogProcess {
+impl FencingGuard for GuardProcess {
     fn can_kill(&self, id: &str) -> bool {
         processes::can_kill(id)
     }
@@ -219,7 +219,7 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
     let _ = base::fs::write_kernel("/proc/self/oom_score_adj", "-1000");
     // SAFETY: `nice` takes and returns plain integers.
     unsafe { libc::nice(-20) };
-    let guard = PodFencingWatchdogProcess { dir };
+    let guard = GuardProcess { dir };
     let lock = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut deadlines = guard.read()?;
     loop {
@@ -234,12 +234,12 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
 }
 
 /// The fencing guard of a hollow node: a task on Tokio's clock that runs until this value is dropped.
-pub struct HollowNodeFencingWatchdog {
+pub struct HollowGuard {
     started_at: Instant,
     deadlines: watch::Sender<LeaseDeadlines>,
 }
 
-impl HollowNodeFencingWatchdog {
+impl HollowGuard {
     /// Spawns the task that kills containers of the hollow runtime when their leases expire.
     pub fn start(runtime: Arc<HollowRuntime>) -> Self {
         let begun = Instant::now();
@@ -260,7 +260,7 @@ impl HollowNodeFencingWatchdog {
     }
 }
 
-impl PodFencingWatchdog for HollowNodeFencingWatchdog {
+impl FencingGuard for HollowGuard {
     fn can_kill(&self, _id: &str) -> bool {
         true
     }

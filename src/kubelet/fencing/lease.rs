@@ -12,7 +12,7 @@ use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use rpc::pb;
 use tokio::sync::{Mutex, Notify, watch};
 
-use crate::fencing::guard::{LeaseDeadlines, PodFencingWatchdog};
+use crate::fencing::guard::{FencingGuard, LeaseDeadlines};
 use crate::runtime::RuntimeContainer;
 use crate::util::blocking;
 
@@ -49,19 +49,19 @@ pub fn needs_lease(pod: &core::Pod) -> bool {
 
 /// Tracks the fencing leases of this node's at-most-once pods and passes every change to the guard.
 pub struct FencingLeaseManager {
-    guard: Arc<dyn PodFencingWatchdog>,
+    guard: Arc<dyn FencingGuard>,
     /// The lease deadlines that the guard has recorded.
     deadlines: watch::Sender<LeaseDeadlines>,
     update_lock: Mutex<()>,
     /// Notified when a pod needs its first fencing lease.
     pub requested: Notify,
     /// Timeout for a lease renewal request to one master.
-    pub timeout: crate::fencing::lease_timeout::FencingLeaseRenewalTimeout,
+    pub timeout: crate::fencing::lease_timeout::RenewalTimeout,
 }
 
 impl FencingLeaseManager {
     /// Creates a manager that starts with the leases that the previous kubelet process left with the guard.
-    pub fn new(guard: Arc<dyn PodFencingWatchdog>) -> Self {
+    pub fn new(guard: Arc<dyn FencingGuard>) -> Self {
         Self {
             deadlines: watch::Sender::new(guard.load_deadlines()),
             guard,
@@ -214,12 +214,12 @@ impl FencingLeaseManager {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fencing::guard::HollowNodeFencingWatchdog;
+    use crate::fencing::guard::HollowGuard;
     use crate::runtime::hollow::HollowRuntime;
 
     #[tokio::test(start_paused = true)]
     async fn an_ordinary_renewal_shortens_an_extended_lease_only_until_the_extension_runs_out() {
-        let guard = HollowNodeFencingWatchdog::start(Arc::new(HollowRuntime::new("c", "n")));
+        let guard = HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")));
         let leases = FencingLeaseManager::new(Arc::new(guard));
         let seconds = Duration::from_secs;
         let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];

@@ -14,17 +14,17 @@ const LATENCY_FACTOR: u32 = 4;
 
 /// The timeout for a lease renewal, and for a new session while leases are held.
 #[derive(Default)]
-pub struct FencingLeaseRenewalTimeout(Mutex<FencingRenewalTimeoutState>);
+pub struct RenewalTimeout(Mutex<TimeoutState>);
 
 #[derive(Default)]
-struct FencingRenewalTimeoutState {
+struct TimeoutState {
     unclamped: Duration,
     /// Number of timeouts since the last successful renewal.
     expirations: usize,
 }
 
-impl FencingLeaseRenewalTimeout {
-    fn state(&self) -> MutexGuard<'_, FencingRenewalTimeoutState> {
+impl RenewalTimeout {
+    fn state(&self) -> MutexGuard<'_, TimeoutState> {
         self.0.lock()
     }
 
@@ -35,8 +35,7 @@ impl FencingLeaseRenewalTimeout {
 
     /// Records the latency of a successful lease renewal.
     pub fn renewed(&self, latency: Duration) {
-        *self.state() =
-            FencingRenewalTimeoutState { unclamped: latency.saturating_mul(LATENCY_FACTOR), expirations: 0 };
+        *self.state() = TimeoutState { unclamped: latency.saturating_mul(LATENCY_FACTOR), expirations: 0 };
     }
 
     /// Records that a master did not respond in time. After more timeouts than half the number of masters, a slow link
@@ -57,7 +56,7 @@ mod tests {
 
     #[test]
     fn the_timeout_follows_the_link_and_not_one_dead_master() {
-        let timeout = FencingLeaseRenewalTimeout::default();
+        let timeout = RenewalTimeout::default();
         timeout.expired(3);
         assert_eq!(timeout.get(), MIN_TIMEOUT);
         timeout.expired(3);

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::client::events::KubeletEventRecorder;
+use crate::client::events::EventRecorder;
 use crate::image::pull_records::ImagePullRecords;
 use crate::image::unpack::ImageUnpacker;
-use crate::node::host::KubeletHostInterface;
+use crate::node::host::Host;
 use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -44,13 +44,13 @@ pub struct ImageGarbageCollector {
     /// Inspects and removes images.
     pub images: Arc<dyn ImageService>,
     /// Holds the records of the pulled images.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Provides the usage of the runtime's disk.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// Owns the unpacked files of image volumes.
     pub unpacker: Arc<ImageUnpacker>,
     /// Records the Event about a collection that freed too little.
-    pub recorder: Arc<KubeletEventRecorder>,
+    pub recorder: Arc<EventRecorder>,
 }
 
 impl ImageGarbageCollector {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::events::KubeletEventRecorder;
+use crate::client::events::EventRecorder;
 use crate::image::builtin::{self, ImagePullPolicy};
 use crate::image::pull_records::{CompletedImagePull, has_repository};
 use crate::image::unpack::ImageUnpacker;
@@ -21,9 +21,9 @@ use crate::image::{reference, registry};
 use crate::node::pressure::NodePressure;
 use crate::pod::plan::ImagePullState;
 use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
-use crate::spec::env::PodReferencedObjectSource;
+use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::blocking;
 use crate::util::limiter::PerNamespaceSemaphore;
 use crate::util::message::truncated;
@@ -79,7 +79,7 @@ enum ImagePullError {
 /// Tracks in-flight image pulls that use credentials. Their images appear in the container runtime shortly before
 /// `ImagePullRecords` records who may use them.
 #[derive(Default)]
-struct InflightAuthenticatedImagePulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
+struct AuthenticatedPulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
 
 struct AuthenticatedPull {
     repository: String,
@@ -87,7 +87,7 @@ struct AuthenticatedPull {
     previous_ids: BTreeSet<String>,
 }
 
-impl InflightAuthenticatedImagePulls {
+impl AuthenticatedPulls {
     /// Registers a pull until the result is dropped.
     fn begin(&self, repository: String, previous_ids: BTreeSet<String>) -> Arc<AuthenticatedPull> {
         let pull = Arc::new(AuthenticatedPull { repository, previous_ids });
@@ -122,14 +122,14 @@ struct ImagePuller<'a> {
 /// Provides the images of this node's pods, like `pkg/kubelet/images`.
 pub struct ImageManager {
     images: Arc<dyn ImageService>,
-    store: Arc<KubeletStateStore>,
-    recorder: Arc<KubeletEventRecorder>,
+    store: Arc<Store>,
+    recorder: Arc<EventRecorder>,
     unpacker: Arc<ImageUnpacker>,
     operations: Arc<PerNamespaceSemaphore>,
     pressures: watch::Receiver<BTreeSet<NodePressure>>,
     /// Limits concurrent image pulls, in total and per namespace.
     pub pulls: PerNamespaceSemaphore,
-    private_pulls: InflightAuthenticatedImagePulls,
+    private_pulls: AuthenticatedPulls,
     /// Ticks when another pull may start.
     pull_rate_limiter: tokio::sync::Mutex<tokio::time::Interval>,
 }
@@ -138,8 +138,8 @@ impl ImageManager {
     /// Creates the manager. `operations` limits the calls to the container runtime other than pulls.
     pub fn new(
         images: Arc<dyn ImageService>,
-        store: Arc<KubeletStateStore>,
-        recorder: Arc<KubeletEventRecorder>,
+        store: Arc<Store>,
+        recorder: Arc<EventRecorder>,
         unpacker: Arc<ImageUnpacker>,
         operations: Arc<PerNamespaceSemaphore>,
         pressures: watch::Receiver<BTreeSet<NodePressure>>,
@@ -154,7 +154,7 @@ impl ImageManager {
             operations,
             pressures,
             pulls: PerNamespaceSemaphore::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
-            private_pulls: InflightAuthenticatedImagePulls::default(),
+            private_pulls: AuthenticatedPulls::default(),
             pull_rate_limiter: turns.into(),
         }
     }
@@ -192,7 +192,7 @@ impl ImageManager {
 
 /// Returns the credentials for `image` in the pod's imagePullSecrets, and the names of the Secrets that do not exist.
 fn find_credentials(
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     pod: &core::Pod,
     image: &str,
 ) -> (Result<Vec<RegistryCredentials>, ImagePullError>, Vec<String>) {

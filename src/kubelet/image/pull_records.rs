@@ -17,7 +17,7 @@ const MAX_CREDENTIAL_HASHES: usize = 100;
 
 /// Specifies which pods may use a pulled image without authenticating to its registry again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum PulledImageAccessPolicy {
+enum AccessPolicy {
     Anyone,
     /// Pods whose credentials have one of these hashes.
     Holders(BTreeSet<String>),
@@ -29,7 +29,7 @@ pub struct ImagePullRecord {
     /// The image names that this kubelet's pulls created.
     pub names: BTreeSet<String>,
     /// Access rules for the image, by repository.
-    access: BTreeMap<String, PulledImageAccessPolicy>,
+    access: BTreeMap<String, AccessPolicy>,
     /// Whether the container runtime had the image before this kubelet pulled it. None of its names may be removed
     /// then.
     #[serde(default)]
@@ -77,8 +77,8 @@ impl ImagePullRecords {
     pub fn may_use(&self, image: &RuntimeImage, repository: &str, credentials: &[RegistryCredentials]) -> bool {
         let Some(record) = self.0.get(&image.id) else { return true };
         match record.access.get(repository) {
-            Some(PulledImageAccessPolicy::Anyone) => true,
-            Some(PulledImageAccessPolicy::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
+            Some(AccessPolicy::Anyone) => true,
+            Some(AccessPolicy::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
             // Either a user of the machine gave the image this name, or the runtime found it by an ID, an ID prefix or
             // a bare digest.
             None => has_repository(image, repository),
@@ -101,10 +101,10 @@ impl ImagePullRecords {
             record.names.insert(pull.name.to_owned());
         }
         let access = record.access.entry(pull.repository.to_owned());
-        let access = access.or_insert_with(|| PulledImageAccessPolicy::Holders(BTreeSet::new()));
+        let access = access.or_insert_with(|| AccessPolicy::Holders(BTreeSet::new()));
         match (pull.credentials, access) {
-            (None, access) => *access = PulledImageAccessPolicy::Anyone,
-            (Some(with), PulledImageAccessPolicy::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
+            (None, access) => *access = AccessPolicy::Anyone,
+            (Some(with), AccessPolicy::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
                 known.insert(hash(with));
             }
             _ => {}

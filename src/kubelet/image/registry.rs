@@ -48,13 +48,13 @@ pub fn repository(image: &str) -> String {
 pub struct InvalidPullSecret(String);
 
 #[derive(Deserialize)]
-struct DockerConfigJsonFile {
+struct DockerConfigJson {
     #[serde(default)]
-    auths: BTreeMap<String, DockerConfigAuthEntry>,
+    auths: BTreeMap<String, DockerConfigEntry>,
 }
 
 #[derive(Deserialize)]
-struct DockerConfigAuthEntry {
+struct DockerConfigEntry {
     #[serde(default)]
     username: String,
     #[serde(default)]
@@ -64,7 +64,7 @@ struct DockerConfigAuthEntry {
     auth: String,
 }
 
-impl DockerConfigAuthEntry {
+impl DockerConfigEntry {
     fn credentials(self, server: &str) -> Option<RegistryCredentials> {
         let (username, password) = if self.auth.is_empty() {
             (self.username, self.password)
@@ -111,11 +111,11 @@ pub fn redactor(credentials: &[RegistryCredentials]) -> Redactor {
 }
 
 /// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.
-fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigAuthEntry>> {
+fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigEntry>> {
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
     match secret.type_.as_deref() {
         Some("kubernetes.io/dockerconfigjson") => {
-            serde_json::from_slice::<DockerConfigJsonFile>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
+            serde_json::from_slice::<DockerConfigJson>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
         }
         Some("kubernetes.io/dockercfg") => serde_json::from_slice(data(".dockercfg")?).ok(),
         _ => Some(BTreeMap::new()),

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
 use crate::image::volume_dir;
-use crate::node::host::KubeletHostInterface;
+use crate::node::host::Host;
 use crate::runtime::{ContainerRuntimeServices, Error, ImageService, Result};
 use crate::spec::container;
 use crate::util::blocking;
@@ -30,7 +30,7 @@ const MAX_FREE_SPACE_PERCENT: u64 = 45;
 /// Reads the files of images, and owns the unpacked files of image volumes.
 pub struct ImageUnpacker {
     images: Arc<dyn ImageService>,
-    host: Arc<dyn KubeletHostInterface>,
+    host: Arc<dyn Host>,
     data_dir: PathBuf,
     name_prefix: String,
     added_paths: &'static [&'static str],
@@ -44,7 +44,7 @@ impl ImageUnpacker {
     /// Creates the unpacker. `name_prefix` starts the names of the node's containers.
     pub fn new(
         services: &ContainerRuntimeServices,
-        host: Arc<dyn KubeletHostInterface>,
+        host: Arc<dyn Host>,
         data_dir: PathBuf,
         name_prefix: String,
     ) -> Self {

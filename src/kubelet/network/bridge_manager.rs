@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::network::{self, proxy::KubeletToKubeProxyClient};
+use crate::network::{self, proxy::ProxyClient};
 use crate::runtime::{self, PodBridgeConfig, PodNetwork};
 
 const NETWORK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ pub struct PodBridgeManager {
     /// Creates the bridge in the container runtime.
     pub network: Arc<dyn PodNetwork>,
     /// Provides the bridge's MTU.
-    pub proxy: KubeletToKubeProxyClient,
+    pub proxy: ProxyClient,
     /// Receives the result.
     pub bridge: PodBridge,
     /// ID of the node's cluster.

@@ -14,23 +14,23 @@ use rpc::link::{
 };
 use tokio::sync::watch;
 
-use crate::pod::checkpoint::KubeletPodCheckpoint;
-use crate::spec::env::PodReferencedObjectSource as _;
+use crate::pod::checkpoint::PodCheckpoint;
+use crate::spec::env::ObjectSource as _;
 use crate::spec::podspec;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error for a pod whose NetworkPolicies the proxy does not enforce in time.
 #[derive(Debug, thiserror::Error)]
 #[error("NetworkPolicies are not enforced for this pod yet; the node's events say why")]
-pub struct NetworkPoliciesNotEnforcedError;
+pub struct PoliciesNotEnforced;
 
 /// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
 #[derive(Clone, Default)]
-pub struct KubeletToKubeProxyClient(pub Option<Arc<KubeletKubeProxyChannels>>);
+pub struct ProxyClient(pub Option<Arc<KubeletKubeProxyChannels>>);
 
-impl KubeletToKubeProxyClient {
+impl ProxyClient {
     /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
     pub fn watch_network_settings(
         &self,
@@ -55,7 +55,7 @@ impl KubeletToKubeProxyClient {
 
     /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`
     /// without a proxy or an address.
-    pub fn announce(&self, pod: &core::Pod, record: &KubeletPodCheckpoint) -> Option<Arc<LocalPodNetworkProperties>> {
+    pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPodNetworkProperties>> {
         let link = self.0.as_ref()?;
         let labels = pod.metadata.labels.clone().unwrap_or_default();
         let is_bound = record.status.as_ref().is_some_and(|status| {
@@ -94,7 +94,7 @@ impl KubeletToKubeProxyClient {
 
     /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by
     /// now.
-    fn announce_orphan(&self, uid: &str, record: &KubeletPodCheckpoint) {
+    fn announce_orphan(&self, uid: &str, record: &PodCheckpoint) {
         let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
             return;
         };
@@ -109,7 +109,7 @@ impl KubeletToKubeProxyClient {
 
     /// Publishes the existing pods. It must precede `publish_site`, because rules built without these pods would leave
     /// them unprotected.
-    pub fn announce_existing(&self, store: &KubeletStateStore) {
+    pub fn announce_existing(&self, store: &Store) {
         if self.0.is_none() {
             return;
         }
@@ -136,7 +136,7 @@ impl KubeletToKubeProxyClient {
     }
 
     /// Returns whether a Service selects this pod, so that proxies may send traffic to it.
-    pub fn is_behind_service(&self, store: &KubeletStateStore, pod: &core::Pod) -> bool {
+    pub fn is_behind_service(&self, store: &Store, pod: &core::Pod) -> bool {
         let Some(labels) = pod.metadata.labels.as_ref().filter(|_| self.0.is_some()) else { return false };
         let mut selectors =
             store.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
@@ -164,11 +164,7 @@ impl KubeletToKubeProxyClient {
     ///
     /// # Errors
     /// Fails if the policies are not enforced within the timeout.
-    pub async fn wait_for_policies(
-        &self,
-        pod: &core::Pod,
-        record: &KubeletPodCheckpoint,
-    ) -> Result<(), NetworkPoliciesNotEnforcedError> {
+    pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), PoliciesNotEnforced> {
         let Some((link, reported)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
         let revision = pod
             .metadata
@@ -183,23 +179,21 @@ impl KubeletToKubeProxyClient {
         };
         let waited =
             tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, link.enforced.subscribe().wait_for(holds)).await.map(drop);
-        waited.map_err(|_| NetworkPoliciesNotEnforcedError)
+        waited.map_err(|_| PoliciesNotEnforced)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::checkpoint::PodNetworkPolicyIdentity;
+    use crate::pod::checkpoint::PolicyIdentity;
 
     #[test]
     fn a_pod_without_an_object_is_announced_from_its_record() {
         let link = Arc::new(KubeletKubeProxyChannels::default());
-        let proxy = KubeletToKubeProxyClient(Some(link.clone()));
-        let identity =
-            PodNetworkPolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
-        let mut record =
-            KubeletPodCheckpoint { policy_identity: Some(identity.clone()), ..KubeletPodCheckpoint::default() };
+        let proxy = ProxyClient(Some(link.clone()));
+        let identity = PolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
+        let mut record = PodCheckpoint { policy_identity: Some(identity.clone()), ..PodCheckpoint::default() };
         proxy.announce_orphan("finished", &record);
         record.address = Some([10, 0, 0, 2].into());
         proxy.announce_orphan("terminating", &record);

@@ -15,12 +15,12 @@ use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::events::KubeletEventRecorder;
+use crate::client::events::EventRecorder;
 use crate::client::uplink::MasterConnector;
-use crate::network::proxy::KubeletToKubeProxyClient;
-use crate::node::host::KubeletHostInterface;
+use crate::network::proxy::ProxyClient;
+use crate::node::host::Host;
 use crate::node::interfaces::{InterfaceAddresses, source_towards};
-use crate::node::ownership::MachineClaimOnNodeName;
+use crate::node::ownership::NodeOwnership;
 
 /// Interval between two reads of the machine's network interfaces.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,18 +126,18 @@ pub struct NodeAddressSubscribers {
     /// Publishes the address that the node announces.
     pub host_ip: watch::Sender<String>,
     /// This machine's claim to own the Node, which includes its local address.
-    pub claim: Arc<MachineClaimOnNodeName>,
+    pub claim: Arc<NodeOwnership>,
     /// The node proxy, which registers with the address.
-    pub proxy: KubeletToKubeProxyClient,
+    pub proxy: ProxyClient,
     /// Receives the Node's `AddressProblem`.
     pub problems: NodeProblemRegistry,
     /// The recorder for the Event that reports a change of the node's address.
-    pub recorder: Arc<KubeletEventRecorder>,
+    pub recorder: Arc<EventRecorder>,
 }
 
 /// Keeps the announced address, the address in the node's claim, and the proxy's site current.
 pub struct NodeAddressTracker {
-    host: Arc<dyn KubeletHostInterface>,
+    host: Arc<dyn Host>,
     uplink: Arc<dyn MasterConnector>,
     configured: Option<Ipv4Addr>,
     /// The address on this machine. It differs from the announced one only if `node-ip` is not on the machine.
@@ -151,7 +151,7 @@ impl NodeAddressTracker {
     /// Creates a tracker. `configured` is the setting `node-ip`, and `saved` is the local address of the node's last
     /// session.
     pub fn new(
-        host: Arc<dyn KubeletHostInterface>,
+        host: Arc<dyn Host>,
         uplink: Arc<dyn MasterConnector>,
         configured: Option<IpAddr>,
         checkpoint: &str,

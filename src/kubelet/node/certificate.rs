@@ -29,7 +29,7 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a node whose certificate or CA bundles cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("the node's certificate cannot be used: {0}; join this machine again with `hactl cluster join`")]
-pub struct UnreadableNodeCertError(pki::PkiError);
+pub struct UnreadableCertificate(pki::PkiError);
 
 /// The reason why the node's certificate was not renewed. The renewal is retried.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ pub struct NodeCertificateManager {
 }
 
 /// Handles through which the session and the Node status task communicate with the certificate manager.
-pub struct NodeCertManagerChannels {
+pub struct CertificateChannels {
     /// Client for the masters that authenticates with the node's current certificate.
     pub masters: MasterFailoverClient,
     /// Passes trust updates from the session to the certificate manager.
@@ -87,18 +87,17 @@ impl NodeCertificateManager {
     ///
     /// # Errors
     /// Fails if the certificate or the CA bundles cannot be read.
-    pub fn load(config: &Config) -> Result<(Self, NodeCertManagerChannels), UnreadableNodeCertError> {
+    pub fn load(config: &Config) -> Result<(Self, CertificateChannels), UnreadableCertificate> {
         let dir = PkiDir::new(&config.data_dir);
         let certificate =
-            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnreadableNodeCertError)?, "node")
-                .map_err(UnreadableNodeCertError)?;
-        let client = tls::api_client(&dir.bundles().map_err(UnreadableNodeCertError)?.client, Some(&certificate))
-            .map_err(UnreadableNodeCertError)?;
+            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnreadableCertificate)?, "node")
+                .map_err(UnreadableCertificate)?;
+        let client = tls::api_client(&dir.bundles().map_err(UnreadableCertificate)?.client, Some(&certificate))
+            .map_err(UnreadableCertificate)?;
         let masters = MasterFailoverClient::new(config.masters.clone(), client);
         let (told, seen) = watch::channel(None);
-        let reported = watch::Sender::new(read_report(&dir).map_err(UnreadableNodeCertError)?);
-        let known =
-            NodeCertManagerChannels { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
+        let reported = watch::Sender::new(read_report(&dir).map_err(UnreadableCertificate)?);
+        let known = CertificateChannels { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
         Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
     }
 

@@ -47,7 +47,7 @@ pub struct HostSystemIdentifiers {
 
 /// The kubelet's interface to the machine that it runs on. Simulations and hollow nodes replace it.
 #[async_trait]
-pub trait KubeletHostInterface: Send + Sync + 'static {
+pub trait Host: Send + Sync + 'static {
     /// Returns the machine's current resource statistics. Disk values refer to the file system of `data_dir`.
     fn stats(&self, data_dir: &Path) -> HostStats;
     /// Returns the machine's identifiers and kernel version.
@@ -85,7 +85,7 @@ pub fn max_threads() -> u64 {
 }
 
 #[async_trait]
-impl KubeletHostInterface for LinuxHost {
+impl Host for LinuxHost {
     fn machine_id(&self, data_dir: &Path) -> Option<String> {
         let id = crate::node::ownership::machine_id(data_dir);
         id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))

@@ -14,7 +14,7 @@ use rpc::pb::rejection::Kind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pod::checkpoint::{CheckpointedMachineIdentity, KubeletCheckpoint, KubeletCheckpointStore};
+use crate::pod::checkpoint::{CheckpointStore, CheckpointedMachineIdentity, KubeletCheckpoint};
 
 /// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master
 /// processes late can cause a single rejection.
@@ -40,7 +40,7 @@ pub fn machine_id(data_dir: &Path) -> io::Result<String> {
 /// Whether the node's data dir was rejected in favour of another machine, or has not had a session since it came to
 /// this machine.
 pub fn is_copy(data_dir: &Path) -> bool {
-    let Ok(store) = KubeletCheckpointStore::open(data_dir) else { return false };
+    let Ok(store) = CheckpointStore::open(data_dir) else { return false };
     let checkpoint = store.load().machine;
     let is_moved = !checkpoint.id.is_empty() && machine_id(data_dir).is_ok_and(|id| id != checkpoint.id);
     checkpoint.duplicate || checkpoint.rejected || is_moved
@@ -49,12 +49,12 @@ pub fn is_copy(data_dir: &Path) -> bool {
 /// This machine's claim to own its Node, shared by the session, the pod workers and the address tracker. The default
 /// claims nothing.
 #[derive(Default)]
-pub struct MachineClaimOnNodeName {
+pub struct NodeOwnership {
     machine: watch::Sender<Option<pb::Machine>>,
     is_blocked: watch::Sender<bool>,
 }
 
-impl MachineClaimOnNodeName {
+impl NodeOwnership {
     /// Creates the claim. `id` is the `machine_id`, if there is one, and `address` is the node's address on this
     /// machine.
     pub fn new(id: Option<String>, address: String, checkpoint: &KubeletCheckpoint) -> Self {
@@ -162,13 +162,13 @@ pub fn explain(node: &str, rejection: &pb::Rejection) -> (Duration, Option<Strin
 mod tests {
     use super::*;
 
-    fn claim(id: &str, address: &str) -> MachineClaimOnNodeName {
+    fn claim(id: &str, address: &str) -> NodeOwnership {
         let machine = CheckpointedMachineIdentity {
             id: "id".into(),
             address: "old".into(),
             ..CheckpointedMachineIdentity::default()
         };
-        MachineClaimOnNodeName::new(
+        NodeOwnership::new(
             Some(id.into()),
             address.into(),
             &KubeletCheckpoint { machine, ..KubeletCheckpoint::default() },

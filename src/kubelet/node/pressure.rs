@@ -21,16 +21,15 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::image::gc::ImageGarbageCollector;
-use crate::node::host::{HostStats, KubeletHostInterface};
+use crate::node::host::{Host, HostStats};
 use crate::pod::eviction;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, security};
 use crate::stats::disk_usage::{
-    DiskUsage, DiskUsageChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, InProgressDiskUsageScan,
-    PodDiskUsage, Result,
+    ChargeTarget, DiskUsage, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
-use crate::store::KubeletStateStore;
-use crate::volumes::limits::EphemeralStorageLimitEnforcer;
+use crate::store::Store;
+use crate::volumes::limits::StorageLimitEnforcer;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -140,13 +139,13 @@ fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeM
 /// The pressure conditions for which the node rejects a new pod.
 #[derive(Debug, thiserror::Error)]
 #[error("The node had condition: [{}]. ", .0.join(" "))]
-pub struct NodePressurePodRejection(Vec<&'static str>);
+pub struct PressureRejection(Vec<&'static str>);
 
 /// Checks whether a new pod may start under the node's current pressure conditions.
 ///
 /// # Errors
 /// Returns the conditions for which the pod is rejected.
-pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), NodePressurePodRejection> {
+pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), PressureRejection> {
     let is_critical =
         pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY);
     if pressures.is_empty() || is_critical {
@@ -163,7 +162,7 @@ pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result
     if only_memory && (podspec::qos_class(pod) != "BestEffort" || tolerations.any(tolerates)) {
         return Ok(());
     }
-    Err(NodePressurePodRejection(pressures.iter().map(|pressure| pressure.condition()).collect()))
+    Err(PressureRejection(pressures.iter().map(|pressure| pressure.condition()).collect()))
 }
 
 /// A pod's priority, and its usage and requests of one resource, by which it is ranked for eviction.
@@ -225,11 +224,11 @@ pub struct EvictionManager {
     /// Lists, measures, kills and removes the pods' containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods, and passes evictions to their workers.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Provides the machine's free resources.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// Measures and frees the pods' local storage.
-    pub storage: Arc<EphemeralStorageLimitEnforcer>,
+    pub storage: Arc<StorageLimitEnforcer>,
     /// Removes dead containers and unused images.
     pub garbage_collector: Arc<ImageGarbageCollector>,
     /// Publishes the node's current pressure conditions.
@@ -440,17 +439,15 @@ struct EvictablePod {
 
 impl EvictablePod {
     async fn measure_disk(&self, meter: &DiskUsageMeter, resource: &str) -> Result<EvictionCandidate> {
-        let measurement =
-            InProgressDiskUsageScan::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
+        let measurement = PendingScan::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
         let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(meter, |_| false)).await {
             Ok(usage) => usage?,
             Err(_) => PodDiskUsage { is_incomplete: true, ..PodDiskUsage::default() },
         };
         let amount = |usage: &DiskUsage| if resource == INODES { usage.inodes } else { usage.bytes };
-        let others =
-            usage.accounts.iter().filter(|(account, _)| !matches!(account, DiskUsageChargeTarget::Container(_)));
+        let others = usage.accounts.iter().filter(|(account, _)| !matches!(account, ChargeTarget::Container(_)));
         let in_volumes = others.map(|(_, usage)| amount(usage)).fold(0, u64::saturating_add);
-        let used = |id: &str| usage.accounts.get(&DiskUsageChargeTarget::Container(id.into())).map_or(0, amount);
+        let used = |id: &str| usage.accounts.get(&ChargeTarget::Container(id.into())).map_or(0, amount);
         Ok(self.to_candidate(resource, used, if usage.is_incomplete { u64::MAX } else { in_volumes }))
     }
 

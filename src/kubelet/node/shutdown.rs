@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::pod::eviction;
-use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::pod::pod_failure::PodFailure;
 use crate::runtime::RuntimeService;
 use crate::spec::roles;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 const LOGIND: [&str; 3] = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
 /// Delay before trying to connect to systemd-logind again.
@@ -41,7 +41,7 @@ const SHUTDOWN_CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Fails if it cannot listen for SIGPWR, and otherwise never returns.
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
-    store: Arc<KubeletStateStore>,
+    store: Arc<Store>,
     shutting_down: watch::Sender<bool>,
     grace: Duration,
     interrupted: Arc<tokio::sync::Notify>,
@@ -70,7 +70,7 @@ pub async fn run(
 }
 
 /// Terminates pods in order of rising priority. Each priority gets an equal share of the remaining time.
-async fn terminate_pods(runtime: &dyn RuntimeService, store: &KubeletStateStore, deadline: Instant) {
+async fn terminate_pods(runtime: &dyn RuntimeService, store: &Store, deadline: Instant) {
     let mut by_priority: BTreeMap<i32, Vec<(String, i64)>> = BTreeMap::new();
     for object in store.objects_of("pods").into_iter().filter(|pod| !store.pod_checkpoint(&pod.uid).finished) {
         let Ok(pod) = object.parse::<core::Pod>() else { continue };
@@ -80,9 +80,9 @@ async fn terminate_pods(runtime: &dyn RuntimeService, store: &KubeletStateStore,
     while let Some((priority, pods)) = by_priority.pop_first() {
         let part = deadline.saturating_duration_since(Instant::now()).div_f64((by_priority.len() + 1) as f64);
         let seconds = i64::try_from(part.as_secs()).unwrap_or(i64::MAX);
-        let ends = pods.iter().map(|(uid, own)| {
-            eviction::fail_pod(runtime, store, uid, KubeletPodFailureReason::shut_down(seconds.min(*own)))
-        });
+        let ends = pods
+            .iter()
+            .map(|(uid, own)| eviction::fail_pod(runtime, store, uid, PodFailure::shut_down(seconds.min(*own))));
         if !tokio::time::timeout(part, futures::future::join_all(ends))
             .await
             .is_ok_and(|all| all.iter().all(Result::is_ok))

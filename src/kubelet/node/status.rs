@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::config::Config;
 use crate::network::bridge_manager::{BridgeState, PodBridge};
 use crate::node::pressure::NodePressure;
 use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
 use crate::node::{MachineInfo, NodeHealth, build_node};
 use crate::runtime::{self, ContainerRuntimeInfo, ImageService, RuntimeImage, RuntimeService};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::volumes::plugins::cloud_disk::MountedDisks;
 
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ pub struct NodeStatusInputs {
     /// Lists the node's images.
     pub images: Arc<dyn ImageService>,
     /// Provides the node's pod CIDR.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// The Node's problem conditions, shared with the proxy.
     pub problems: NodeProblemRegistry,
     /// The pod bridge.
@@ -72,8 +72,8 @@ pub struct Reporter {
     config: Config,
     machine: MachineInfo,
     inputs: NodeStatusInputs,
-    outbox: Arc<KubeletStatusUpdateQueue>,
-    recorder: Arc<KubeletEventRecorder>,
+    outbox: Arc<Outbox>,
+    recorder: Arc<EventRecorder>,
     node: watch::Sender<Bytes>,
     bridge: watch::Receiver<BridgeState>,
     problems: watch::Receiver<Conditions<NodeProblemType>>,
@@ -94,8 +94,8 @@ impl Reporter {
         config: Config,
         machine: MachineInfo,
         inputs: NodeStatusInputs,
-        outbox: Arc<KubeletStatusUpdateQueue>,
-        recorder: Arc<KubeletEventRecorder>,
+        outbox: Arc<Outbox>,
+        recorder: Arc<EventRecorder>,
     ) -> Self {
         Self {
             config,

@@ -17,11 +17,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::pod::allocation::{PodResourceAllocation, ResourceAmounts};
-use crate::pod::checkpoint::{PodNodeFitCheckResult, STATIC_PODS};
-use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::pod::checkpoint::{FitResult, STATIC_PODS};
+use crate::pod::pod_failure::PodFailure;
 use crate::runtime::ContainerHostPort;
 use crate::spec::podspec;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// Number of pods of one controller that are rejected without a delay.
@@ -38,26 +38,18 @@ pub enum PodAdmitResult {
     /// The pod fits once terminating pods have stopped.
     Wait,
     /// The pod is rejected and fails with this reason and message.
-    Reject(KubeletPodFailureReason),
+    Reject(PodFailure),
 }
 
 /// Runs the admission checks for a new pod, and allocates its resources if it is admitted.
-pub fn admit(
-    store: &KubeletStateStore,
-    lock: &Mutex<PodRejectionBackOff>,
-    pod: &core::Pod,
-    fit: &PodNodeFitCheckResult,
-) -> PodAdmitResult {
+pub fn admit(store: &Store, lock: &Mutex<RejectionBackoff>, pod: &core::Pod, fit: &FitResult) -> PodAdmitResult {
     if !fit.reason.is_empty() {
-        return PodAdmitResult::Reject(KubeletPodFailureReason::rejected(&fit.reason, &fit.message));
+        return PodAdmitResult::Reject(PodFailure::rejected(&fit.reason, &fit.message));
     }
     let os = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if os.is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
-        return PodAdmitResult::Reject(KubeletPodFailureReason::rejected(
-            "PodOSSelectorNodeLabelDoesNotMatch",
-            message,
-        ));
+        return PodAdmitResult::Reject(PodFailure::rejected("PodOSSelectorNodeLabelDoesNotMatch", message));
     }
     let uid = podspec::uid(pod);
     let allocation = PodResourceAllocation::from_pod(pod);
@@ -84,9 +76,7 @@ pub fn admit(
     let counted = staying.iter().filter(|other| !other.is_static);
     let used: Vec<ResourceAmounts> = counted.map(|other| other.allocated).collect();
     match allocation.fits(ResourceAmounts::default(), &used, store.allocatable, store.max_pods) {
-        Err(lack) => {
-            PodAdmitResult::Reject(KubeletPodFailureReason::rejected(&format!("OutOf{}", lack.resource), &lack.message))
-        }
+        Err(lack) => PodAdmitResult::Reject(PodFailure::rejected(&format!("OutOf{}", lack.resource), &lack.message)),
         Ok(()) => conflict(&staying).map_or(PodAdmitResult::Wait, PodAdmitResult::Reject),
     }
 }
@@ -100,7 +90,7 @@ struct AdmittedPod {
     is_static: bool,
 }
 
-fn admitted_pods(store: &KubeletStateStore, except_uid: &str) -> Vec<AdmittedPod> {
+fn admitted_pods(store: &Store, except_uid: &str) -> Vec<AdmittedPod> {
     let others = store.pods().into_iter().filter(|object| object.uid != except_uid);
     let admitted = others.filter_map(|object| {
         let allocated = store.read_checkpoint(|checkpoint| checkpoint.pods.get(&object.uid)?.allocated_resources())?;
@@ -128,7 +118,7 @@ fn resource_conflict(
     requested: &BTreeMap<String, i64>,
     capacity: &BTreeMap<String, i64>,
     others: &[AdmittedPod],
-) -> Option<KubeletPodFailureReason> {
+) -> Option<PodFailure> {
     let others: Vec<_> = others.iter().filter(|other| !other.is_static).map(|other| requests(&other.pod)).collect();
     requested.iter().find_map(|(name, requested)| {
         let capacity = capacity.get(name)?;
@@ -137,12 +127,12 @@ fn resource_conflict(
             let message = format!(
                 "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
             );
-            KubeletPodFailureReason::rejected(&format!("OutOf{name}"), &message)
+            PodFailure::rejected(&format!("OutOf{name}"), &message)
         })
     })
 }
 
-fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<KubeletPodFailureReason> {
+fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<PodFailure> {
     let is_wildcard = |port: &ContainerHostPort| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
     let overlap = |one: &ContainerHostPort, other: &ContainerHostPort| {
         (one.host, &one.protocol) == (other.host, &other.protocol)
@@ -151,19 +141,19 @@ fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<
     let mut used = others.iter().flat_map(|other| podspec::host_ports(&other.pod));
     used.any(|used| ports.iter().any(|port| overlap(port, &used))).then(|| {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        KubeletPodFailureReason::rejected("NodePorts", message)
+        PodFailure::rejected("NodePorts", message)
     })
 }
 
 /// Delays the rejection of pods whose controller keeps replacing them. Without it, a ReplicaSet whose template names a
 /// node that it does not fit creates failed pods as fast as the API allows.
 #[derive(Debug, Default)]
-pub struct PodRejectionBackOff {
+pub struct RejectionBackoff {
     /// The number of recent rejections and the time of the last one, by the controller's uid.
     by_controller: BTreeMap<String, (u32, Instant)>,
 }
 
-impl PodRejectionBackOff {
+impl RejectionBackoff {
     /// Returns how much longer a pod that arrived at `since` must wait. `None` allows the rejection and counts it.
     pub fn delay(&mut self, pod: &core::Pod, since: Instant, now: Instant) -> Option<Duration> {
         self.by_controller.retain(|_, (_, last)| now.duration_since(*last) < REJECTION_COUNT_TTL);
@@ -190,7 +180,7 @@ mod tests {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true});
         let owned: core::Pod =
             serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).expect("a pod");
-        let mut back_off = PodRejectionBackOff::default();
+        let mut back_off = RejectionBackoff::default();
         let mut now = Instant::now();
         let mut delays = Vec::new();
         for _ in 0..13 {

@@ -14,18 +14,18 @@ use rpc::pki::encryption::FileEncryptionKey;
 use serde::{Deserialize, Serialize};
 
 use crate::image::pull_records::ImagePullRecords;
-use crate::pod::history::PodContainerRunHistory;
-use crate::pod::plan::ContainerGracefulStopProgress;
-use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::pod::history::RunHistory;
+use crate::pod::plan::StopProgress;
+use crate::pod::pod_failure::PodFailure;
 use crate::util::json_text::{self, JsonText};
-use crate::volumes::tokens::CachedServiceAccountToken;
+use crate::volumes::tokens::CachedToken;
 
 /// Pseudo resource name under which static pods are stored among the node's assigned objects.
 pub const STATIC_PODS: &str = "staticpods";
 
 /// The reason why the checkpoint cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum KubeletCheckpointError {
+pub enum CheckpointError {
     /// The key or the file is inaccessible, or the file does not match the key.
     #[error(transparent)]
     File(#[from] PkiError),
@@ -38,7 +38,7 @@ pub enum KubeletCheckpointError {
 /// versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PodNodeFitCheckResult {
+pub struct FitResult {
     /// The reason for rejecting the pod, or empty.
     pub reason: String,
     /// Human-readable message that explains the rejection, or empty.
@@ -47,7 +47,7 @@ pub struct PodNodeFitCheckResult {
     pub extended_resources: BTreeMap<String, i64>,
 }
 
-impl From<rpc::pb::NodeFit> for PodNodeFitCheckResult {
+impl From<rpc::pb::NodeFit> for FitResult {
     fn from(fit: rpc::pb::NodeFit) -> Self {
         let extended_resources = fit.extended_resources.into_iter().collect();
         Self { reason: fit.reason, message: fit.message, extended_resources }
@@ -70,7 +70,7 @@ pub struct CheckpointedMachineIdentity {
 
 /// An API object that the masters have assigned to this node, such as a pod or a Secret that it uses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct KubeletCachedApiObject {
+pub struct CachedObject {
     /// Plural resource name, such as `pods`.
     pub resource: String,
     /// Namespace of the object, or empty if it is cluster-scoped.
@@ -85,12 +85,12 @@ pub struct KubeletCachedApiObject {
     pub json: JsonText,
     /// Result of the master's admission checks. Set only for a pending pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node_fit: Option<PodNodeFitCheckResult>,
+    pub node_fit: Option<FitResult>,
 }
 
 /// The properties by which NetworkPolicies select a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodNetworkPolicyIdentity {
+pub struct PolicyIdentity {
     /// Namespace of the pod.
     pub namespace: String,
     /// Labels of the pod.
@@ -99,7 +99,7 @@ pub struct PodNetworkPolicyIdentity {
 
 /// The state of one pod that the kubelet keeps across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct KubeletPodCheckpoint {
+pub struct PodCheckpoint {
     /// IP address allocated to the pod.
     pub address: Option<std::net::Ipv4Addr>,
     /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
@@ -108,10 +108,10 @@ pub struct KubeletPodCheckpoint {
     /// Namespace and labels of the pod, so that its policies stay enforced while it terminates after its object is
     /// gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy_identity: Option<PodNetworkPolicyIdentity>,
+    pub policy_identity: Option<PolicyIdentity>,
     /// The pod's started containers as last observed.
     #[serde(default)]
-    pub containers: PodContainerRunHistory,
+    pub containers: RunHistory,
     /// Whether the pod has reached a terminal phase and must never start again.
     pub finished: bool,
     /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`.
@@ -119,7 +119,7 @@ pub struct KubeletPodCheckpoint {
     pub deadline_exceeded: bool,
     /// Set if this node has rejected, evicted or shut down the pod.
     #[serde(default, rename = "ended", skip_serializing_if = "Option::is_none")]
-    pub failure: Option<KubeletPodFailureReason>,
+    pub failure: Option<PodFailure>,
     /// The node resources allocated to the pod when it was admitted or resized.
     #[serde(default)]
     pub allocation: Option<crate::pod::allocation::PodResourceAllocation>,
@@ -137,13 +137,13 @@ pub struct KubeletPodCheckpoint {
     pub post_started: BTreeSet<String>,
     /// Progress of container terminations, by container ID.
     #[serde(default, rename = "endings", skip_serializing_if = "BTreeMap::is_empty")]
-    pub terminations: BTreeMap<String, ContainerGracefulStopProgress>,
+    pub terminations: BTreeMap<String, StopProgress>,
     /// ServiceAccount tokens for the pod's projected volumes, by expiration and audience.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub tokens: BTreeMap<String, CachedServiceAccountToken>,
+    pub tokens: BTreeMap<String, CachedToken>,
 }
 
-impl KubeletPodCheckpoint {
+impl PodCheckpoint {
     /// Returns whether the pod's last computed phase is `Succeeded` or `Failed`.
     pub fn has_terminal_status(&self) -> bool {
         matches!(self.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
@@ -186,9 +186,9 @@ pub struct KubeletCheckpoint {
     #[serde(default)]
     pub machine: CheckpointedMachineIdentity,
     /// The assigned objects and the static pods.
-    pub objects: Vec<KubeletCachedApiObject>,
+    pub objects: Vec<CachedObject>,
     /// Persistent state of each pod, by UID.
-    pub pods: BTreeMap<String, KubeletPodCheckpoint>,
+    pub pods: BTreeMap<String, PodCheckpoint>,
     /// Records of the images that this kubelet has pulled.
     #[serde(default)]
     pub images: ImagePullRecords,
@@ -223,20 +223,20 @@ impl KubeletCheckpoint {
 }
 
 /// Reads and writes the kubelet's encrypted checkpoint file.
-pub struct KubeletCheckpointStore {
+pub struct CheckpointStore {
     path: PathBuf,
     key: FileEncryptionKey,
 }
 
-impl KubeletCheckpointStore {
+impl CheckpointStore {
     /// Opens the checkpoint store in the data directory, creating its encryption key if needed.
     ///
     /// # Errors
     /// Fails if the key cannot be read or created.
-    pub fn open(data_dir: &Path) -> Result<KubeletCheckpointStore, KubeletCheckpointError> {
+    pub fn open(data_dir: &Path) -> Result<CheckpointStore, CheckpointError> {
         let dir = data_dir.join("kubelet");
         let key = FileEncryptionKey::load_or_create(&dir.join("key"))?;
-        Ok(KubeletCheckpointStore { path: dir.join("saved"), key })
+        Ok(CheckpointStore { path: dir.join("saved"), key })
     }
 
     /// Returns the last checkpoint, or an empty one if the file is missing or damaged.
@@ -244,9 +244,8 @@ impl KubeletCheckpointStore {
         let Ok(ciphertext) = std::fs::read(&self.path) else {
             return KubeletCheckpoint::default();
         };
-        let opened =
-            self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(KubeletCheckpointError::from);
-        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(KubeletCheckpointError::from)) {
+        let opened = self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(CheckpointError::from);
+        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(CheckpointError::from)) {
             Ok(checkpoint) => checkpoint,
             Err(error) => {
                 let aside = self.path.with_extension("damaged");
@@ -262,7 +261,7 @@ impl KubeletCheckpointStore {
     ///
     /// # Errors
     /// Fails if serialization, encryption or the write fails.
-    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), KubeletCheckpointError> {
+    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), CheckpointError> {
         let plain = json_text::to_vec(checkpoint)?;
         let ciphertext = self.key.encrypt(&plain)?;
         let written = base::fs::replace_private(&self.path, ciphertext);
@@ -273,7 +272,7 @@ impl KubeletCheckpointStore {
 /// Returns the masters' API addresses from the checkpoint in this data directory. The list is empty if the node has
 /// never run.
 pub fn checkpointed_masters(data_dir: &Path) -> Vec<String> {
-    KubeletCheckpointStore::open(data_dir).map(|store| store.load().masters).unwrap_or_default()
+    CheckpointStore::open(data_dir).map(|store| store.load().masters).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -283,10 +282,10 @@ mod tests {
     #[test]
     fn checkpoint_is_encrypted_and_a_damaged_one_is_moved_aside() {
         let dir = tempfile::tempdir().expect("a directory");
-        let store = KubeletCheckpointStore::open(dir.path()).expect("a store");
+        let store = CheckpointStore::open(dir.path()).expect("a store");
         assert_eq!(store.load().revision, 0);
         let json = JsonText::from_slice(br#"{"password":"hunter2"}"#).expect("json");
-        let object = KubeletCachedApiObject {
+        let object = CachedObject {
             resource: "secrets".to_owned(),
             namespace: "default".to_owned(),
             name: "s".to_owned(),
@@ -300,7 +299,7 @@ mod tests {
         let path = dir.path().join("kubelet/saved");
         let bytes = std::fs::read(&path).expect("a file");
         assert!(!bytes.windows(7).any(|part| part == b"hunter2"));
-        let again = KubeletCheckpointStore::open(dir.path()).expect("a store").load();
+        let again = CheckpointStore::open(dir.path()).expect("a store").load();
         assert_eq!((again.revision, again.objects.len()), (7, 1));
         let mut damaged = bytes;
         damaged[40] ^= 1;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::pod::checkpoint::KubeletCheckpointStore;
-use crate::store::KubeletStateStore;
+use crate::pod::checkpoint::CheckpointStore;
+use crate::store::Store;
 use crate::util::blocking;
 
 /// Writes the checkpoint whenever it changes, and once more after `stop`. Changes made during a write are included in
 /// the next one.
-pub async fn run(store: Arc<KubeletStateStore>, file: Arc<KubeletCheckpointStore>, stop: CancellationToken) {
+pub async fn run(store: Arc<Store>, file: Arc<CheckpointStore>, stop: CancellationToken) {
     loop {
         let is_last = tokio::select! {
             () = stop.cancelled() => true,

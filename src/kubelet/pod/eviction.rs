@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::pod::pod_failure::PodFailure;
 use crate::runtime::{self, RuntimeContainerState, RuntimeService};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 /// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,14 +17,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// Fails if a call to the container runtime fails.
-pub async fn evict(
-    runtime: &dyn RuntimeService,
-    store: &KubeletStateStore,
-    uid: &str,
-    message: String,
-) -> runtime::Result<()> {
+pub async fn evict(runtime: &dyn RuntimeService, store: &Store, uid: &str, message: String) -> runtime::Result<()> {
     tracing::warn!(pod = uid, message, "evicting pod");
-    fail_pod(runtime, store, uid, KubeletPodFailureReason::evicted(message)).await
+    fail_pod(runtime, store, uid, PodFailure::evicted(message)).await
 }
 
 /// Counts an eviction for a signal of Kubernetes' eviction manager, such as `memory.available`.
@@ -39,9 +34,9 @@ pub fn count(signal: &'static str) {
 /// Fails if a call to the container runtime fails.
 pub async fn fail_pod(
     runtime: &dyn RuntimeService,
-    store: &KubeletStateStore,
+    store: &Store,
     uid: &str,
-    failure: KubeletPodFailureReason,
+    failure: PodFailure,
 ) -> runtime::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(failure.grace_seconds.unsigned_abs()) + STOP_TIMEOUT;
     store.request_pod_failure(uid, failure);

@@ -95,9 +95,9 @@ impl LastObservedContainer {
 
 /// The started containers of one pod, by id. The plan limits them to two per name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct PodContainerRunHistory(BTreeMap<String, LastObservedContainer>);
+pub struct RunHistory(BTreeMap<String, LastObservedContainer>);
 
-impl PodContainerRunHistory {
+impl RunHistory {
     /// Records the containers that the runtime lists, and adds those that it no longer lists as exited containers.
     pub fn observe(&mut self, containers: &mut Vec<RuntimeContainer>, now: Timestamp) {
         for container in containers.iter_mut() {
@@ -295,7 +295,7 @@ mod tests {
             let labels = BTreeMap::from([(label::CONTAINER.to_owned(), name.to_owned())]);
             (name.to_owned(), LastObservedContainer { labels, ..LastObservedContainer::default() })
         };
-        let mut history = PodContainerRunHistory(BTreeMap::from(["completed", "lost"].map(running)));
+        let mut history = RunHistory(BTreeMap::from(["completed", "lost"].map(running)));
         assert_eq!(history.vanished(&[]), ["completed", "lost"]);
         history.record_exit("completed", 0, Timestamp::UNIX_EPOCH);
         let mut containers = Vec::new();

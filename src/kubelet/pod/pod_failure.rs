@@ -15,7 +15,7 @@ const EVICTION_GRACE_SECONDS: i64 = 1;
 
 /// Describes why and when the kubelet failed a pod, by rejecting it, evicting it or shutting down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KubeletPodFailureReason {
+pub struct PodFailure {
     /// Value for the pod's `status.reason`, such as `Evicted`.
     pub reason: String,
     /// Value for the pod's `status.message`.
@@ -27,7 +27,7 @@ pub struct KubeletPodFailureReason {
     pub grace_seconds: i64,
 }
 
-impl KubeletPodFailureReason {
+impl PodFailure {
     /// Creates the failure for a pod that did not pass admission.
     pub fn rejected(reason: &str, why: &str) -> Self {
         Self { reason: reason.to_owned(), ..Self::evicted(format!("Pod was rejected: {why}")) }
@@ -97,14 +97,13 @@ mod tests {
             "conditions": [{"type": "Ready", "status": "False"}],
         });
         let status: core::PodStatus = serde_json::from_value(status).expect("a status");
-        let failure =
-            KubeletPodFailureReason::evicted("Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ".to_owned());
+        let failure = PodFailure::evicted("Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ".to_owned());
         let reported = failure.apply_to_status(failure.apply_to_status(status.clone()));
         assert_eq!((reported.phase.as_deref(), reported.reason.as_deref()), (Some("Failed"), Some("Evicted")));
         assert_eq!(reported.container_statuses.map(|all| all.len()), Some(1));
         let kinds: Vec<String> = reported.conditions.into_iter().flatten().map(|condition| condition.type_).collect();
         assert_eq!(kinds, ["Ready", "DisruptionTarget"]);
-        let failure = KubeletPodFailureReason::rejected("SysctlForbidden", "forbidden sysctl: \"a\" not allowlisted");
+        let failure = PodFailure::rejected("SysctlForbidden", "forbidden sysctl: \"a\" not allowlisted");
         let reported = failure.apply_to_status(status);
         assert_eq!(reported.message.as_deref(), Some("Pod was rejected: forbidden sysctl: \"a\" not allowlisted"));
         assert_eq!(

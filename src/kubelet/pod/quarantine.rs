@@ -10,8 +10,8 @@ use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 
-use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
-use crate::store::KubeletStateStore;
+use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::store::Store;
 
 /// The resources that are parsed on their own. A crash on any other object is attributed to the pod that uses it.
 const RESOURCES: [&str; 4] = ["pods", STATIC_PODS, "services", "persistentvolumes"];
@@ -35,7 +35,7 @@ struct Owner {
     controller: Option<bool>,
 }
 
-impl KubeletCachedApiObject {
+impl CachedObject {
     /// Parses the object, and attributes a crash meanwhile to it.
     ///
     /// # Errors
@@ -81,12 +81,12 @@ impl KubeletCachedApiObject {
 }
 
 /// Returns the assigned pod with this UID if it is quarantined.
-pub fn find_pod(store: &KubeletStateStore, uid: &str) -> Option<KubeletCachedApiObject> {
+pub fn find_pod(store: &Store, uid: &str) -> Option<CachedObject> {
     store.objects_of("pods").into_iter().find(|pod| pod.uid == uid && pod.is_quarantined())
 }
 
 /// Names the quarantined objects in a condition of the Node for as long as they are assigned. Never returns.
-pub async fn report(store: Arc<KubeletStateStore>, problems: NodeProblemRegistry) {
+pub async fn report(store: Arc<Store>, problems: NodeProblemRegistry) {
     let mut changes = store.objects_changed.subscribe();
     loop {
         if quarantine::is_active() {
@@ -97,9 +97,9 @@ pub async fn report(store: Arc<KubeletStateStore>, problems: NodeProblemRegistry
     }
 }
 
-fn update_condition(store: &KubeletStateStore, problems: &NodeProblemRegistry) {
+fn update_condition(store: &Store, problems: &NodeProblemRegistry) {
     let objects = RESOURCES.iter().flat_map(|resource| store.objects_of(resource));
-    let quarantined = objects.filter(KubeletCachedApiObject::is_quarantined);
+    let quarantined = objects.filter(CachedObject::is_quarantined);
     let names = Vec::from_iter(quarantined.take(MAX_NAMED_OBJECTS).map(|object| object.path()));
     if names.is_empty() {
         return problems.clear(NodeProblemType::Quarantine);

@@ -19,11 +19,11 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::config::Config;
-use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
-use crate::store::KubeletStateStore;
+use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::store::Store;
 use crate::util::blocking;
 use crate::util::json_text::JsonText;
 
@@ -42,7 +42,7 @@ pub fn is_static(pod: &core::Pod) -> bool {
 }
 
 /// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
-pub fn terminating_uids(store: &KubeletStateStore) -> Vec<String> {
+pub fn terminating_uids(store: &Store) -> Vec<String> {
     let current = store.objects_of(STATIC_PODS);
     let is_leaving = |uid: &&String| uid.ends_with(UID_SUFFIX) && current.iter().all(|pod| pod.uid != **uid);
     store.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())
@@ -51,10 +51,10 @@ pub fn terminating_uids(store: &KubeletStateStore) -> Vec<String> {
 /// Watches the manifest directory, publishes the pods that should run on `static_pods`, and keeps their mirror pods in
 /// sync. Never returns.
 pub async fn run(
-    store: Arc<KubeletStateStore>,
-    outbox: Arc<KubeletStatusUpdateQueue>,
-    recorder: Arc<KubeletEventRecorder>,
-    static_pods: watch::Sender<Vec<KubeletCachedApiObject>>,
+    store: Arc<Store>,
+    outbox: Arc<Outbox>,
+    recorder: Arc<EventRecorder>,
+    static_pods: watch::Sender<Vec<CachedObject>>,
     config: Config,
 ) {
     let mut files = None;
@@ -85,7 +85,7 @@ pub async fn run(
             }
         }
         let current = store.objects_of(STATIC_PODS);
-        let staying: Vec<KubeletCachedApiObject> =
+        let staying: Vec<CachedObject> =
             current.iter().filter(|old| desired.iter().any(|new| new.uid == old.uid)).cloned().collect();
         if staying.len() < current.len() {
             static_pods.send_replace(staying);
@@ -100,7 +100,7 @@ pub async fn run(
 
 /// The reason why a manifest gives no static pod. Errors are compared, so that each is reported once.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum StaticPodManifestError {
+enum ManifestError {
     /// The directory cannot be listed.
     #[error("pod-manifest-path {path}: {reason}")]
     Directory { path: PathBuf, reason: String },
@@ -118,39 +118,39 @@ enum StaticPodManifestError {
     Invalid(String),
 }
 
-fn invalid(reason: impl ToString) -> StaticPodManifestError {
-    StaticPodManifestError::Invalid(reason.to_string())
+fn invalid(reason: impl ToString) -> ManifestError {
+    ManifestError::Invalid(reason.to_string())
 }
 
 /// The contents or the read error of each static pod manifest, by file name.
-type ManifestFiles = BTreeMap<String, Result<String, StaticPodManifestError>>;
+type ManifestFiles = BTreeMap<String, Result<String, ManifestError>>;
 
-fn read(directory: PathBuf) -> Result<ManifestFiles, StaticPodManifestError> {
+fn read(directory: PathBuf) -> Result<ManifestFiles, ManifestError> {
     let text = |name| trusted_path::read_to_string(&directory.join(name), MAX_MANIFEST_BYTES);
     let entries = trusted_path::resolve(&directory)
         .and_then(|resolved| Ok(std::fs::read_dir(resolved)?.collect::<io::Result<Vec<_>>>()?));
-    let entries = entries
-        .map_err(|error| StaticPodManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
+    let entries =
+        entries.map_err(|error| ManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
     let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
     // Skip hidden files and editor backups.
     let names =
         names.filter(|name| !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end)));
     Ok(names
-        .map(|name| (name.clone(), text(name).map_err(|error| StaticPodManifestError::Unreadable(error.to_string()))))
+        .map(|name| (name.clone(), text(name).map_err(|error| ManifestError::Unreadable(error.to_string()))))
         .collect())
 }
 
 /// Returns the static pods that should run, and an error message for each invalid manifest.
 fn pods(
-    files: &Result<ManifestFiles, StaticPodManifestError>,
-    before: Vec<KubeletCachedApiObject>,
+    files: &Result<ManifestFiles, ManifestError>,
+    before: Vec<CachedObject>,
     config: &Config,
-) -> (Vec<KubeletCachedApiObject>, Vec<String>) {
+) -> (Vec<CachedObject>, Vec<String>) {
     let files = match files {
         Ok(files) => files,
         Err(reason) => return (before, vec![reason.to_string()]),
     };
-    let mut pods = Vec::<KubeletCachedApiObject>::new();
+    let mut pods = Vec::<CachedObject>::new();
     let mut errors = Vec::new();
     for (file, text) in files {
         let pod = text.clone().and_then(|text| pod(file, &text, config)).map(Some).unwrap_or_else(|reason| {
@@ -167,16 +167,16 @@ fn pods(
     (pods, errors)
 }
 
-fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject, StaticPodManifestError> {
+fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, ManifestError> {
     let mut pod: Value = objects::yaml::from_str(text).map_err(invalid)?;
     let is_pod = !meta::text(&pod, &["apiVersion"]).contains('/') && meta::text(&pod, &["kind"]) == "Pod";
-    let kind = is_pod.then(|| &*builtin::POD).ok_or(StaticPodManifestError::NotAPod)?;
+    let kind = is_pod.then(|| &*builtin::POD).ok_or(ManifestError::NotAPod)?;
     // Hash the manifest before defaulting, because an upgrade may change the defaults.
     let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}/{file}/{pod}", config.node_uid).as_bytes());
     let uid = hex::encode(&digest.as_ref()[..16]) + UID_SUFFIX;
     let unknown = kind.decode(&mut pod).map_err(invalid)?;
     if !unknown.is_empty() {
-        return Err(StaticPodManifestError::UnknownFields(unknown));
+        return Err(ManifestError::UnknownFields(unknown));
     }
     let name = format!("{}-{}", meta::name(&pod), config.node_name);
     meta::set(&mut pod, &["metadata", "name"], name.as_str().into());
@@ -198,14 +198,14 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject
     }
     let json = JsonText::from_slice(pod.to_string().as_bytes()).map_err(invalid)?;
     let namespace = meta::namespace(&pod).into();
-    Ok(KubeletCachedApiObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
+    Ok(CachedObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }
 
-fn parse(object: &KubeletCachedApiObject) -> Value {
+fn parse(object: &CachedObject) -> Value {
     object.parse().unwrap_or_default()
 }
 
-fn name(object: &KubeletCachedApiObject) -> (&str, &str) {
+fn name(object: &CachedObject) -> (&str, &str) {
     (&object.namespace, &object.name)
 }
 
@@ -215,12 +215,7 @@ struct MirrorPodReconciler(BTreeMap<(Option<String>, Option<u64>), Instant>);
 
 impl MirrorPodReconciler {
     /// Asks the masters to have mirror pods for exactly these static pods. The masters skip writes that change nothing.
-    fn reconcile(
-        &mut self,
-        store: &KubeletStateStore,
-        outbox: &KubeletStatusUpdateQueue,
-        pods: &[KubeletCachedApiObject],
-    ) {
+    fn reconcile(&mut self, store: &Store, outbox: &Outbox, pods: &[CachedObject]) {
         self.0.retain(|_, sent_at| sent_at.elapsed() < MIRROR_RETRY_INTERVAL);
         let mirrors = store.objects_of(MIRROR_PODS_RESOURCE);
         for named in pods.iter().chain(&mirrors) {

@@ -12,22 +12,22 @@ use objects::meta;
 use serde::de::DeserializeOwned;
 
 use crate::pod::allocation::PodResourceAllocation;
-use crate::pod::plan::{self, PodRunOrTerminateGoal, PodSyncPlanInputs, PodWorkerState};
+use crate::pod::plan::{self, PlanInputs, PodGoal, PodWorkerState};
 use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
-use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, PodReferencedObjectSource};
+use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, ObjectSource};
 use crate::spec::{container, dns, roles, security};
 
-struct ExtremeValueTestObjectSource(Vec<ExtremeValueTestObject>);
+struct ExtremeObjects(Vec<ExtremeValueTestObject>);
 
-impl ExtremeValueTestObjectSource {
+impl ExtremeObjects {
     fn named<T: DeserializeOwned>(&self, resource: &str, name: &str) -> Option<T> {
         let found = self.0.iter().find(|one| one.kind.plural == resource && meta::name(&one.object) == name)?;
         T::deserialize(&found.object).ok()
     }
 }
 
-impl PodReferencedObjectSource for ExtremeValueTestObjectSource {
+impl ObjectSource for ExtremeObjects {
     fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
         self.named("configmaps", name)
     }
@@ -41,7 +41,7 @@ impl PodReferencedObjectSource for ExtremeValueTestObjectSource {
 }
 
 /// Builds the sandbox and container configurations for a pod. An error is an acceptable result for an extreme pod.
-fn specs(pod: &core::Pod, scene: &ExtremeValueTestObjectSource) -> Vec<ContainerConfig> {
+fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
     let node = NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
     let facts = DownwardApiValues { node, ..DownwardApiValues::default() };
     let address = Some([10, 1, 0, 5].into());
@@ -91,8 +91,8 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
     let empty = &BTreeMap::new();
     let previous = pod.status.as_ref();
     let begun = previous.and_then(|status| status.start_time.as_ref()).map_or(NOW, |start| start.0);
-    for order in [PodRunOrTerminateGoal::Run, PodRunOrTerminateGoal::Stop { grace_seconds, since: NOW }] {
-        plan::compute_pod_actions(&PodSyncPlanInputs {
+    for order in [PodGoal::Run, PodGoal::Stop { grace_seconds, since: NOW }] {
+        plan::compute_pod_actions(&PlanInputs {
             pod: Some(pod),
             desired_state: order,
             containers,
@@ -119,8 +119,7 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
 #[test]
 fn extreme_pods_stay_within_their_budget() {
     for seed in extreme::seeds(0..4) {
-        let scene =
-            ExtremeValueTestObjectSource(extreme::scene_of(seed, &["pods", "configmaps", "secrets", "services"]));
+        let scene = ExtremeObjects(extreme::scene_of(seed, &["pods", "configmaps", "secrets", "services"]));
         for object in scene.0.iter().filter(|one| one.kind.plural == "pods") {
             let pod: core::Pod =
                 serde_json::from_value(object.object.clone()).unwrap_or_else(|e| panic!("{object}: {e}"));

@@ -122,7 +122,7 @@ async fn image_contract(images: &dyn ImageService, hash: &str) -> String {
     images.remove_image(MISSING_IMAGE).await.expect("nothing to remove");
 
     let export = async |image: &str| {
-        let request = ImageFileExtractionRequest {
+        let request = ExportRequest {
             image: image.to_owned(),
             path: "/sample".to_owned(),
             max_bytes: 1 << 20,

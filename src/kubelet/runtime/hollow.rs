@@ -19,11 +19,10 @@ use tokio::sync::{broadcast, watch};
 
 use super::{
     AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRole, ContainerRuntimeConventions,
-    ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection,
-    ImageFileExtractionRequest, ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig,
-    ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer,
-    RuntimeContainerState, RuntimeImage, RuntimeNamedVolumeService, RuntimeService, SandboxNetwork, SandboxStartHook,
-    TerminalResizeTarget, label,
+    ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection, ExportRequest,
+    ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig, ProcessOutputChunk,
+    PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState,
+    RuntimeImage, RuntimeService, SandboxNetwork, SandboxStartHook, TerminalResizeTarget, VolumeService, label,
 };
 
 /// The hollow runtime's names and conventions.
@@ -550,7 +549,7 @@ impl ImageService for HollowRuntime {
     }
 
     /// Writes an archive with an empty file, whatever path is requested. A directory has the image's ID in a file `id`.
-    async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File> {
+    async fn export_image_path(&self, request: &ExportRequest, spool: File) -> Result<File> {
         let id = self.lock().require_image(&request.image)?;
         let name = request.path.rsplit('/').next().unwrap_or_default();
         let mut header = tar::Header::new_gnu();
@@ -590,7 +589,7 @@ impl PodNetwork for HollowRuntime {
 }
 
 #[async_trait]
-impl RuntimeNamedVolumeService for HollowRuntime {
+impl VolumeService for HollowRuntime {
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
         Err(Error::NotFound(format!("get {name}: no such volume")))
     }

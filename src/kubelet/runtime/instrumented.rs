@@ -94,6 +94,6 @@ forward! {
         -> Result<()> => "pull_image";
     load_image(tar: Bytes) -> Result<()>;
     remove_image(name: &str) -> Result<()> => "remove_image";
-    export_image_path(request: &ImageFileExtractionRequest, spool: File) -> Result<File>;
+    export_image_path(request: &ExportRequest, spool: File) -> Result<File>;
     sandbox_image(name: &str) -> Result<Option<String>>;
 }

@@ -175,7 +175,7 @@ pub trait ImageService: Send + Sync + 'static {
     async fn remove_image(&self, name: &str) -> Result<()>;
     /// Writes a file or directory of an image to `spool` as a tar archive, and returns `spool`. Fails with `NotFound`
     /// if the image or the path does not exist.
-    async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File>;
+    async fn export_image_path(&self, request: &ExportRequest, spool: File) -> Result<File>;
     /// Provides an image from the repository that is reserved for the runtime's sandboxes, and returns its ID. Returns
     /// `None` unless `name` is the runtime's own sandbox image.
     async fn sandbox_image(&self, _name: &str) -> Result<Option<String>> {
@@ -198,7 +198,7 @@ pub trait PodNetwork: Send + Sync + 'static {
 
 /// Accesses the volumes that the runtime mounts itself, for the sandboxes that list them.
 #[async_trait]
-pub trait RuntimeNamedVolumeService: Send + Sync + 'static {
+pub trait VolumeService: Send + Sync + 'static {
     /// Returns the host path of a runtime volume, which is valid while a sandbox keeps the volume mounted.
     async fn volume_path(&self, name: &str) -> Result<PathBuf>;
     /// Removes a runtime volume and its data. Succeeds if it does not exist, and fails if it is in use.
@@ -215,12 +215,12 @@ pub struct ContainerRuntimeServices {
     /// Manages the pod bridge.
     pub network: Arc<dyn PodNetwork>,
     /// Locates and removes the runtime's own volumes.
-    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
+    pub volumes: Arc<dyn VolumeService>,
 }
 
 impl ContainerRuntimeServices {
     /// Returns the services of a runtime that implements all of them.
-    pub fn new<T: RuntimeService + ImageService + PodNetwork + RuntimeNamedVolumeService>(runtime: Arc<T>) -> Self {
+    pub fn new<T: RuntimeService + ImageService + PodNetwork + VolumeService>(runtime: Arc<T>) -> Self {
         Self { runtime: runtime.clone(), images: runtime.clone(), network: runtime.clone(), volumes: runtime }
     }
 }

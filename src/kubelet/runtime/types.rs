@@ -263,7 +263,7 @@ pub struct PodSandboxConfig {
 
 /// A request to export a file or directory of an image on behalf of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ImageFileExtractionRequest {
+pub struct ExportRequest {
     /// Name or ID of the image.
     pub image: String,
     /// Absolute path in the image.
@@ -290,7 +290,7 @@ pub enum PidNamespaceMode {
 
 /// The seccomp or AppArmor profile that confines a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum SeccompOrAppArmorProfile {
+pub enum SecurityProfile {
     /// The container runtime's default profile.
     #[default]
     RuntimeDefault,
@@ -370,9 +370,9 @@ pub struct ContainerConfig {
     /// Whether processes are prevented from gaining privileges, for example through setuid.
     pub no_new_privileges: bool,
     /// The seccomp profile that filters the container's system calls.
-    pub seccomp: SeccompOrAppArmorProfile,
+    pub seccomp: SecurityProfile,
     /// The AppArmor profile that confines the container.
-    pub apparmor: SeccompOrAppArmorProfile,
+    pub apparmor: SecurityProfile,
     /// SELinux options, each as `user:x`, `role:x`, `type:x` or `level:x`. A runtime without SELinux ignores them.
     pub selinux: Vec<String>,
     /// The runtime handler from the pod's RuntimeClass, or empty for the default.
@@ -558,12 +558,12 @@ pub struct ContainerLogQuery {
     /// Whether each line is prefixed with its timestamp.
     pub timestamps: bool,
     /// Return only this output stream. `None` returns both.
-    pub only: Option<StdoutOrStderr>,
+    pub only: Option<OutputStream>,
 }
 
 /// One of the two output streams of a container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StdoutOrStderr {
+pub enum OutputStream {
     /// The container's standard output.
     Stdout,
     /// The container's standard error.

@@ -9,11 +9,10 @@ use objects::quantity;
 
 use crate::pod::hook;
 use crate::runtime::{
-    ContainerConfig, ContainerMount, ImageFileExtractionRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork,
-    label,
+    ContainerConfig, ContainerMount, ExportRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork, label,
 };
 use crate::spec::dns::{self, HostnameTooLong};
-use crate::spec::env::{DownwardApiValues, ExpandedEnvAndCommand, PodReferencedObjectSource};
+use crate::spec::env::{DownwardApiValues, ExpandedProcess, ObjectSource};
 use crate::spec::podspec::{
     amount, flag, host_network, host_ports, name, namespace, qos_class, resources, spec_hash, uid,
 };
@@ -63,7 +62,7 @@ pub fn sandbox_config(
     pod: &core::Pod,
     network: Option<SandboxNetwork>,
     attempt: u32,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
 ) -> Result<PodSandboxConfig, ContainerConfigError> {
     let mut labels = labels(pod, label::SANDBOX, attempt);
     labels.extend(network.as_ref().map(|network| (label::ADDRESS.to_owned(), network.address.to_string())));
@@ -82,7 +81,7 @@ pub fn sandbox_config(
 }
 
 /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default handler.
-fn runtime_handler(pod: &core::Pod, source: &dyn PodReferencedObjectSource) -> Result<String, ContainerConfigError> {
+fn runtime_handler(pod: &core::Pod, source: &dyn ObjectSource) -> Result<String, ContainerConfigError> {
     let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).filter(|name| !name.is_empty());
     class.map_or(Ok(String::new()), |name| {
         source.runtime_handler(name).ok_or_else(|| ContainerConfigError::RuntimeClassNotFound(name.to_owned()))
@@ -90,14 +89,8 @@ fn runtime_handler(pod: &core::Pod, source: &dyn PodReferencedObjectSource) -> R
 }
 
 /// Builds the request to export `path` of an image for the pod, in an archive of at most `max_bytes`.
-pub fn image_export(
-    hash: &str,
-    pod: &core::Pod,
-    image: &str,
-    path: &str,
-    max_bytes: u64,
-) -> ImageFileExtractionRequest {
-    ImageFileExtractionRequest {
+pub fn image_export(hash: &str, pod: &core::Pod, image: &str, path: &str, max_bytes: u64) -> ExportRequest {
+    ExportRequest {
         image: image.to_owned(),
         path: path.to_owned(),
         max_bytes,
@@ -134,8 +127,8 @@ pub fn container_config(
     pod: &core::Pod,
     desired: &core::Container,
     context: ContainerCreateContext<'_>,
-    environment: &ExpandedEnvAndCommand,
-    source: &dyn PodReferencedObjectSource,
+    environment: &ExpandedProcess,
+    source: &dyn ObjectSource,
 ) -> Result<ContainerConfig, ContainerConfigError> {
     let mut labels = labels(pod, &desired.name, context.attempt);
     labels.insert(label::SPEC_HASH.to_owned(), spec_hash(desired));
@@ -205,9 +198,9 @@ mod tests {
     use super::*;
     use crate::spec::podspec::tests::pod;
 
-    struct EmptyPodObjectSource;
+    struct EmptySource;
 
-    impl PodReferencedObjectSource for EmptyPodObjectSource {
+    impl ObjectSource for EmptySource {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             None
         }
@@ -223,7 +216,7 @@ mod tests {
     fn sandbox_and_container_configs_follow_the_pod_spec() {
         let pod = pod(json!({"limits": {"cpu": "500m", "memory": "64Mi"}}));
         let network = SandboxNetwork { bridge: "abcd-pods".into(), address: Ipv4Addr::new(10, 1, 0, 5) };
-        let box_spec = sandbox_config("abcd", &pod, Some(network), 2, &EmptyPodObjectSource).expect("a spec");
+        let box_spec = sandbox_config("abcd", &pod, Some(network), 2, &EmptySource).expect("a spec");
         assert_eq!(box_spec.name, "abcd_POD_web-1_shop_111122223333_2");
         assert_eq!(box_spec.ports.len(), 1);
         assert_eq!(box_spec.labels[label::ADDRESS], "10.1.0.5");
@@ -239,9 +232,8 @@ mod tests {
             security: SecurityContextInputs::default(),
         };
         let desired = &pod.spec.as_ref().expect("spec").containers[0];
-        let environment =
-            crate::spec::env::build(&pod, desired, &facts, &EmptyPodObjectSource).expect("an environment");
-        let spec = container_config(&pod, desired, context, &environment, &EmptyPodObjectSource).expect("a spec");
+        let environment = crate::spec::env::build(&pod, desired, &facts, &EmptySource).expect("an environment");
+        let spec = container_config(&pod, desired, context, &environment, &EmptySource).expect("a spec");
         assert_eq!(spec.entrypoint, Some(vec!["run".to_owned(), "x".to_owned()]));
         assert_eq!(spec.args, Some(Vec::new()));
         assert_eq!(
@@ -272,9 +264,8 @@ mod tests {
             };
             let desired = pod.spec.as_ref().expect("spec").containers[0].clone();
             let made =
-                container_config(&pod, &desired, context, &ExpandedEnvAndCommand::default(), &EmptyPodObjectSource)
-                    .expect("a spec");
-            let sandbox = sandbox_config("abcd", &pod, None, 0, &EmptyPodObjectSource).expect("a spec");
+                container_config(&pod, &desired, context, &ExpandedProcess::default(), &EmptySource).expect("a spec");
+            let sandbox = sandbox_config("abcd", &pod, None, 0, &EmptySource).expect("a spec");
             (sandbox.host_pid, made.processes)
         };
         let of = |id: &str| PidNamespaceMode::Container(id.to_owned());

@@ -1,6 +1,6 @@
 //! Builds the environment, command and arguments of a container as Kubernetes defines them. Does no IO.
 //!
-//! ConfigMaps and Secrets are read through a `PodReferencedObjectSource`. **Invariant:** every expansion has a budget
+//! ConfigMaps and Secrets are read through an `ObjectSource`. **Invariant:** every expansion has a budget
 //! in bytes, which is enforced while the text is built.
 
 use std::collections::btree_map::Entry;
@@ -73,7 +73,7 @@ pub enum ContainerEnvError {
 }
 
 /// Looks up the API objects that a pod's environment variables and volumes refer to.
-pub trait PodReferencedObjectSource {
+pub trait ObjectSource {
     /// Returns the ConfigMap with this name in the pod's namespace.
     fn config_map(&self, name: &str) -> Option<core::ConfigMap>;
     /// Returns the Secret with this name in the pod's namespace.
@@ -123,7 +123,7 @@ pub struct DownwardApiValues {
 
 /// The variables, command and arguments of a container, expanded.
 #[derive(Debug, Default)]
-pub struct ExpandedEnvAndCommand {
+pub struct ExpandedProcess {
     /// Names and values, in the order of their first definition.
     pub variables: Vec<(String, String)>,
     /// The expanded command. `None` uses the image's entrypoint.
@@ -134,11 +134,11 @@ pub struct ExpandedEnvAndCommand {
     pub secrets: Redactor,
 }
 
-/// The error for text beyond an [`EnvVarExpansionBudget`], with the budget's limit in bytes.
+/// The error for text beyond an [`ExpansionBudget`], with the budget's limit in bytes.
 #[derive(Debug, PartialEq, Eq)]
-struct EnvExpansionBudgetExceeded(usize);
+struct BudgetExceeded(usize);
 
-impl EnvExpansionBudgetExceeded {
+impl BudgetExceeded {
     /// Names the text that was too large.
     fn by(self, subject: impl Into<String>) -> ContainerEnvError {
         ContainerEnvError::TooLarge { subject: subject.into(), limit: self.0 }
@@ -146,22 +146,22 @@ impl EnvExpansionBudgetExceeded {
 }
 
 /// Limits the bytes that variable expansion may produce. Text is charged before it is copied.
-struct EnvVarExpansionBudget {
+struct ExpansionBudget {
     limit: usize,
     used: usize,
 }
 
-impl EnvVarExpansionBudget {
+impl ExpansionBudget {
     fn new(limit: usize) -> Self {
         Self { limit, used: 0 }
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), EnvExpansionBudgetExceeded> {
+    fn charge(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
         self.used = self.used.saturating_add(bytes);
-        if self.used > self.limit { Err(EnvExpansionBudgetExceeded(self.limit)) } else { Ok(()) }
+        if self.used > self.limit { Err(BudgetExceeded(self.limit)) } else { Ok(()) }
     }
 
-    fn append(&mut self, out: &mut String, text: &str) -> Result<(), EnvExpansionBudgetExceeded> {
+    fn append(&mut self, out: &mut String, text: &str) -> Result<(), BudgetExceeded> {
         self.charge(text.len()).map(|()| out.push_str(text))
     }
 }
@@ -179,7 +179,7 @@ pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) ->
         }
         value.map(String::as_str)
     };
-    let whole = expand_by(text, &mut EnvVarExpansionBudget::new(MAX_PATH_BYTES), lookup)
+    let whole = expand_by(text, &mut ExpansionBudget::new(MAX_PATH_BYTES), lookup)
         .map_err(|reason| reason.by("subPathExpr"))?;
     if missing.is_empty() {
         return Ok(whole);
@@ -196,7 +196,7 @@ pub fn probe_command(container: &core::Container, command: &[String]) -> Result<
     let variables: BTreeMap<&str, &str> =
         variables.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
     let literal: usize = command.iter().map(String::as_str).chain(variables.values().copied()).map(str::len).sum();
-    let mut budget = EnvVarExpansionBudget::new(literal + MAX_PROBE_GROWTH_BYTES);
+    let mut budget = ExpansionBudget::new(literal + MAX_PROBE_GROWTH_BYTES);
     let words = command.iter().map(|word| expand_by(word, &mut budget, |name| variables.get(name).copied()));
     words.collect::<Result<_, _>>().map_err(|reason| reason.by("the expanded exec.command"))
 }
@@ -205,17 +205,17 @@ pub fn probe_command(container: &core::Container, command: &[String]) -> Result<
 fn expand(
     text: &str,
     variables: &BTreeMap<String, String>,
-    budget: &mut EnvVarExpansionBudget,
-) -> Result<String, EnvExpansionBudgetExceeded> {
+    budget: &mut ExpansionBudget,
+) -> Result<String, BudgetExceeded> {
     expand_by(text, budget, |name| variables.get(name).map(String::as_str))
 }
 
 /// Expands variable references using the lookup function `value`. Takes time linear in `text` and the result.
 fn expand_by<'a>(
     text: &str,
-    budget: &mut EnvVarExpansionBudget,
+    budget: &mut ExpansionBudget,
     mut value: impl FnMut(&str) -> Option<&'a str>,
-) -> Result<String, EnvExpansionBudgetExceeded> {
+) -> Result<String, BudgetExceeded> {
     let mut out = String::new();
     let mut rest = text;
     // Length of the suffix that contains no `)`. No reference can end within it.
@@ -239,12 +239,12 @@ fn expand_by<'a>(
 struct EnvVarBuilder {
     order: Vec<String>,
     values: BTreeMap<String, String>,
-    budget: EnvVarExpansionBudget,
+    budget: ExpansionBudget,
 }
 
 impl EnvVarBuilder {
     /// Defines a variable whose value is already charged. One that is overwritten counts too, which bounds the time.
-    fn insert(&mut self, name: String, value: String) -> Result<(), EnvExpansionBudgetExceeded> {
+    fn insert(&mut self, name: String, value: String) -> Result<(), BudgetExceeded> {
         self.budget.charge(name.len() + ENTRY_OVERHEAD_BYTES)?;
         if self.values.insert(name.clone(), value).is_none() {
             self.order.push(name);
@@ -252,12 +252,12 @@ impl EnvVarBuilder {
         Ok(())
     }
 
-    fn set(&mut self, name: String, value: &str) -> Result<(), EnvExpansionBudgetExceeded> {
+    fn set(&mut self, name: String, value: &str) -> Result<(), BudgetExceeded> {
         self.budget.charge(value.len())?;
         self.insert(name, value.to_owned())
     }
 
-    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, EnvExpansionBudgetExceeded> {
+    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, BudgetExceeded> {
         let words = words.filter(|words| !words.is_empty());
         words.map(|words| words.iter().map(|word| expand(word, &self.values, &mut self.budget)).collect()).transpose()
     }
@@ -272,12 +272,11 @@ pub fn build(
     pod: &core::Pod,
     container: &core::Container,
     facts: &DownwardApiValues,
-    source: &dyn PodReferencedObjectSource,
-) -> Result<ExpandedEnvAndCommand, ContainerEnvError> {
+    source: &dyn ObjectSource,
+) -> Result<ExpandedProcess, ContainerEnvError> {
     let limit = MAX_CONTAINER_ENV_BYTES.min(MAX_POD_ENV_BYTES / podspec::container_count(pod).max(1));
-    let mut all =
-        EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: EnvVarExpansionBudget::new(limit) };
-    let too_large = |field: &str, reason: EnvExpansionBudgetExceeded| {
+    let mut all = EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: ExpansionBudget::new(limit) };
+    let too_large = |field: &str, reason: BudgetExceeded| {
         reason.by(format!("{field}: the container's environment with its command"))
     };
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
@@ -325,24 +324,20 @@ pub fn build(
     }
     let literal: usize = container.command.iter().chain(&container.args).flatten().map(String::len).sum();
     let growth = MAX_POD_COMMAND_GROWTH_BYTES / podspec::container_count(pod).max(1);
-    all.budget = EnvVarExpansionBudget::new((limit - all.budget.used).min(literal + growth));
-    let too_large = |field: &str, reason: EnvExpansionBudgetExceeded| {
-        reason.by(format!("{field}: the expanded command with its arguments"))
-    };
+    all.budget = ExpansionBudget::new((limit - all.budget.used).min(literal + growth));
+    let too_large =
+        |field: &str, reason: BudgetExceeded| reason.by(format!("{field}: the expanded command with its arguments"));
     let command = all.expand_words(container.command.as_deref()).map_err(|reason| too_large("command", reason))?;
     let args = all.expand_words(container.args.as_deref()).map_err(|reason| too_large("args", reason))?;
     let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
-    Ok(ExpandedEnvAndCommand { variables, command, args, secrets: objects.into_secrets(container)? })
+    Ok(ExpandedProcess { variables, command, args, secrets: objects.into_secrets(container)? })
 }
 
 /// Returns the current values of the Secrets in a container's `env` and `envFrom`, as far as they exist.
 ///
 /// # Errors
 /// Fails if the Secrets exceed `MAX_REFERENCED_OBJECT_BYTES`.
-pub fn secrets(
-    container: &core::Container,
-    source: &dyn PodReferencedObjectSource,
-) -> Result<Redactor, ContainerEnvError> {
+pub fn secrets(container: &core::Container, source: &dyn ObjectSource) -> Result<Redactor, ContainerEnvError> {
     EnvSourceCache::new(source).into_secrets(container)
 }
 
@@ -352,15 +347,15 @@ type EnvSourceData = BTreeMap<String, String>;
 
 /// Parses each ConfigMap and Secret once, however often a container refers to it.
 struct EnvSourceCache<'a> {
-    source: &'a dyn PodReferencedObjectSource,
+    source: &'a dyn ObjectSource,
     /// By kind and name; `None` if the object does not exist.
     data: BTreeMap<(&'static str, String), Option<EnvSourceData>>,
-    budget: EnvVarExpansionBudget,
+    budget: ExpansionBudget,
 }
 
 impl<'a> EnvSourceCache<'a> {
-    fn new(source: &'a dyn PodReferencedObjectSource) -> Self {
-        Self { source, data: BTreeMap::new(), budget: EnvVarExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES) }
+    fn new(source: &'a dyn ObjectSource) -> Self {
+        Self { source, data: BTreeMap::new(), budget: ExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES) }
     }
 
     /// Returns the values that a container takes from Secrets. Each is moved out, so that repeated references are free.
@@ -560,16 +555,12 @@ mod tests {
             ("$A $", "$A $"),
             ("ü$(A)ü", "ü1ü"),
         ] {
-            assert_eq!(
-                expand(given, &variables, &mut EnvVarExpansionBudget::new(100)).as_deref(),
-                Ok(expect),
-                "{given}"
-            );
+            assert_eq!(expand(given, &variables, &mut ExpansionBudget::new(100)).as_deref(), Ok(expect), "{given}");
         }
     }
 
-    struct FakePodObjectSource;
-    impl PodReferencedObjectSource for FakePodObjectSource {
+    struct FakeSource;
+    impl ObjectSource for FakeSource {
         fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
             (name == "settings").then(|| core::ConfigMap {
                 data: Some(BTreeMap::from([("colour".to_owned(), "blue".to_owned())])),
@@ -604,9 +595,8 @@ mod tests {
             node: NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];
-        let got = build(&pod, container, &facts, &FakePodObjectSource)
-            .map(|built| built.variables)
-            .map_err(|error| error.to_string());
+        let got =
+            build(&pod, container, &facts, &FakeSource).map(|built| built.variables).map_err(|error| error.to_string());
         let got = got
             .as_ref()
             .map(|all| all.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect::<Vec<_>>())
@@ -656,7 +646,7 @@ mod tests {
 
     #[test]
     fn services_become_variables() {
-        let variables = service_variables(&FakePodObjectSource.services()[0]);
+        let variables = service_variables(&FakeSource.services()[0]);
         let find = |name: &str| variables.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str());
         assert_eq!(find("MY_DB_SERVICE_HOST"), Some("10.96.0.7"));
         assert_eq!(find("MY_DB_SERVICE_PORT_SQL"), Some("5432"));
@@ -665,8 +655,8 @@ mod tests {
 
     /// Test source that returns a 100 kB ConfigMap for every name and counts the lookups.
     #[derive(Default)]
-    struct FakeLargeConfigMapSource(std::cell::Cell<usize>);
-    impl PodReferencedObjectSource for FakeLargeConfigMapSource {
+    struct LargeConfigMaps(std::cell::Cell<usize>);
+    impl ObjectSource for LargeConfigMaps {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             self.0.set(self.0.get() + 1);
             let data = BTreeMap::from([("large".to_owned(), "x".repeat(100_000))]);
@@ -709,7 +699,7 @@ mod tests {
             let mut pod = core::Pod::default();
             pod.metadata.annotations = Some([("a".to_owned(), "x".repeat(100_000))].into());
             pod.spec.get_or_insert_default().containers = vec![container.clone(); count];
-            let source = FakeLargeConfigMapSource::default();
+            let source = LargeConfigMaps::default();
             let found = build(&pod, &container, &DownwardApiValues::default(), &source)
                 .err()
                 .map(|error| error.to_string())

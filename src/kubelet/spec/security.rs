@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::runtime::{ContainerConfig, SeccompOrAppArmorProfile};
+use crate::runtime::{ContainerConfig, SecurityProfile};
 use crate::spec::podspec;
 
 /// Reason and message for rejecting a pod whose security settings this node cannot provide.
@@ -193,9 +193,9 @@ pub fn apply(
     spec.cap_add = capabilities.add.unwrap_or_default();
     spec.cap_drop = capabilities.drop.unwrap_or_default();
     let profile = |kind: &str, own: Option<&str>| match kind {
-        "Unconfined" => SeccompOrAppArmorProfile::Unconfined,
-        "Localhost" => SeccompOrAppArmorProfile::Localhost(own.unwrap_or_default().to_owned()),
-        _ => SeccompOrAppArmorProfile::RuntimeDefault,
+        "Unconfined" => SecurityProfile::Unconfined,
+        "Localhost" => SecurityProfile::Localhost(own.unwrap_or_default().to_owned()),
+        _ => SecurityProfile::RuntimeDefault,
     };
     if let Some(desired) = own.seccomp_profile.or(pod_context.seccomp_profile) {
         spec.seccomp = profile(&desired.type_, inputs.seccomp);
@@ -342,7 +342,7 @@ mod tests {
         let spec = applied(context.clone(), json!({}), SecurityContextInputs::default()).expect("a spec");
         assert_eq!(
             (spec.seccomp, spec.apparmor),
-            (SeccompOrAppArmorProfile::Unconfined, SeccompOrAppArmorProfile::Localhost("a".to_owned()))
+            (SecurityProfile::Unconfined, SecurityProfile::Localhost("a".to_owned()))
         );
         assert_eq!(spec.selinux, ["type:t", "level:s0:c1"]);
         let own = json!({"seccompProfile": local("x.json"), "appArmorProfile": {"type": "RuntimeDefault"}});
@@ -354,7 +354,7 @@ mod tests {
                 .expect("a spec");
         assert_eq!(
             (spec.seccomp, spec.apparmor),
-            (SeccompOrAppArmorProfile::Localhost("{}".to_owned()), SeccompOrAppArmorProfile::RuntimeDefault)
+            (SecurityProfile::Localhost("{}".to_owned()), SecurityProfile::RuntimeDefault)
         );
     }
 

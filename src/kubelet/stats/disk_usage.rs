@@ -77,7 +77,7 @@ impl DiskUsageMeter {
 
 /// The part of a pod that a file's disk usage is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiskUsageChargeTarget {
+pub enum ChargeTarget {
     /// A container or a sandbox, by id.
     Container(Arc<str>),
     /// A volume, by name.
@@ -99,14 +99,14 @@ pub struct DiskUsage {
 #[derive(Debug, Default)]
 pub struct PodDiskUsage {
     /// Disk usage of each container and volume, and of the kubelet's files for the pod.
-    pub accounts: BTreeMap<DiskUsageChargeTarget, DiskUsage>,
+    pub accounts: BTreeMap<ChargeTarget, DiskUsage>,
     /// Whether the pod's files prevented a complete measurement, so that the amounts are lower bounds.
     pub is_incomplete: bool,
 }
 
 impl PodDiskUsage {
     /// Returns the bytes charged to one container or volume, or 0 if it has no files.
-    pub fn bytes(&self, account: &DiskUsageChargeTarget) -> u64 {
+    pub fn bytes(&self, account: &ChargeTarget) -> u64 {
         self.accounts.get(account).map_or(0, |usage| usage.bytes)
     }
 }
@@ -121,7 +121,7 @@ pub enum DiskUsageScope {
 }
 
 struct FileDiskUsage {
-    account: DiskUsageChargeTarget,
+    account: ChargeTarget,
     /// The device and the inode.
     identity: (u64, u64),
     links: u64,
@@ -130,7 +130,7 @@ struct FileDiskUsage {
 }
 
 impl FileDiskUsage {
-    fn new(account: DiskUsageChargeTarget, metadata: &fs::Metadata) -> Self {
+    fn new(account: ChargeTarget, metadata: &fs::Metadata) -> Self {
         Self {
             account,
             identity: (metadata.dev(), metadata.ino()),
@@ -146,7 +146,7 @@ type DiskScanStep = std::result::Result<Option<FileDiskUsage>, DirWalkError>;
 type DiskScanSteps = Box<dyn Iterator<Item = DiskScanStep> + Send>;
 
 /// A disk usage measurement of one pod that is prepared or in progress.
-pub struct InProgressDiskUsageScan {
+pub struct PendingScan {
     /// Stack of remaining scans. The last element runs first.
     pending: Vec<DiskScanSteps>,
     usage: PodDiskUsage,
@@ -154,7 +154,7 @@ pub struct InProgressDiskUsageScan {
     entries: u64,
 }
 
-impl InProgressDiskUsageScan {
+impl PendingScan {
     /// Asks the runtime where the files of the pod's `containers` are.
     ///
     /// # Errors
@@ -168,22 +168,19 @@ impl InProgressDiskUsageScan {
         let pod_dir = volumes::dir_for_pod(&meter.data_dir, pod);
         let volumes = volumes_on_disk(pod, &pod_dir, scope).await?;
         // Each volume is a root of its own, because a volume with mount propagation is a mount point.
-        let mut pending: Vec<DiskScanSteps> = volumes
-            .iter()
-            .map(|name| tree(DiskUsageChargeTarget::Volume(name.as_str().into()), pod_dir.volume(name)))
-            .collect();
+        let mut pending: Vec<DiskScanSteps> =
+            volumes.iter().map(|name| tree(ChargeTarget::Volume(name.as_str().into()), pod_dir.volume(name))).collect();
         if scope == DiskUsageScope::Everything {
-            pending
-                .extend([pod_dir.files(), pod_dir.messages()].map(|path| tree(DiskUsageChargeTarget::PodFiles, path)));
+            pending.extend([pod_dir.files(), pod_dir.messages()].map(|path| tree(ChargeTarget::PodFiles, path)));
         }
         let mut usage = PodDiskUsage::default();
         for container in containers {
-            let account = DiskUsageChargeTarget::Container(container.id.as_str().into());
+            let account = ChargeTarget::Container(container.id.as_str().into());
             let storage = match meter.runtime.container_storage(&container.id).await {
                 Err(Error::NotFound(_)) => continue,
                 storage => storage?,
             };
-            let mounts = MountDiskUsageAttribution {
+            let mounts = MountAttribution {
                 container: account.clone(),
                 volumes: Path::new(podspec::uid(pod)).join("volumes"),
                 image_volumes: storage.volumes.clone(),
@@ -276,7 +273,7 @@ async fn volumes_on_disk(pod: &core::Pod, pod_dir: &PodDir, scope: DiskUsageScop
     Ok(spec.volumes.iter().flatten().filter(is_measured).map(|volume| volume.name.clone()).collect())
 }
 
-fn tree(account: DiskUsageChargeTarget, root: PathBuf) -> DiskScanSteps {
+fn tree(account: ChargeTarget, root: PathBuf) -> DiskScanSteps {
     Box::new(DirWalker::new(root).map(move |entry| Ok(Some(FileDiskUsage::new(account.clone(), &entry?.metadata)))))
 }
 
@@ -287,18 +284,18 @@ fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Attributes each mount of a container to the container or to a pod volume, based on the mount's source.
-struct MountDiskUsageAttribution {
-    container: DiskUsageChargeTarget,
+struct MountAttribution {
+    container: ChargeTarget,
     /// The end of the path of the pod's volumes: `<uid>/volumes`.
     volumes: PathBuf,
     image_volumes: Vec<PathBuf>,
 }
 
-impl MountDiskUsageAttribution {
+impl MountAttribution {
     /// Returns the accounts by mount id, for a table in the format of `/proc/<pid>/mountinfo`.
     ///
     /// A source is relative to its file system. Therefore a tmpfs, a claim and a host path match nothing.
-    fn by_id(&self, table: &str) -> BTreeMap<u64, DiskUsageChargeTarget> {
+    fn by_id(&self, table: &str) -> BTreeMap<u64, ChargeTarget> {
         let account = |line: &str| {
             let mut fields = line.split(' ');
             let id = fields.next()?.parse().ok()?;
@@ -307,7 +304,7 @@ impl MountDiskUsageAttribution {
             let source = Path::new(source);
             let is_in_volumes = |path: &&Path| path.parent().is_some_and(|parent| parent.ends_with(&self.volumes));
             if let Some(volume) = source.ancestors().find(is_in_volumes) {
-                return Some((id, DiskUsageChargeTarget::Volume(volume.file_name()?.to_str()?.into())));
+                return Some((id, ChargeTarget::Volume(volume.file_name()?.to_str()?.into())));
             }
             // The runtime keeps a volume in `<name>/_data`.
             let name = source.parent().and_then(Path::file_name);
@@ -319,7 +316,7 @@ impl MountDiskUsageAttribution {
 }
 
 /// Finds deleted files that the processes of one container have open, mapped or mounted. This needs Linux 5.8.
-fn deleted_open_files(pids: Vec<i32>, mounts: MountDiskUsageAttribution) -> DiskScanSteps {
+fn deleted_open_files(pids: Vec<i32>, mounts: MountAttribution) -> DiskScanSteps {
     let steps = once(pids).flat_map(move |pids| -> DiskScanSteps {
         let read_table = |pid: &i32| {
             let mut table = Vec::new();
@@ -343,7 +340,7 @@ fn deleted_open_files(pids: Vec<i32>, mounts: MountDiskUsageAttribution) -> Disk
 }
 
 /// Measures the source of a line of the mount table if it is a writable `subPath` that was deleted from its volume.
-fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageChargeTarget>) -> Option<DiskScanStep> {
+fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, ChargeTarget>) -> Option<DiskScanStep> {
     let [id, _, _, source, target, options, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
     if !source.ends_with("//deleted") || !options.starts_with("rw") || !accounts.contains_key(&id.parse().ok()?) {
         return None;
@@ -358,7 +355,7 @@ fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageChargeT
     Some(deleted_file(&path, accounts).map(Some).ok_or(DirWalkError::Obstructed))
 }
 
-fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageChargeTarget>) -> Option<FileDiskUsage> {
+fn deleted_file(link: &Path, accounts: &BTreeMap<u64, ChargeTarget>) -> Option<FileDiskUsage> {
     // The file may be on an unresponsive network file system. An error means that it was closed.
     let desired = StatxFlags::NLINK | StatxFlags::INO | StatxFlags::BLOCKS | StatxFlags::MNT_ID;
     let stat =
@@ -378,8 +375,8 @@ mod tests {
 
     use super::*;
 
-    fn measurement(pending: Vec<DiskScanSteps>) -> InProgressDiskUsageScan {
-        InProgressDiskUsageScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
+    fn measurement(pending: Vec<DiskScanSteps>) -> PendingScan {
+        PendingScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
     }
 
     #[test]
@@ -392,9 +389,9 @@ mod tests {
         fs::write(root.join("file"), vec![1; 100 << 10]).expect("written");
         fs::hard_link(root.join("file"), root.join("same")).expect("linked");
         fs::File::create(root.join("sparse")).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
-        let mut measurement = measurement(vec![tree(DiskUsageChargeTarget::PodFiles, root)]);
+        let mut measurement = measurement(vec![tree(ChargeTarget::PodFiles, root)]);
         measurement.run_slice().expect("measured");
-        let usage = measurement.usage.accounts[&DiskUsageChargeTarget::PodFiles];
+        let usage = measurement.usage.accounts[&ChargeTarget::PodFiles];
         assert!((100 << 10..150 << 10).contains(&usage.bytes), "{usage:?}");
         assert_eq!(usage.inodes, 4);
     }
@@ -411,16 +408,15 @@ mod tests {
 
     #[test]
     fn mounts_count_by_their_source_and_not_by_their_target() {
-        let container = DiskUsageChargeTarget::Container("id".into());
+        let container = ChargeTarget::Container("id".into());
         let image_volumes = vec!["/var/lib/docker/volumes/abc/_data".into()];
-        let mounts =
-            MountDiskUsageAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
+        let mounts = MountAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
         let table = "1 0 0:1 / / rw\n\
             2 1 8:1 /data/kubelet/pods/uid/volumes/cache/sub /proc/x rw\n\
             3 1 8:1 /volumes/abc/_data /dev/x rw\n\
             4 1 8:1 /data/volumes/claim /uid/volumes/cache rw\n\
             5 1 0:2 / /dev/shm rw\n";
-        let expected = [(1, container.clone()), (2, DiskUsageChargeTarget::Volume("cache".into())), (3, container)];
+        let expected = [(1, container.clone()), (2, ChargeTarget::Volume("cache".into())), (3, container)];
         assert_eq!(mounts.by_id(table), BTreeMap::from(expected));
     }
 }

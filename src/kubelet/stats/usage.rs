@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::NodeCapacityOverrides;
-use crate::node::host::{HostStats, KubeletHostInterface};
+use crate::node::host::{Host, HostStats};
 use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples per usage report. A pod whose CPU usage rises sharply is reported at once, because autoscalers
@@ -30,7 +30,7 @@ const INITIAL_SAMPLES: u32 = 2;
 
 /// The cumulative resource counters of the machine and its running containers at one moment.
 #[derive(Debug, Clone)]
-pub struct NodeResourceCounterSample {
+pub struct CounterSample {
     at: Instant,
     stats: HostStats,
     containers: Vec<RuntimeContainer>,
@@ -40,14 +40,14 @@ pub struct NodeResourceCounterSample {
 /// Samples resource usage periodically, and publishes each report for the session to send.
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
-    host: Arc<dyn KubeletHostInterface>,
+    host: Arc<dyn Host>,
     capacity: NodeCapacityOverrides,
     data_dir: PathBuf,
     reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
 ) {
     // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
-    let mut last: Option<NodeResourceCounterSample> = None;
+    let mut last: Option<CounterSample> = None;
     let mut samples = 0;
     let mut listed_at = None;
     loop {
@@ -75,11 +75,7 @@ pub async fn run(
 }
 
 /// Reports `used` for every container. The reports are as large and as frequent as those of [`run`].
-pub async fn report_fixed(
-    store: Arc<KubeletStateStore>,
-    used: pb::Used,
-    reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
-) {
+pub async fn report_fixed(store: Arc<Store>, used: pb::Used, reported: watch::Sender<Option<Arc<pb::NodeUsage>>>) {
     loop {
         let mut node = pb::Used::default();
         let pods = store.objects_of("pods").into_iter().filter_map(|pod| {
@@ -109,7 +105,7 @@ fn has_cpu_surge(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
     })
 }
 
-async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<NodeResourceCounterSample> {
+async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<CounterSample> {
     let started = Instant::now();
     let listed = runtime.profile().with_timeout(runtime.list_containers(None)).await;
     // This periodic listing of all containers is the counterpart of the relist of Kubernetes' PLEG.
@@ -119,7 +115,7 @@ async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime:
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
     let used = runtime.profile().with_timeout(runtime.list_container_stats(&ids)).await?;
-    Ok(NodeResourceCounterSample { at: Instant::now(), stats, containers, used })
+    Ok(CounterSample { at: Instant::now(), stats, containers, used })
 }
 
 fn record_container_counts(containers: &[RuntimeContainer]) {
@@ -138,7 +134,7 @@ fn record_container_counts(containers: &[RuntimeContainer]) {
 }
 
 /// Computes the usage report for the interval between two samples.
-fn usage_between(last: &NodeResourceCounterSample, now: &NodeResourceCounterSample, divided: bool) -> pb::NodeUsage {
+fn usage_between(last: &CounterSample, now: &CounterSample, divided: bool) -> pb::NodeUsage {
     let window = now.at.saturating_duration_since(last.at);
     let rate = |before: Duration, after: Duration| {
         let spent = after.saturating_sub(before).as_nanos() * Duration::from_secs(1).as_nanos();
@@ -217,9 +213,9 @@ mod tests {
         }
     }
 
-    fn sample_at(at: Instant, busy: u64, used: &[(&str, u64, u64)]) -> NodeResourceCounterSample {
+    fn sample_at(at: Instant, busy: u64, used: &[(&str, u64, u64)]) -> CounterSample {
         let containers = used.iter().map(|(id, ..)| id.split_once('/').expect("pod/name"));
-        NodeResourceCounterSample {
+        CounterSample {
             at,
             stats: HostStats {
                 memory_bytes: 1000,

@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::exposition::{GAUGE, PrometheusTextBuilder, labels};
-use crate::spec::env::PodReferencedObjectSource as _;
-use crate::store::KubeletStateStore;
+use crate::spec::env::ObjectSource as _;
+use crate::store::Store;
 use crate::volumes::PodDir;
 
 /// Time that a scrape waits for one file system.
@@ -91,16 +91,16 @@ pub struct PodVolumeStats {
 
 #[derive(Deserialize)]
 struct PodWithVolumes {
-    spec: PodSpecWithVolumes,
+    spec: PartialPodSpec,
 }
 
 #[derive(Deserialize)]
-struct PodSpecWithVolumes {
+struct PartialPodSpec {
     volumes: Option<Vec<Map<String, Value>>>,
 }
 
 /// Lists the volumes of the pods that have not finished, without their usage. It parses every pod.
-pub fn list(store: &KubeletStateStore) -> Vec<PodVolumeStats> {
+pub fn list(store: &Store) -> Vec<PodVolumeStats> {
     let mut all = Vec::new();
     for object in store.pods() {
         let record = store.pod_checkpoint(&object.uid);

@@ -22,7 +22,7 @@ const BACKEND_USER_PREFIX: &str = "system:apiserver:";
 
 /// The limit that rejects a new stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum KubeletStreamLimitError {
+pub enum LimitError {
     /// The node has too many streams.
     #[error("node has too many streams open; try again later")]
     Node,
@@ -33,20 +33,20 @@ pub enum KubeletStreamLimitError {
 
 /// Counts the open streams of each user on this node and enforces their limits.
 #[derive(Default)]
-pub struct PerUserKubeletStreamLimiter(Mutex<BTreeMap<String, usize>>);
+pub struct StreamLimiter(Mutex<BTreeMap<String, usize>>);
 
 /// The permit for one open stream on this node, released when dropped.
-pub struct KubeletStreamPermit<'a> {
-    limiter: &'a PerUserKubeletStreamLimiter,
+pub struct StreamPermit<'a> {
+    limiter: &'a StreamLimiter,
     user: String,
 }
 
-impl PerUserKubeletStreamLimiter {
+impl StreamLimiter {
     /// Acquires a permit for a new stream of `user`.
     ///
     /// # Errors
     /// Fails if the node's or the user's limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Result<KubeletStreamPermit<'_>, KubeletStreamLimitError> {
+    pub fn try_acquire(&self, user: &str) -> Result<StreamPermit<'_>, LimitError> {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
         let mut open = self.open();
@@ -55,14 +55,14 @@ impl PerUserKubeletStreamLimiter {
         let has_few = open.get(user).is_none_or(|count| *count < FEW_STREAMS);
         let limit = if is_backend || has_few { MAX_STREAMS } else { MAX_STREAMS - RESERVED_STREAMS };
         if same_class.map(|(_, count)| count).sum::<usize>() >= limit {
-            return Err(KubeletStreamLimitError::Node);
+            return Err(LimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
         if *own >= MAX_STREAMS_PER_USER {
-            return Err(KubeletStreamLimitError::User(user.to_owned()));
+            return Err(LimitError::User(user.to_owned()));
         }
         *own += 1;
-        Ok(KubeletStreamPermit { limiter: self, user: user.to_owned() })
+        Ok(StreamPermit { limiter: self, user: user.to_owned() })
     }
 
     /// Returns the number of streams that are open on this node.
@@ -75,7 +75,7 @@ impl PerUserKubeletStreamLimiter {
     }
 }
 
-impl Drop for KubeletStreamPermit<'_> {
+impl Drop for StreamPermit<'_> {
     fn drop(&mut self) {
         let mut open = self.limiter.open();
         if let Some(own) = open.get_mut(&self.user) {
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn one_user_leaves_half_and_two_leave_a_reserve() {
-        let limiter = PerUserKubeletStreamLimiter::default();
+        let limiter = StreamLimiter::default();
         let mut accounts = ["a", "b"].map(|name| format!("system:serviceaccount:shop:{name}")).into_iter().cycle();
         let one: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(&accounts.next()?).ok()).collect();
         assert_eq!(one.len(), MAX_STREAMS_PER_USER);

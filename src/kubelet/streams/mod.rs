@@ -17,38 +17,38 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::network::proxy::KubeletToKubeProxyClient;
-use crate::runtime::{ContainerLogQuery, Error, RuntimeContainer, RuntimeService, StdoutOrStderr, label};
-use crate::stats::endpoint::KubeletStatsSources;
-use crate::store::KubeletStateStore;
+use crate::network::proxy::ProxyClient;
+use crate::runtime::{ContainerLogQuery, Error, OutputStream, RuntimeContainer, RuntimeService, label};
+use crate::stats::endpoint::StatsSources;
+use crate::store::Store;
 
-use limiter::PerUserKubeletStreamLimiter;
-use sessions::KubeletStreamFrameChannels;
+use limiter::StreamLimiter;
+use sessions::FrameChannels;
 
 const MAX_QUEUED_FRAMES: usize = 16;
 const MAX_FRAME_BYTES: usize = 32 * 1024;
 const LINGER: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The parts of the kubelet that serve streams.
-pub struct KubeletStreamingServer {
+pub struct StreamingServer {
     /// Connects to the containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods' last statuses and their removed containers.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// The address that the node announces, at which host network pods are reached.
     pub host_ip: watch::Receiver<String>,
     /// Provides the report of the network probe.
-    pub proxy: KubeletToKubeProxyClient,
+    pub proxy: ProxyClient,
     /// Limits concurrent exec, attach, log and port-forward streams.
-    pub streams: Arc<PerUserKubeletStreamLimiter>,
+    pub streams: Arc<StreamLimiter>,
     /// The data of the kubelet's HTTP API.
-    pub stats: Arc<KubeletStatsSources>,
+    pub stats: Arc<StatsSources>,
     /// The agent of this machine.
     pub agent: Option<Arc<dyn rpc::machine::MachineAgent>>,
 }
 
 /// Serves one stream request from a master until the stream ends.
-pub async fn serve(server: Arc<KubeletStreamingServer>, channel: Channel, request: pb::StreamRequest) {
+pub async fn serve(server: Arc<StreamingServer>, channel: Channel, request: pb::StreamRequest) {
     let Some(open) = request.open else { return };
     let (up, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (incoming, down) = mpsc::channel(MAX_QUEUED_FRAMES);
@@ -58,7 +58,7 @@ pub async fn serve(server: Arc<KubeletStreamingServer>, channel: Channel, reques
     let mut client = NodeSessionClient::new(channel);
     let taken = up.clone();
     let sending = async {
-        let last = dispatch(&server, &open, KubeletStreamFrameChannels { up: up.clone(), down }).await;
+        let last = dispatch(&server, &open, FrameChannels { up: up.clone(), down }).await;
         let last = last.unwrap_or_else(|error| pb::StreamFrame { error: Some(error), eof: true, ..Default::default() });
         // The reader may have disconnected already.
         let _ = up.send(last).await;
@@ -87,9 +87,9 @@ pub async fn serve(server: Arc<KubeletStreamingServer>, channel: Channel, reques
 
 /// Runs the requested kind of stream, and returns its final frame.
 async fn dispatch(
-    server: &Arc<KubeletStreamingServer>,
+    server: &Arc<StreamingServer>,
     open: &pb::StreamOpen,
-    frames: KubeletStreamFrameChannels,
+    frames: FrameChannels,
 ) -> Result<pb::StreamFrame, pb::StreamError> {
     // Only a master itself makes this request, so users' streams must not crowd it out.
     if let Some(request) = &open.machine {
@@ -146,7 +146,7 @@ fn pick<'a>(
 }
 
 /// Returns the reason why a container has no log yet, in the wording of Kubernetes.
-fn waiting_reason(server: &KubeletStreamingServer, open: &pb::StreamOpen) -> String {
+fn waiting_reason(server: &StreamingServer, open: &pb::StreamOpen) -> String {
     let status = server.store.pod_checkpoint(&open.uid).status.unwrap_or_default();
     let statuses = [status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses];
     let own = statuses.into_iter().flatten().flatten().find(|status| status.name == open.container);
@@ -160,7 +160,7 @@ fn waiting_reason(server: &KubeletStreamingServer, open: &pb::StreamOpen) -> Str
 }
 
 async fn logs(
-    server: &KubeletStreamingServer,
+    server: &StreamingServer,
     open: &pb::StreamOpen,
     frames: &mpsc::Sender<pb::StreamFrame>,
 ) -> Result<(), pb::StreamError> {
@@ -219,8 +219,8 @@ fn query(options: &pb::LogOptions, now: Timestamp) -> ContainerLogQuery {
         since: since.max(0),
         timestamps: options.timestamps,
         only: match options.stream.as_str() {
-            "Stdout" => Some(StdoutOrStderr::Stdout),
-            "Stderr" => Some(StdoutOrStderr::Stderr),
+            "Stdout" => Some(OutputStream::Stdout),
+            "Stderr" => Some(OutputStream::Stderr),
             _ => None,
         },
     }

@@ -73,7 +73,7 @@ mod tests {
     use objects::size::MAX_STORED_DEPTH;
 
     use super::*;
-    use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint};
+    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
 
     fn nested(levels: usize) -> String {
         "[".repeat(levels) + &"]".repeat(levels)
@@ -86,7 +86,7 @@ mod tests {
             r#"{"$serde_json::private::RawValue":"word"}"#,
             &nested(MAX_STORED_DEPTH),
         ] {
-            let object = KubeletCachedApiObject {
+            let object = CachedObject {
                 resource: "pods".into(),
                 namespace: "default".into(),
                 name: "p".into(),

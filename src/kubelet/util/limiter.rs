@@ -23,7 +23,7 @@ pub struct PerNamespaceSemaphore {
 }
 
 /// A slot of a `PerNamespaceSemaphore`, released when dropped.
-pub struct PerNamespaceSemaphorePermit<'a> {
+pub struct NamespacePermit<'a> {
     // The semaphores are never closed, so both are always `Ok`.
     _total: Result<SemaphorePermit<'a>, AcquireError>,
     _namespace: Result<OwnedSemaphorePermit, AcquireError>,
@@ -36,9 +36,9 @@ impl PerNamespaceSemaphore {
     }
 
     /// Waits for a slot. Cancel safe.
-    pub async fn acquire(&self, namespace: &str) -> PerNamespaceSemaphorePermit<'_> {
+    pub async fn acquire(&self, namespace: &str) -> NamespacePermit<'_> {
         let own = self.semaphore_of(namespace).acquire_owned().await;
-        PerNamespaceSemaphorePermit { _total: self.total.acquire().await, _namespace: own }
+        NamespacePermit { _total: self.total.acquire().await, _namespace: own }
     }
 
     fn semaphore_of(&self, namespace: &str) -> Arc<Semaphore> {

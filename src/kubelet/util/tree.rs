@@ -55,7 +55,7 @@ pub struct DirWalkEntry {
 }
 
 /// A directory below the open levels, which is reopened through the `..` of its child.
-struct DirWalkClosedParentDir {
+struct ClosedDir {
     /// The device and the inode.
     identity: (u64, u64),
     /// The position of the next entry.
@@ -71,7 +71,7 @@ pub struct DirWalker {
     /// The first levels and, as the last element, the directory that is being read.
     open: Vec<Dir>,
     /// The closed levels between the first open levels and the current directory.
-    closed: Vec<DirWalkClosedParentDir>,
+    closed: Vec<ClosedDir>,
 }
 
 impl DirWalker {
@@ -119,7 +119,7 @@ impl DirWalker {
         if self.open.len() > MAX_OPEN_LEVELS
             && let Some(parent) = self.open.pop()
         {
-            self.closed.push(DirWalkClosedParentDir { identity: identity(parent.fd()?)?, offset });
+            self.closed.push(ClosedDir { identity: identity(parent.fd()?)?, offset });
         }
         self.open.push(directory);
         Ok(entry)

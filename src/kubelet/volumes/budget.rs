@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use crate::spec::security;
 use crate::util::tree::DirWalker;
-use crate::volumes::error::{ProjectedVolumeSizeLimit, VolumeError};
+use crate::volumes::error::{SizeLimit, VolumeError};
 use crate::volumes::pod_dir::PodDir;
 use crate::volumes::projected::{ProjectedFileBudget, ProjectedFiles, allocated_bytes};
 use crate::volumes::sources::{has_sub_path, is_kubelet_managed, is_linked, is_on_disk, propagation};
@@ -64,14 +64,14 @@ fn check(field: &'static str, count: usize, limit: usize) -> Result<(), VolumeEr
 /// Tracks the size of a pod's projected volumes against their limits. It starts from the existing files, because a
 /// volume that cannot be updated keeps them.
 #[derive(Default)]
-pub struct ProjectedVolumeSizeBudget {
+pub struct SizeBudget {
     by_volume: BTreeMap<String, u64>,
     in_memory: u64,
     on_disk: u64,
     files: ProjectedFileBudget,
 }
 
-impl ProjectedVolumeSizeBudget {
+impl SizeBudget {
     /// Measures the existing files of the pod's projected volumes. Blocks.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl ProjectedVolumeSizeBudget {
         };
         let current = self.by_volume.get(&volume.name).copied().unwrap_or(0);
         let allowed = limit.saturating_sub(used - current).min(MAX_VOLUME_BYTES).max(current);
-        let exceeded = ProjectedVolumeSizeLimit { volume_mib: MAX_VOLUME_BYTES >> 20, pod_mib: limit >> 20, kinds };
+        let exceeded = SizeLimit { volume_mib: MAX_VOLUME_BYTES >> 20, pod_mib: limit >> 20, kinds };
         self.files.allow(allowed, exceeded);
         let files = build(&mut self.files)?;
         self.record(volume, allowed - self.files.bytes_left());
@@ -136,7 +136,7 @@ mod tests {
         let data = pod_dir.volume("old").join("..data");
         std::fs::create_dir_all(&data).expect("created");
         std::fs::File::create(data.join("file")).and_then(|file| file.set_len(31 << 20)).expect("a sparse file");
-        let mut budget = ProjectedVolumeSizeBudget::measure(&pod, &pod_dir).expect("measured");
+        let mut budget = SizeBudget::measure(&pod, &pod_dir).expect("measured");
         let mut allowed = Vec::new();
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let failed = budget.build(volume, |budget| {

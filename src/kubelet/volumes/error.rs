@@ -90,7 +90,7 @@ pub enum VolumeError {
     TooManyImageVolumes { limit: usize },
     /// The files of a projected volume are too large.
     #[error("{0}")]
-    FilesTooLarge(ProjectedVolumeSizeLimit),
+    FilesTooLarge(SizeLimit),
     /// The ConfigMaps and Secrets of the pod's volumes are too large.
     #[error("the sources of the pod's volumes exceed the limit of {limit_mib} MiB")]
     SourcesTooLarge { limit_mib: u64 },
@@ -154,7 +154,7 @@ pub enum VolumeUnmountableReason {
 #[error(
     "its files exceed the limit of {volume_mib} MiB for one volume or {pod_mib} MiB for all {kinds} volumes of a pod"
 )]
-pub struct ProjectedVolumeSizeLimit {
+pub struct SizeLimit {
     /// Size limit for the files of one projected, ConfigMap, Secret or downward API volume, in MiB.
     pub volume_mib: u64,
     /// Maximum total size of the pod's volumes of these kinds, in MiB.

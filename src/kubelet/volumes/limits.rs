@@ -23,10 +23,9 @@ use crate::pod::{eviction, plan};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, roles};
 use crate::stats::disk_usage::{
-    DiskUsageChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, InProgressDiskUsageScan,
-    PodDiskUsage, Result,
+    ChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::blocking;
 use crate::util::json_text::JsonText;
 use crate::volumes::{self, manager::VolumeManager};
@@ -40,27 +39,27 @@ const MAX_INCOMPLETE_CHECKS: u32 = 3;
 const STORAGE: &str = "ephemeral-storage";
 
 /// Handle of the task that enforces the storage limits of one pod.
-struct EphemeralStorageMonitorHandle {
+struct MonitorHandle {
     pod: watch::Sender<JsonText>,
     task: AbortOnDropHandle<()>,
 }
 
 /// Enforces the local storage limits of this node's pods.
-pub struct EphemeralStorageLimitEnforcer {
+pub struct StorageLimitEnforcer {
     /// Lists, kills and removes the pods' containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods, and passes evictions to their workers.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Frees the volumes of finished pods.
     pub volumes: Arc<VolumeManager>,
     /// Measures the pods' disk usage.
     pub meter: DiskUsageMeter,
 }
 
-impl EphemeralStorageLimitEnforcer {
+impl StorageLimitEnforcer {
     /// Starts a storage monitor for each pod that has a storage limit or has finished. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let mut monitors: BTreeMap<String, EphemeralStorageMonitorHandle> = BTreeMap::new();
+        let mut monitors: BTreeMap<String, MonitorHandle> = BTreeMap::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             // A pod that was deleted by force keeps its record, and its limits, until its containers are gone.
@@ -82,7 +81,7 @@ impl EphemeralStorageLimitEnforcer {
                     let (pod, receiver) = watch::channel(object.json);
                     let monitor = self.clone().monitor(object.uid.clone(), receiver);
                     let task = AbortOnDropHandle::new(base::task::spawn("storage-monitor", suspect.attach(monitor)));
-                    monitors.insert(object.uid, EphemeralStorageMonitorHandle { pod, task });
+                    monitors.insert(object.uid, MonitorHandle { pod, task });
                 }
             }
         }
@@ -128,9 +127,9 @@ impl EphemeralStorageLimitEnforcer {
         }
         let mut containers = self.runtime.list_containers(Some(uid)).await?;
         containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
-        let limits = PodEphemeralStorageLimits::new(&pod, total, &containers);
+        let limits = StorageLimits::new(&pod, total, &containers);
         let scope = if total.is_some() { DiskUsageScope::Everything } else { DiskUsageScope::LimitedVolumes };
-        let measurement = InProgressDiskUsageScan::prepare(&self.meter, &pod, &containers, scope).await?;
+        let measurement = PendingScan::prepare(&self.meter, &pod, &containers, scope).await?;
         let usage = measurement.run(&self.meter, |usage| limits.violation(usage).is_some()).await?;
         *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
         let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
@@ -195,27 +194,27 @@ impl EphemeralStorageLimitEnforcer {
 
 /// The local storage limit of one container or volume.
 struct EphemeralStorageLimit {
-    account: DiskUsageChargeTarget,
+    account: ChargeTarget,
     bytes: u64,
     message: String,
 }
 
 /// The local storage limits of one pod.
-struct PodEphemeralStorageLimits {
+struct StorageLimits {
     total: Option<Quantity>,
     accounts: Vec<EphemeralStorageLimit>,
     /// The ids of exited containers that have a successor.
     replaced: BTreeSet<Arc<str>>,
 }
 
-impl PodEphemeralStorageLimits {
+impl StorageLimits {
     fn new(pod: &core::Pod, total: Option<Quantity>, containers: &[RuntimeContainer]) -> Self {
         let latest = plan::latest(containers);
         let of_containers = roles::long_running_containers(pod).filter_map(|container| {
             let name = &container.name;
             let limit = &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0;
             Some(EphemeralStorageLimit {
-                account: DiskUsageChargeTarget::Container(latest.get(name.as_str())?.id.as_str().into()),
+                account: ChargeTarget::Container(latest.get(name.as_str())?.id.as_str().into()),
                 bytes: positive_bytes(limit)?,
                 message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
             })
@@ -234,7 +233,8 @@ impl PodEphemeralStorageLimits {
 
     /// Returns the message of the pod's eviction, if it exceeds a limit.
     fn violation(&self, usage: &PodDiskUsage) -> Option<String> {
-        let is_replaced = |account: &DiskUsageChargeTarget| matches!(account, DiskUsageChargeTarget::Container(id) if self.replaced.contains(id));
+        let is_replaced =
+            |account: &ChargeTarget| matches!(account, ChargeTarget::Container(id) if self.replaced.contains(id));
         let current = usage.accounts.iter().filter(|(account, _)| !is_replaced(account)).map(|(_, usage)| usage.bytes);
         if let Some(limit) = self.total.filter(|_| self.exceeds_total(current)) {
             return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
@@ -255,7 +255,7 @@ fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = EphemeralStorageLimit>
         let name = &volume.name;
         let limit = &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0;
         Some(EphemeralStorageLimit {
-            account: DiskUsageChargeTarget::Volume(name.as_str().into()),
+            account: ChargeTarget::Volume(name.as_str().into()),
             bytes: positive_bytes(limit)?,
             message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
         })

@@ -9,15 +9,15 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::RECLAIM;
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::pod::withheld;
 use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
-use crate::spec::env::PodReferencedObjectSource;
+use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
 use crate::stats::operations::storage;
 use crate::stats::volumes::plugin_name;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::blocking;
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
@@ -34,7 +34,7 @@ pub struct VolumeManager {
     /// Absolute path of the node's data directory.
     pub data_dir: PathBuf,
     /// Provides the objects that volumes refer to.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// The plugins that provide the storage behind claims.
     pub plugins: Vec<Box<dyn VolumePlugin>>,
     /// Names the container runtime in messages.
@@ -142,12 +142,7 @@ impl VolumeManager {
 
     /// Deletes the data of the PersistentVolumes that the masters have labelled for reclaim on this node, and reports
     /// each deletion. Never returns.
-    pub async fn reclaim(
-        self: Arc<Self>,
-        outbox: Arc<KubeletStatusUpdateQueue>,
-        recorder: Arc<KubeletEventRecorder>,
-        node_uid: String,
-    ) {
+    pub async fn reclaim(self: Arc<Self>, outbox: Arc<Outbox>, recorder: Arc<EventRecorder>, node_uid: String) {
         let this = &self;
         let outbox = &outbox;
         let recorder = &recorder;
@@ -223,7 +218,7 @@ impl VolumeManager {
     async fn run_blocking(
         &self,
         pod: &Arc<core::Pod>,
-        work: fn(&core::Pod, &PodDir, &dyn PodReferencedObjectSource) -> Result<(), VolumeError>,
+        work: fn(&core::Pod, &PodDir, &dyn ObjectSource) -> Result<(), VolumeError>,
     ) -> Result<(), VolumeError> {
         let store = self.store.clone();
         let pod_dir = self.pod_dir(podspec::uid(pod));
@@ -242,14 +237,14 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint};
+    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
     use crate::runtime::ContainerRuntimeServices;
     use crate::runtime::hollow::{HollowRuntime, PROFILE};
     use crate::volumes::plugins;
 
     /// Returns a manager that knows one bound claim with this source, and a pod whose volume `v` uses the claim.
     fn fixture(dir: &tempfile::TempDir, mut source: Value, more: &[Value]) -> (VolumeManager, Arc<core::Pod>) {
-        let object = |resource: &str, namespace: &str, json: Value| KubeletCachedApiObject {
+        let object = |resource: &str, namespace: &str, json: Value| CachedObject {
             resource: resource.into(),
             namespace: namespace.into(),
             name: "data".into(),
@@ -267,8 +262,7 @@ mod tests {
             ),
             object("persistentvolumes", "", json!({"metadata": {}, "spec": source})),
         ];
-        let store =
-            KubeletStateStore::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
+        let store = Store::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
         let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
         let store = Arc::new(store);
         let csi = crate::volumes::csi::tests::plugin(dir.path(), &store, &Arc::default(), "boot");

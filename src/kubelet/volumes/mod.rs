@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1 as core;
 use nix::mount::{MsFlags, mount};
 
 use crate::runtime::ContainerMount;
-use crate::spec::env::{self, PodReferencedObjectSource};
+use crate::spec::env::{self, ObjectSource};
 use crate::spec::podspec::uid;
 use crate::spec::{roles, security};
 use crate::util::tree;
@@ -44,7 +44,7 @@ mod sources;
 pub(crate) mod subpath;
 pub(crate) mod tokens;
 
-use budget::ProjectedVolumeSizeBudget;
+use budget::SizeBudget;
 pub use error::VolumeError;
 use error::io_context;
 use host_files::{READ_WRITE_MASK, names, prepare_host_path, set_ownership};
@@ -59,9 +59,9 @@ pub const MAX_TERMINATION_MESSAGE_BYTES: u64 = 4096;
 ///
 /// # Errors
 /// Fails if the pod exceeds a limit, and with `SetUp` at the first volume that cannot be created.
-pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodReferencedObjectSource) -> Result<(), VolumeError> {
+pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn ObjectSource) -> Result<(), VolumeError> {
     budget::check_counts(pod)?;
-    let mut budget = ProjectedVolumeSizeBudget::measure(pod, pod_dir)?;
+    let mut budget = SizeBudget::measure(pod, pod_dir)?;
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
         budget
             .build(volume, |budget| contents(pod, volume, source, budget))
@@ -76,9 +76,9 @@ pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodReferencedObje
 ///
 /// # Errors
 /// Returns the first error from measuring or writing a volume.
-pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodReferencedObjectSource) -> Result<(), VolumeError> {
+pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn ObjectSource) -> Result<(), VolumeError> {
     let mut first = Ok(());
-    let mut budget = ProjectedVolumeSizeBudget::measure(pod, pod_dir)?;
+    let mut budget = SizeBudget::measure(pod, pod_dir)?;
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     // Only `prepare` creates volumes, after it has checked their number.
     for volume in volumes.filter(|volume| budget::is_projected(volume) && pod_dir.volume(&volume.name).exists()) {
@@ -98,7 +98,7 @@ fn set_up_volume(
     volume: &core::Volume,
     files: Option<ProjectedFiles>,
     pod_dir: &PodDir,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
 ) -> Result<(), VolumeError> {
     let dir = pod_dir.volume(&volume.name);
     let group = security::fs_group(pod);
@@ -143,7 +143,7 @@ pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
 
 /// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
 /// known.
-fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn PodReferencedObjectSource) -> i64 {
+fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn ObjectSource) -> i64 {
     let size_limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
     let limits = [
         size_limit.map(|limit| objects::quantity::value(&limit.0)),
@@ -172,7 +172,7 @@ fn is_propagated(pod: &core::Pod, volume: &str) -> bool {
 fn contents(
     pod: &core::Pod,
     volume: &core::Volume,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     budget: &mut projected::ProjectedFileBudget,
 ) -> Result<Option<ProjectedFiles>, VolumeError> {
     if let Some(map) = &volume.config_map {
@@ -451,9 +451,9 @@ mod tests {
 
     use super::*;
 
-    struct FixedConfigMapSource;
+    struct FixedConfigMap;
 
-    impl PodReferencedObjectSource for FixedConfigMapSource {
+    impl ObjectSource for FixedConfigMap {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([("a.txt".to_owned(), "text".to_owned())]);
             Some(core::ConfigMap { data: Some(data), ..Default::default() })
@@ -511,14 +511,14 @@ mod tests {
         ] {
             let fixture = PodDirFixture::new();
             let pod = pod(json!({"fsGroup": group}), volumes.clone(), json!([]));
-            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("prepared");
             for (path, mode, owner) in expected {
                 let meta = fs::metadata(fixture.pod_dir().volumes().join(path)).expect("there");
                 assert_eq!((meta.mode() & 0o7777, meta.gid()), (mode, owner), "{path} {:o}", meta.mode());
             }
             // A second call preserves the permissions that the pod has set.
             fs::set_permissions(fixture.pod_dir().volume("disk"), fs::Permissions::from_mode(0o700)).expect("changed");
-            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared again");
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("prepared again");
             assert_eq!(fs::metadata(fixture.pod_dir().volume("disk")).expect("there").mode() & 0o777, 0o700);
         }
     }
@@ -545,7 +545,7 @@ mod tests {
             let mut mount = mount;
             mount["mountPath"] = "/m".into();
             let pod = pod(json!({}), volumes.clone(), json!([mount]));
-            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("prepared");
             let container = &pod.spec.as_ref().expect("a spec").containers[0];
             let made = mounts(&pod, container, &fixture.pod_dir(), 0, &[("hosts", "x".to_owned())], &variables);
             match expected {
@@ -586,7 +586,7 @@ mod tests {
             pod(json!({}), json!([{"name": "v", "emptyDir": {"medium": "Memory", "sizeLimit": "1Gi"}}]), json!([]));
         let resources = serde_json::from_value(json!({"limits": {"memory": "1Mi"}})).expect("resources");
         pod.spec.as_mut().expect("a spec").containers[0].resources = resources;
-        prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("prepared");
+        prepare(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("prepared");
         let written = fs::write(fixture.pod_dir().volume("v").join("file"), vec![1; 2 << 20]);
         assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
         assert_eq!(tmpfs_bytes(&fixture.pod_dir().volume("v")), Some(1 << 20));
@@ -607,10 +607,10 @@ mod tests {
         let volumes = (0..600).map(|number| json!({"name": format!("v{number}"), "projected": {}})).collect();
         let pod = pod(json!({}), volumes, json!([]));
         assert!(
-            prepare(&pod, &fixture.pod_dir(), &FixedConfigMapSource)
+            prepare(&pod, &fixture.pod_dir(), &FixedConfigMap)
                 .is_err_and(|error| error.to_string().contains("limit of 512"))
         );
-        refresh(&pod, &fixture.pod_dir(), &FixedConfigMapSource).expect("nothing to refresh");
+        refresh(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("nothing to refresh");
         assert!(!fixture.pod_dir().volumes().exists());
     }
 
@@ -621,7 +621,7 @@ mod tests {
         let of_volumes = json!([{"name": "v", "mountPath": "/a", "subPath": "a"}, {"name": "map", "mountPath": "/b", "subPath": "a.txt"}]);
         let pod = pod(json!({}), volumes, of_volumes);
         let pod_dir = fixture.pod_dir();
-        prepare(&pod, &pod_dir, &FixedConfigMapSource).expect("prepared");
+        prepare(&pod, &pod_dir, &FixedConfigMap).expect("prepared");
         let container = &pod.spec.as_ref().expect("a spec").containers[0];
         let made = mounts(&pod, container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
         fs::write(Path::new(&made[0].source).join("data"), "").expect("written");

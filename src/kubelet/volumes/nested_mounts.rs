@@ -209,13 +209,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::spec::env::PodReferencedObjectSource;
+    use crate::spec::env::ObjectSource;
     use crate::volumes;
 
     /// Test source in which every ConfigMap has one key with the given name.
-    struct FakeSingleKeyConfigMaps(&'static str);
+    struct SingleKeySource(&'static str);
 
-    impl PodReferencedObjectSource for FakeSingleKeyConfigMaps {
+    impl ObjectSource for SingleKeySource {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([(self.0.to_owned(), "text".to_owned())]);
             Some(core::ConfigMap { data: Some(data), ..Default::default() })
@@ -245,7 +245,7 @@ mod tests {
             let pod: core::Pod = serde_json::from_value(pod).expect("a pod");
             let container: core::Container = serde_json::from_value(container).expect("a container");
             let pod_dir = PodDir::new(dir.path(), "u");
-            volumes::prepare(&pod, &pod_dir, &FakeSingleKeyConfigMaps("key")).expect("volumes");
+            volumes::prepare(&pod, &pod_dir, &SingleKeySource("key")).expect("volumes");
             let mounts = volumes::mounts(&pod, &container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
             let image =
                 ImageDeclaredVolumes { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
@@ -272,7 +272,7 @@ mod tests {
             &[],
         );
         for key in ["other", "file", "last"] {
-            volumes::refresh(&fixture.pod, &fixture.home, &FakeSingleKeyConfigMaps(key)).expect("updated");
+            volumes::refresh(&fixture.pod, &fixture.home, &SingleKeySource(key)).expect("updated");
         }
         let path = |name: &str| fixture.home.volume("map").join(name);
         assert!(path("a/b").is_dir() && path("file").is_file() && path("last").is_file());
@@ -287,7 +287,7 @@ mod tests {
         let key = fixture.home.volume("map").join("key");
         let inode = fs::metadata(&key).expect("a mount point").ino();
         for key in ["other", "key"] {
-            volumes::refresh(&fixture.pod, &fixture.home, &FakeSingleKeyConfigMaps(key)).expect("updated");
+            volumes::refresh(&fixture.pod, &fixture.home, &SingleKeySource(key)).expect("updated");
         }
         assert_eq!(fs::symlink_metadata(&key).expect("a mount point").ino(), inode);
 

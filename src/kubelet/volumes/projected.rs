@@ -6,9 +6,9 @@ use std::path::{Component, Path};
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::spec::env::{self, DownwardApiValues, PodReferencedObjectSource};
+use crate::spec::env::{self, DownwardApiValues, ObjectSource};
 use crate::spec::{podspec, security};
-use crate::volumes::error::{ProjectedVolumeSizeLimit, VolumeError};
+use crate::volumes::error::{SizeLimit, VolumeError};
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 const FILE_MODE: u32 = 0o644;
@@ -28,13 +28,13 @@ pub struct ProjectedFileBudget {
     bytes_left: u64,
     source_bytes: u64,
     /// The limits that are reported for exceeding `bytes_left`.
-    exceeded: ProjectedVolumeSizeLimit,
+    exceeded: SizeLimit,
 }
 
 impl ProjectedFileBudget {
     /// Limits the next volume to `bytes` of files in total, counted by `allocated_bytes`. `exceeded` names the
     /// limits in the error beyond that.
-    pub fn allow(&mut self, bytes: u64, exceeded: ProjectedVolumeSizeLimit) {
+    pub fn allow(&mut self, bytes: u64, exceeded: SizeLimit) {
         (self.bytes_left, self.exceeded) = (bytes, exceeded);
     }
 
@@ -100,7 +100,7 @@ pub fn config_map(
     items: Option<&[core::KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.config_map(name) {
@@ -123,7 +123,7 @@ pub fn secret(
     items: Option<&[core::KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.secret(name) {
@@ -142,7 +142,7 @@ pub fn downward_api(
     pod: &core::Pod,
     items: Option<&[core::DownwardAPIVolumeFile]>,
     default_mode: Option<i32>,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let mut files = ProjectedFiles::new();
@@ -172,7 +172,7 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 pub fn projected(
     pod: &core::Pod,
     volume: &core::ProjectedVolumeSource,
-    source: &dyn PodReferencedObjectSource,
+    source: &dyn ObjectSource,
     budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let default_mode = volume.default_mode;
@@ -258,9 +258,9 @@ mod tests {
 
     use super::*;
 
-    struct FakeRootCaConfigMaps;
+    struct RootCaSource;
 
-    impl PodReferencedObjectSource for FakeRootCaConfigMaps {
+    impl ObjectSource for RootCaSource {
         fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([("ca.crt".to_owned(), "PEM".to_owned()), ("other".to_owned(), "x".to_owned())]);
             (name == "kube-root-ca.crt").then(|| core::ConfigMap { data: Some(data), ..Default::default() })
@@ -277,7 +277,7 @@ mod tests {
     }
 
     fn budget() -> ProjectedFileBudget {
-        ProjectedFileBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: ProjectedVolumeSizeLimit::default() }
+        ProjectedFileBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: SizeLimit::default() }
     }
 
     fn files(uid: &str, sources: serde_json::Value) -> Result<Vec<(String, String, u32)>, String> {
@@ -285,7 +285,7 @@ mod tests {
             json!({"metadata": {"uid": uid, "namespace": "shop", "labels": {"b": "2", "a": "\"1\""}}}),
         );
         let volume = serde_json::from_value(json!({"defaultMode": 0o600, "sources": sources}));
-        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &FakeRootCaConfigMaps, &mut budget())
+        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())
             .map_err(|error| error.to_string())?;
         Ok(files
             .into_iter()
@@ -322,9 +322,8 @@ mod tests {
             let volume = json!({"defaultMode": 0o644, "sources": [{"serviceAccountToken": {"path": "t"}}]});
             let pod = serde_json::from_value(pod);
             let volume = serde_json::from_value(volume);
-            let files =
-                projected(&pod.expect("a pod"), &volume.expect("a volume"), &FakeRootCaConfigMaps, &mut budget())
-                    .expect("files");
+            let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())
+                .expect("files");
             (files["t"].owner, files["t"].mode)
         };
         assert_eq!(token(json!({}), json!({})), (None, 0o644));

@@ -54,7 +54,7 @@ impl ProjectedTokenSpec {
 
 /// A ServiceAccount token that the kubelet has obtained for a pod, with its validity period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CachedServiceAccountToken {
+pub struct CachedToken {
     /// The signed JWT.
     pub token: String,
     /// Time at which the token was received, in Unix seconds on this node's clock.
@@ -66,7 +66,7 @@ pub struct CachedServiceAccountToken {
     pub epoch: u64,
 }
 
-impl CachedServiceAccountToken {
+impl CachedToken {
     fn renew_at(&self) -> i64 {
         self.from + (self.until - self.from) / 5 * 4
     }
@@ -89,14 +89,13 @@ pub fn projected_tokens(pod: &core::Pod) -> Vec<ProjectedTokenSpec> {
 /// one is due.
 pub fn due(
     pod: &core::Pod,
-    cached: &BTreeMap<String, CachedServiceAccountToken>,
+    cached: &BTreeMap<String, CachedToken>,
     epoch: u64,
     now: Timestamp,
 ) -> (Vec<ProjectedTokenSpec>, Option<Timestamp>) {
     let current =
         |token_spec: &ProjectedTokenSpec| cached.get(&token_spec.key()).filter(|cached| cached.epoch >= epoch);
-    let renew_at =
-        |token_spec: &ProjectedTokenSpec| current(token_spec).map_or(i64::MIN, CachedServiceAccountToken::renew_at);
+    let renew_at = |token_spec: &ProjectedTokenSpec| current(token_spec).map_or(i64::MIN, CachedToken::renew_at);
     let (due, later): (Vec<ProjectedTokenSpec>, Vec<ProjectedTokenSpec>) =
         projected_tokens(pod).into_iter().partition(|token_spec| renew_at(token_spec) <= now.as_second());
     let next = later.iter().map(renew_at).min().and_then(|second| Timestamp::from_second(second).ok());
@@ -105,13 +104,13 @@ pub fn due(
 
 /// Client for the masters' TokenRequest API.
 #[derive(Default)]
-pub struct ServiceAccountTokenClient {
+pub struct TokenClient {
     /// Connects to the masters. It is `None` in simulations, which request no tokens.
     masters: Option<MasterFailoverClient>,
     channel: Mutex<Option<Channel>>,
 }
 
-impl ServiceAccountTokenClient {
+impl TokenClient {
     /// Creates a client that connects on its first request.
     pub fn new(masters: Option<MasterFailoverClient>) -> Self {
         Self { masters, channel: Mutex::default() }
@@ -126,7 +125,7 @@ impl ServiceAccountTokenClient {
         pod: &core::Pod,
         token_spec: &[ProjectedTokenSpec],
         retry_timeout: Duration,
-    ) -> Result<BTreeMap<String, CachedServiceAccountToken>, TokenFetchError> {
+    ) -> Result<BTreeMap<String, CachedToken>, TokenFetchError> {
         let mut cached = BTreeMap::new();
         let since = tokio::time::Instant::now();
         for token_spec in token_spec {
@@ -150,7 +149,7 @@ impl ServiceAccountTokenClient {
         &self,
         pod: &core::Pod,
         token_spec: &ProjectedTokenSpec,
-    ) -> Result<CachedServiceAccountToken, TokenFetchError> {
+    ) -> Result<CachedToken, TokenFetchError> {
         let (path, request) = request(pod, token_spec);
         let asked = async {
             let channel = self.channel().await?;
@@ -216,11 +215,7 @@ fn request(pod: &core::Pod, token_spec: &ProjectedTokenSpec) -> (String, TokenRe
     (path, TokenRequest { spec: Some(spec), ..TokenRequest::default() })
 }
 
-fn parse_response(
-    status: http::StatusCode,
-    body: &[u8],
-    now: Timestamp,
-) -> Result<CachedServiceAccountToken, TokenFetchError> {
+fn parse_response(status: http::StatusCode, body: &[u8], now: Timestamp) -> Result<CachedToken, TokenFetchError> {
     if !status.is_success() {
         let status_body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
         let reason = status_body["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
@@ -234,9 +229,7 @@ fn parse_response(
     // Use the lifetime rather than the expiry time, because the master's clock may differ from this node's.
     let seconds = response.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     match response.status.and_then(|status| status.token) {
-        Some(token) => {
-            Ok(CachedServiceAccountToken { token, from: now.as_second(), until: now.as_second() + seconds, epoch: 0 })
-        }
+        Some(token) => Ok(CachedToken { token, from: now.as_second(), until: now.as_second() + seconds, epoch: 0 }),
         _ => Err(TokenFetchError::Rejected("the response contains no token".to_owned())),
     }
 }
@@ -274,12 +267,8 @@ mod tests {
         assert_eq!((spec.audiences, spec.expiration_seconds), (Some(vec!["vault".to_owned()]), Some(600)));
         let mut cached = BTreeMap::new();
         for token_spec in &missing {
-            let token = CachedServiceAccountToken {
-                token: "x".into(),
-                from: 1000,
-                until: 1000 + token_spec.expiration_seconds,
-                epoch: 1,
-            };
+            let token =
+                CachedToken { token: "x".into(), from: 1000, until: 1000 + token_spec.expiration_seconds, epoch: 1 };
             cached.insert(token_spec.key(), token);
         }
         assert_eq!(due(&pod(), &cached, 1, at(1479)), (vec![], Some(at(1480))));
@@ -294,10 +283,7 @@ mod tests {
         let result = |code: u16, body: &serde_json::Value| {
             parse_response(http::StatusCode::from_u16(code).expect("a code"), body.to_string().as_bytes(), at(7))
         };
-        assert_eq!(
-            result(201, &good),
-            Ok(CachedServiceAccountToken { token: "t".into(), from: 7, until: 607, epoch: 0 })
-        );
+        assert_eq!(result(201, &good), Ok(CachedToken { token: "t".into(), from: 7, until: 607, epoch: 0 }));
         let reason = json!({"message": "why"});
         for (code, expected) in [
             (503, TokenFetchError::Retryable("why".into())),

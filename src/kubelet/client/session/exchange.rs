@@ -16,9 +16,9 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{KubeletSession, KubeletSessionError, WELCOME_TIMEOUT, WRITE_RESPONSE_TIMEOUT, message};
-use crate::client::outbox::{KubeletStatusUpdateQueue, OutboxEntry, StatusUpdateDedupKey};
-use crate::client::uplink::{IncomingMasterMessages, MasterConnectError};
+use super::{KubeletSession, SessionError, WELCOME_TIMEOUT, WRITE_RESPONSE_TIMEOUT, message};
+use crate::client::outbox::{Outbox, OutboxEntry, UpdateKey};
+use crate::client::uplink::{ConnectError, IncomingMasterMessages};
 use crate::streams;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(super) struct Exchange<'a> {
     outgoing: mpsc::Sender<pb::NodeMessage>,
     incoming: IncomingMasterMessages,
     last_received: Instant,
-    in_flight: KubeletInflightRequests,
+    in_flight: InflightRequests,
     ticker: Interval,
     /// The sequence number of the last heartbeat.
     sequence: u64,
@@ -79,7 +79,7 @@ impl<'a> Exchange<'a> {
             outgoing,
             incoming,
             last_received: Instant::now(),
-            in_flight: KubeletInflightRequests::default(),
+            in_flight: InflightRequests::default(),
             ticker,
             sequence: 0,
             ticks_to_skip: 0,
@@ -91,7 +91,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Exchanges messages until the session ends, and returns the reason. `machine` is the claim in its Hello.
-    pub(super) async fn run(&mut self, machine: Option<&pb::Machine>) -> KubeletSessionError {
+    pub(super) async fn run(&mut self, machine: Option<&pb::Machine>) -> SessionError {
         self.session.outbox.wake();
         let reason = loop {
             if let Err(reason) = self.handle_next_event(machine).await {
@@ -110,7 +110,7 @@ impl<'a> Exchange<'a> {
         reason
     }
 
-    async fn handle_next_event(&mut self, machine: Option<&pb::Machine>) -> Result<(), KubeletSessionError> {
+    async fn handle_next_event(&mut self, machine: Option<&pb::Machine>) -> Result<(), SessionError> {
         let KubeletSession { claim, leases, restart, assignments, outbox, .. } = self.session;
         let lease_timeout = self.lease_timeout();
         let may_announce = !restart.acknowledged.is_cancelled() && !self.is_announcing_restart;
@@ -119,13 +119,13 @@ impl<'a> Exchange<'a> {
 
         tokio::select! {
             biased;
-            () = claim.address_changed(machine) => return Err(KubeletSessionError::AddressChanged),
+            () = claim.address_changed(machine) => return Err(SessionError::AddressChanged),
             due = self.ticker.tick() => self.on_tick(due)?,
             () = leases.requested.notified(), if lease_timeout.is_none() => self.ticker.reset_immediately(),
             () = restart.requested.cancelled(), if may_announce => self.announce_restart(),
             Some(response) = self.pings.next() => self.send_ping_response(response),
             permit = assignments.reserve(), if is_blocked => {
-                self.forward_assignment(permit.map_err(|_| KubeletSessionError::PodManagerStopped)?);
+                self.forward_assignment(permit.map_err(|_| SessionError::PodManagerStopped)?);
             }
             received = self.incoming.next(), if !is_blocked => self.on_message(received).await?,
             Ok(()) = self.usage.changed() => self.send_usage(),
@@ -147,24 +147,24 @@ impl<'a> Exchange<'a> {
         Some((*requested_at + limit).saturating_sub(leases.now()))
     }
 
-    fn on_lease_timeout(&self) -> KubeletSessionError {
+    fn on_lease_timeout(&self) -> SessionError {
         self.session.leases.timeout.expired(self.session.uplink.addresses().len());
-        KubeletSessionError::LeaseTimeout(self.address.to_owned())
+        SessionError::LeaseTimeout(self.address.to_owned())
     }
 
     /// Checks that the master still responds, and sends a heartbeat unless this tick is skipped.
-    fn on_tick(&mut self, due: Instant) -> Result<(), KubeletSessionError> {
+    fn on_tick(&mut self, due: Instant) -> Result<(), SessionError> {
         // Measure from when the heartbeat was due, so that a delay on this machine is not blamed on the master.
         let idle_timeout = if self.in_flight.is_overloaded { OVERLOADED_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         match &self.in_flight.waiting_assignment {
             Some((_, since)) if since.elapsed() > POD_MANAGER_TIMEOUT => return Ok(()),
             None if due.saturating_duration_since(self.last_received) > idle_timeout => {
-                return Err(KubeletSessionError::Idle(self.address.to_owned(), idle_timeout.as_secs()));
+                return Err(SessionError::Idle(self.address.to_owned(), idle_timeout.as_secs()));
             }
             _ => self.last_received = (self.last_received + due.elapsed()).min(Instant::now()),
         }
         if self.in_flight.waiting_since.is_some_and(|oldest| oldest.elapsed() > WRITE_RESPONSE_TIMEOUT) {
-            return Err(KubeletSessionError::WriteTimeout(self.address.to_owned()));
+            return Err(SessionError::WriteTimeout(self.address.to_owned()));
         }
 
         let is_urgent = self.session.leases.any_needed() || self.session.restart.is_requested();
@@ -181,7 +181,7 @@ impl<'a> Exchange<'a> {
         self.send_heartbeat()
     }
 
-    fn send_heartbeat(&mut self) -> Result<(), KubeletSessionError> {
+    fn send_heartbeat(&mut self) -> Result<(), SessionError> {
         let KubeletSession { leases, restart, .. } = self.session;
         self.sequence += 1;
         if restart.is_pending() {
@@ -204,7 +204,7 @@ impl<'a> Exchange<'a> {
 
         if self.outgoing.try_send(message(Up::Heartbeat(heartbeat))).is_err() {
             if self.outgoing.is_closed() {
-                return Err(KubeletSessionError::Closed(self.address.to_owned()));
+                return Err(SessionError::Closed(self.address.to_owned()));
             }
             // The heartbeat was dropped, so the next one must not be skipped.
             self.ticks_to_skip = 0;
@@ -247,12 +247,9 @@ impl<'a> Exchange<'a> {
         self.last_received = Instant::now();
     }
 
-    async fn on_message(
-        &mut self,
-        received: Option<Result<pb::MasterMessage, Status>>,
-    ) -> Result<(), KubeletSessionError> {
-        let received = received.ok_or_else(|| KubeletSessionError::Ended(self.address.to_owned()))?;
-        let received = received.map_err(|status| MasterConnectError::rejected(self.address, &status))?;
+    async fn on_message(&mut self, received: Option<Result<pb::MasterMessage, Status>>) -> Result<(), SessionError> {
+        let received = received.ok_or_else(|| SessionError::Ended(self.address.to_owned()))?;
+        let received = received.map_err(|status| ConnectError::rejected(self.address, &status))?;
         if !matches!(received.message, Some(Down::Ping(_))) {
             self.last_received = Instant::now();
         }
@@ -358,7 +355,7 @@ pub(super) fn join_parts(received: &mut pb::Assignment, mut part: pb::Assignment
 
 /// The requests of one kubelet session that await a response, and the writes that wait for a retry.
 #[derive(Default)]
-pub(super) struct KubeletInflightRequests {
+pub(super) struct InflightRequests {
     /// The parts of an assignment that is not complete yet. They are discarded with the session.
     partial_assignment: pb::Assignment,
     /// A complete assignment that the pod manager has yet to accept, and when it arrived.
@@ -382,16 +379,16 @@ pub(super) struct KubeletInflightRequests {
     last_write_id: u64,
     writes: BTreeMap<u64, OutboxEntry>,
     /// Keys of the writes that are in flight or waiting for a retry.
-    pub(super) blocked_keys: BTreeSet<StatusUpdateDedupKey>,
+    pub(super) blocked_keys: BTreeSet<UpdateKey>,
     /// Keys of writes that failed temporarily, with their retry times. The writes themselves are back in the outbox,
     /// where a newer one can replace them.
-    pub(super) retry_queue: VecDeque<(Instant, StatusUpdateDedupKey)>,
+    pub(super) retry_queue: VecDeque<(Instant, UpdateKey)>,
     /// Start of the current wait for a response: the time of the last response, or of the first write after none were
     /// in flight.
     waiting_since: Option<Instant>,
 }
 
-impl KubeletInflightRequests {
+impl InflightRequests {
     /// Returns by how much the next heartbeat interval is lengthened. After a change it is random once, so that the
     /// nodes of a master do not all send in the same second.
     fn next_extra_interval_seconds(&mut self) -> u32 {
@@ -413,7 +410,7 @@ impl KubeletInflightRequests {
         sent
     }
 
-    pub(super) fn complete(&mut self, outbox: &KubeletStatusUpdateQueue, result: &pb::WriteResult) {
+    pub(super) fn complete(&mut self, outbox: &Outbox, result: &pb::WriteResult) {
         let Some(write) = self.writes.remove(&result.id) else { return };
         self.waiting_since = (!self.writes.is_empty()).then(Instant::now);
         if matches!(result.code, 429 | 500..) {
@@ -439,7 +436,7 @@ impl KubeletInflightRequests {
         }
     }
 
-    pub(super) fn requeue_all(&mut self, outbox: &KubeletStatusUpdateQueue) {
+    pub(super) fn requeue_all(&mut self, outbox: &Outbox) {
         for (_, write) in std::mem::take(&mut self.writes) {
             outbox.requeue(write);
         }
@@ -452,10 +449,10 @@ impl KubeletInflightRequests {
 
 /// Logs a write that the master rejected permanently, such as the removal of a pod that it considers alive. The next
 /// assignment resolves this.
-fn log_rejected_write(key: &StatusUpdateDedupKey, result: &pb::WriteResult) {
+fn log_rejected_write(key: &UpdateKey, result: &pb::WriteResult) {
     let code = result.code;
     let message = &result.message;
-    if matches!(key, StatusUpdateDedupKey::Event(_)) {
+    if matches!(key, UpdateKey::Event(_)) {
         tracing::debug!(code, message, ?key, "the master rejected a write");
     } else {
         tracing::warn!(code, message, ?key, "the master rejected a write");

@@ -22,14 +22,14 @@ use rpc::pb::node_message::Message as Up;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::client::outbox::KubeletStatusUpdateQueue;
-use crate::client::restart_announcement::KubeletPlannedRestartNotifier;
-use crate::client::uplink::{MasterConnectError, MasterConnector};
+use crate::client::outbox::Outbox;
+use crate::client::restart_announcement::RestartNotifier;
+use crate::client::uplink::{ConnectError, MasterConnector};
 use crate::fencing::lease::FencingLeaseManager;
-use crate::node::host::KubeletHostInterface;
-use crate::node::ownership::MachineClaimOnNodeName;
-use crate::store::KubeletStateStore;
-use crate::streams::KubeletStreamingServer;
+use crate::node::host::Host;
+use crate::node::ownership::NodeOwnership;
+use crate::store::Store;
+use crate::streams::StreamingServer;
 use exchange::Exchange;
 
 /// Timeout for a master to accept a session. A master may be slow because it is waiting for a leader.
@@ -51,17 +51,17 @@ const WRITE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The task that keeps a kubelet connected to one of the masters.
 pub struct KubeletSession {
     /// Holds the node's position in the cluster's history, and the masters' addresses.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// The writes to send.
-    pub outbox: Arc<KubeletStatusUpdateQueue>,
+    pub outbox: Arc<Outbox>,
     /// The fencing leases that the heartbeats renew.
     pub leases: Arc<FencingLeaseManager>,
     /// This machine's claim to own the Node, used to detect cloned machines.
-    pub claim: Arc<MachineClaimOnNodeName>,
+    pub claim: Arc<NodeOwnership>,
     /// Pings the pods of other nodes on request.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// Serves the streams that the master requests.
-    pub stream_server: Arc<KubeletStreamingServer>,
+    pub stream_server: Arc<StreamingServer>,
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// ID of the node's cluster. Masters of other clusters are rejected.
@@ -81,17 +81,17 @@ pub struct KubeletSession {
     /// Identifies this kubelet process to the masters.
     pub instance: String,
     /// Signals that a planned restart should be announced to the masters.
-    pub restart: KubeletPlannedRestartNotifier,
+    pub restart: RestartNotifier,
     /// API addresses that are kept regardless of what the masters advertise.
     pub pinned_masters: watch::Receiver<Vec<String>>,
 }
 
 /// The reason why a session was not opened or has ended. Variants with an address name the master.
 #[derive(Debug, thiserror::Error)]
-enum KubeletSessionError {
+enum SessionError {
     /// No master was reached, or the call failed.
     #[error(transparent)]
-    Connect(#[from] MasterConnectError),
+    Connect(#[from] ConnectError),
     /// The master did not accept the session in time.
     #[error("timed out waiting for a master to accept the session")]
     WelcomeTimeout,
@@ -133,9 +133,9 @@ enum KubeletSessionError {
     PodManagerStopped,
 }
 
-enum KubeletSessionExitReason {
+enum ExitReason {
     /// The connection failed. Holds the reason, and whether the master had accepted the session.
-    Broken(KubeletSessionError, bool),
+    Broken(SessionError, bool),
     WelcomeTimeout,
     /// Another machine owns the Node.
     Rejected(pb::Rejection),
@@ -174,9 +174,9 @@ impl Attempts {
         }
     }
 
-    fn log_failure(&mut self, reason: &KubeletSessionError) {
+    fn log_failure(&mut self, reason: &SessionError) {
         if !self.has_advised
-            && matches!(reason, KubeletSessionError::Connect(MasterConnectError::Unreachable(_)))
+            && matches!(reason, SessionError::Connect(ConnectError::Unreachable(_)))
             && self.unreachable_since.get_or_insert_with(Instant::now).elapsed() >= ADDRESS_ADVICE_DELAY
         {
             self.has_advised = true;
@@ -207,21 +207,21 @@ impl KubeletSession {
             }
 
             let reason = match self.run_once(attempts.welcome_timeout).await {
-                KubeletSessionExitReason::Broken(KubeletSessionError::PodManagerStopped, _) => return,
-                KubeletSessionExitReason::Broken(reason, was_welcomed) => {
+                ExitReason::Broken(SessionError::PodManagerStopped, _) => return,
+                ExitReason::Broken(reason, was_welcomed) => {
                     if was_welcomed {
                         attempts = Attempts::new();
                     }
                     reason
                 }
-                KubeletSessionExitReason::WelcomeTimeout => {
+                ExitReason::WelcomeTimeout => {
                     if self.leases.any_held() {
                         self.leases.timeout.expired(self.uplink.addresses().len());
                     }
                     attempts.welcome_timeout = (attempts.welcome_timeout * 3 / 2).min(MAX_WELCOME_TIMEOUT);
-                    KubeletSessionError::WelcomeTimeout
+                    SessionError::WelcomeTimeout
                 }
-                KubeletSessionExitReason::Rejected(rejection) => {
+                ExitReason::Rejected(rejection) => {
                     // The same master is asked again, because it measures how long this machine has waited.
                     let retry_after = self.on_rejection(&rejection, &mut attempts).await;
                     tokio::time::sleep(retry_after).await;
@@ -291,7 +291,7 @@ impl KubeletSession {
         });
     }
 
-    async fn run_once(&self, timeout: Duration) -> KubeletSessionExitReason {
+    async fn run_once(&self, timeout: Duration) -> ExitReason {
         let machine = self.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
@@ -314,43 +314,40 @@ impl KubeletSession {
             let _ = up.send(first).await;
             let (address, mut incoming) = self.uplink.open(outgoing).await?;
             let first = incoming.next().await.transpose();
-            match first.map_err(|status| MasterConnectError::rejected(&address, &status))? {
+            match first.map_err(|status| ConnectError::rejected(&address, &status))? {
                 Some(pb::MasterMessage { message: Some(Down::Welcome(welcome)) }) => {
                     Ok(Ok((address, up, incoming, welcome)))
                 }
                 Some(pb::MasterMessage { message: Some(Down::Rejection(rejection)) }) => Ok(Err(rejection)),
-                _ => Err(KubeletSessionError::NoWelcome(address)),
+                _ => Err(SessionError::NoWelcome(address)),
             }
         };
 
         let timeout = if self.leases.any_held() { self.leases.timeout.get() } else { timeout };
         let opened = tokio::select! {
             () = self.claim.address_changed(machine.as_ref()) => {
-                return KubeletSessionExitReason::Broken(KubeletSessionError::AddressChanged, true);
+                return ExitReason::Broken(SessionError::AddressChanged, true);
             }
             opened = tokio::time::timeout(timeout, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
-            Err(_) => return KubeletSessionExitReason::WelcomeTimeout,
-            Ok(Err(reason)) => return KubeletSessionExitReason::Broken(reason, false),
-            Ok(Ok(Err(rejection))) => return KubeletSessionExitReason::Rejected(rejection),
+            Err(_) => return ExitReason::WelcomeTimeout,
+            Ok(Err(reason)) => return ExitReason::Broken(reason, false),
+            Ok(Ok(Err(rejection))) => return ExitReason::Rejected(rejection),
             Ok(Ok(Ok(opened))) => opened,
         };
 
         if welcome.cluster_id != self.cluster_id {
-            return KubeletSessionExitReason::Broken(
-                KubeletSessionError::OtherCluster { address, cluster_id: welcome.cluster_id },
-                false,
-            );
+            return ExitReason::Broken(SessionError::OtherCluster { address, cluster_id: welcome.cluster_id }, false);
         }
         let (epoch, _) = self.store.position();
         if welcome.epoch < epoch {
-            let reason = KubeletSessionError::OlderEpoch { address, theirs: welcome.epoch, ours: epoch };
-            return KubeletSessionExitReason::Broken(reason, false);
+            let reason = SessionError::OlderEpoch { address, theirs: welcome.epoch, ours: epoch };
+            return ExitReason::Broken(reason, false);
         }
         let understood = rpc::version::check(&address, welcome.wire_version, welcome.wire_needs);
         if let Err(reason) = understood {
-            return KubeletSessionExitReason::Broken(KubeletSessionError::Incompatible(reason), false);
+            return ExitReason::Broken(SessionError::Incompatible(reason), false);
         }
 
         self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
@@ -358,7 +355,7 @@ impl KubeletSession {
         tracing::info!(master = %address, "session opened");
 
         let reason = Exchange::new(self, &address, up, incoming).run(machine.as_ref()).await;
-        KubeletSessionExitReason::Broken(reason, true)
+        ExitReason::Broken(reason, true)
     }
 }
 

@@ -20,9 +20,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::exchange::{KubeletInflightRequests, join_parts};
+use super::exchange::{InflightRequests, join_parts};
 use crate::Config;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::outbox::Outbox;
 use crate::runtime::RuntimeService;
 use crate::runtime::hollow::HollowRuntime;
 
@@ -32,16 +32,16 @@ type MasterMessageSender = mpsc::Sender<Result<pb::MasterMessage, Status>>;
 
 /// A session, message or stream that a fake master received from a kubelet.
 #[allow(clippy::large_enum_variant, reason = "a test passes few of them")]
-enum MessageReceivedByFakeMaster {
+enum ReceivedMessage {
     Session(MasterMessageSender),
     Up(Up),
     Stream(String, Vec<pb::StreamFrame>),
 }
 
-struct FakeNodeSessionGrpcService(mpsc::Sender<MessageReceivedByFakeMaster>);
+struct FakeService(mpsc::Sender<ReceivedMessage>);
 
 #[tonic::async_trait]
-impl NodeSession for FakeNodeSessionGrpcService {
+impl NodeSession for FakeService {
     type SessionStream = ReceiverStream<Result<pb::MasterMessage, Status>>;
 
     async fn session(
@@ -52,10 +52,10 @@ impl NodeSession for FakeNodeSessionGrpcService {
         let event = self.0.clone();
         let mut up = request.into_inner();
         tokio::spawn(async move {
-            let _ = event.send(MessageReceivedByFakeMaster::Session(down)).await;
+            let _ = event.send(ReceivedMessage::Session(down)).await;
             while let Ok(Some(message)) = up.message().await {
                 if let Some(message) = message.message
-                    && event.send(MessageReceivedByFakeMaster::Up(message)).await.is_err()
+                    && event.send(ReceivedMessage::Up(message)).await.is_err()
                 {
                     return;
                 }
@@ -80,7 +80,7 @@ impl NodeSession for FakeNodeSessionGrpcService {
                 break;
             }
         }
-        let _ = self.0.send(MessageReceivedByFakeMaster::Stream(id, frames)).await;
+        let _ = self.0.send(ReceivedMessage::Stream(id, frames)).await;
         Ok(Response::new(ReceiverStream::new(mpsc::channel(1).1)))
     }
 
@@ -90,9 +90,9 @@ impl NodeSession for FakeNodeSessionGrpcService {
 }
 
 /// A fake master: its address, the events it receives, and its server task.
-struct FakeKubeletSessionServer {
+struct FakeMaster {
     address: String,
-    events: mpsc::Receiver<MessageReceivedByFakeMaster>,
+    events: mpsc::Receiver<ReceivedMessage>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -101,7 +101,7 @@ fn signed(sign: impl FnOnce(&str) -> Result<String, rpc::pki::PkiError>) -> Cert
     CertifiedKeyPem { certificate_pem: sign(&csr_pem).expect("a certificate"), key_pem }
 }
 
-async fn master(issuers: &CertificateAuthorities) -> FakeKubeletSessionServer {
+async fn master(issuers: &CertificateAuthorities) -> FakeMaster {
     let name = ApiServerCertSubject { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
     let credential = signed(|csr| issuers.issue_api(csr, &name, CERTIFICATE_TTL, unix_now()));
     let certificate = tls::ReloadableCertificate::new(&credential, "api").expect("a pair");
@@ -114,14 +114,13 @@ async fn master(issuers: &CertificateAuthorities) -> FakeKubeletSessionServer {
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
     let (sender, event) = mpsc::channel(64);
-    let server =
-        tonic::transport::Server::builder().add_service(NodeSessionServer::new(FakeNodeSessionGrpcService(sender)));
+    let server = tonic::transport::Server::builder().add_service(NodeSessionServer::new(FakeService(sender)));
     let task = tokio::spawn(async move { drop(server.serve_with_incoming(incoming).await) });
-    FakeKubeletSessionServer { address, events: event, task }
+    FakeMaster { address, events: event, task }
 }
 
-impl FakeKubeletSessionServer {
-    async fn until<T>(&mut self, what: &str, mut predicate: impl FnMut(MessageReceivedByFakeMaster) -> Option<T>) -> T {
+impl FakeMaster {
+    async fn until<T>(&mut self, what: &str, mut predicate: impl FnMut(ReceivedMessage) -> Option<T>) -> T {
         let search = async {
             loop {
                 let event = self.events.recv().await.expect("the fake master is running");
@@ -137,13 +136,13 @@ impl FakeKubeletSessionServer {
     async fn welcome(&mut self) -> (MasterMessageSender, pb::Hello) {
         let down = self
             .until("a session", |event| match event {
-                MessageReceivedByFakeMaster::Session(down) => Some(down),
+                ReceivedMessage::Session(down) => Some(down),
                 _ => None,
             })
             .await;
         let hello = self
             .until("a Hello", |event| match event {
-                MessageReceivedByFakeMaster::Up(Up::Hello(hello)) => Some(hello),
+                ReceivedMessage::Up(Up::Hello(hello)) => Some(hello),
                 _ => None,
             })
             .await;
@@ -158,9 +157,7 @@ impl FakeKubeletSessionServer {
         loop {
             let (id, write) = self
                 .until(what, |event| match event {
-                    MessageReceivedByFakeMaster::Up(Up::Write(pb::Write { id, write: Some(write) })) => {
-                        Some((id, write))
-                    }
+                    ReceivedMessage::Up(Up::Write(pb::Write { id, write: Some(write) })) => Some((id, write)),
                     _ => None,
                 })
                 .await;
@@ -220,7 +217,7 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
     let host = Arc::new(crate::node::host::LinuxHost);
-    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(runtime.clone()));
+    let guard = Arc::new(crate::fencing::guard::HollowGuard::start(runtime.clone()));
     crate::run::run_with_certificates(
         config,
         |uplink| crate::KubeletDependencies {
@@ -243,7 +240,7 @@ fn ready(write: &W) -> bool {
 }
 
 /// Sends the next queued Node status, and returns its write ID and contents.
-fn next(outbox: &KubeletStatusUpdateQueue, in_flight: &mut KubeletInflightRequests) -> Option<(u64, bytes::Bytes)> {
+fn next(outbox: &Outbox, in_flight: &mut InflightRequests) -> Option<(u64, bytes::Bytes)> {
     let sent = in_flight.begin(outbox.take(&in_flight.blocked_keys)?);
     match sent.write {
         Some(W::NodeStatus(text)) => Some((sent.id, text)),
@@ -253,8 +250,8 @@ fn next(outbox: &KubeletStatusUpdateQueue, in_flight: &mut KubeletInflightReques
 
 #[tokio::test]
 async fn retried_write_is_never_sent_after_a_newer_one() {
-    let outbox = KubeletStatusUpdateQueue::default();
-    let mut in_flight = KubeletInflightRequests::default();
+    let outbox = Outbox::default();
+    let mut in_flight = InflightRequests::default();
     let response = |id, code| pb::WriteResult { id, code, message: String::new() };
     outbox.push_node_status("old".into());
     let (id, _) = next(&outbox, &mut in_flight).expect("the old one");
@@ -301,7 +298,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
     send(&down, Down::Stream(pb::StreamRequest { id: "s9".into(), open: Some(open) })).await;
     let (id, frames) = first
         .until("the log", |event| match event {
-            MessageReceivedByFakeMaster::Stream(id, frames) => Some((id, frames)),
+            ReceivedMessage::Stream(id, frames) => Some((id, frames)),
             _ => None,
         })
         .await;
@@ -324,7 +321,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
 
     stop.cancel();
     node.await.expect("ends").expect("ends well");
-    let checkpoint = crate::pod::checkpoint::KubeletCheckpointStore::open(dir.path()).expect("a store").load();
+    let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
     assert_eq!((checkpoint.revision, checkpoint.objects.len(), checkpoint.masters.len()), (7, 1, 2));
     assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 2, "containers run on");
     second.task.abort();
@@ -348,7 +345,7 @@ async fn usage_is_reported_to_the_next_master() {
         // Send a message, because the node leaves a silent master.
         send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
         old.until("a heartbeat", |event| match event {
-            MessageReceivedByFakeMaster::Up(Up::Heartbeat(_)) => Some(()),
+            ReceivedMessage::Up(Up::Heartbeat(_)) => Some(()),
             _ => None,
         })
         .await;
@@ -358,7 +355,7 @@ async fn usage_is_reported_to_the_next_master() {
     let (down, _) = new.welcome().await;
     let usage = new
         .until("a usage report", |event| match event {
-            MessageReceivedByFakeMaster::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(usage),
+            ReceivedMessage::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(usage),
             _ => None,
         })
         .await;
@@ -384,8 +381,8 @@ async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_
     let mut acknowledge_next = async || {
         let heartbeat = master
             .until("a heartbeat", |event| match event {
-                MessageReceivedByFakeMaster::Session(_) => panic!("the kubelet has left its session"),
-                MessageReceivedByFakeMaster::Up(Up::Heartbeat(heartbeat)) => Some(heartbeat),
+                ReceivedMessage::Session(_) => panic!("the kubelet has left its session"),
+                ReceivedMessage::Up(Up::Heartbeat(heartbeat)) => Some(heartbeat),
                 _ => None,
             })
             .await;

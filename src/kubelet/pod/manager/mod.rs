@@ -17,14 +17,14 @@ use objects::quarantine::Suspect;
 use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::node::ownership::MachineClaimOnNodeName;
-use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
-use crate::pod::plan::PodRunOrTerminateGoal;
+use crate::node::ownership::NodeOwnership;
+use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::pod::plan::PodGoal;
 use crate::pod::static_pods;
-use crate::pod::worker::{PodWorkerContext, PodWorkerDesiredState, supervise};
+use crate::pod::worker::{DesiredState, PodWorkerContext, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
-use crate::store::{KubeletStateStore, key};
+use crate::store::{Store, key};
 use crate::util::json_text::JsonText;
 pub use sync_loop::CHECKPOINT_START_DELAY;
 use sync_loop::SyncLoop;
@@ -33,7 +33,7 @@ use sync_loop::SyncLoop;
 const ORPHAN_GRACE_SECONDS: i64 = 30;
 
 struct PodWorkerHandle {
-    desired: watch::Sender<PodWorkerDesiredState>,
+    desired: watch::Sender<DesiredState>,
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
     namespace: String,
@@ -63,7 +63,7 @@ impl PodWorkerHandle {
 /// Applies the masters' assignments and runs one worker task for each pod on the node.
 pub struct PodManager {
     context: Arc<PodWorkerContext>,
-    claim: Arc<MachineClaimOnNodeName>,
+    claim: Arc<NodeOwnership>,
     workers: BTreeMap<String, PodWorkerHandle>,
     cidr: watch::Sender<String>,
     runtime_health: watch::Sender<runtime::Health>,
@@ -76,7 +76,7 @@ impl PodManager {
     /// Creates a manager that publishes the assigned pod CIDR and the container runtime's health on the given channels.
     pub fn new(
         context: Arc<PodWorkerContext>,
-        claim: Arc<MachineClaimOnNodeName>,
+        claim: Arc<NodeOwnership>,
         cidr: watch::Sender<String>,
         runtime_health: watch::Sender<runtime::Health>,
     ) -> PodManager {
@@ -98,7 +98,7 @@ impl PodManager {
     pub async fn run(
         mut self,
         assignments: mpsc::Receiver<pb::Assignment>,
-        static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+        static_pods: watch::Receiver<Vec<CachedObject>>,
         alive: BTreeSet<String>,
         startup_delay: Duration,
     ) {
@@ -152,7 +152,7 @@ impl PodManager {
     }
 
     /// Replaces the set of static pods.
-    fn set_static_pods(&mut self, pods: Vec<KubeletCachedApiObject>) {
+    fn set_static_pods(&mut self, pods: Vec<CachedObject>) {
         for old in
             self.context.store.objects_of(STATIC_PODS).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
         {
@@ -220,7 +220,7 @@ impl PodManager {
     }
 
     /// Stops a pod. A quarantined one may have containers but no worker.
-    fn remove_pod(&mut self, pod: &KubeletCachedApiObject) {
+    fn remove_pod(&mut self, pod: &CachedObject) {
         self.unassign(&pod.uid);
         let has_worker = self.workers.get(&pod.uid).is_some_and(|handle| !handle.task.is_finished());
         if !has_worker && pod.is_quarantined() {
@@ -235,18 +235,18 @@ impl PodManager {
             let since = *handle.stopping.get_or_insert_with(Timestamp::now);
             handle.desired.send_modify(|desired| {
                 let grace = match (desired.desired_state, &desired.pod) {
-                    (PodRunOrTerminateGoal::Stop { grace_seconds, .. }, _) => grace_seconds,
-                    (PodRunOrTerminateGoal::Run, Some(pod)) => roles::grace_seconds(pod),
-                    (PodRunOrTerminateGoal::Run, None) => ORPHAN_GRACE_SECONDS,
+                    (PodGoal::Stop { grace_seconds, .. }, _) => grace_seconds,
+                    (PodGoal::Run, Some(pod)) => roles::grace_seconds(pod),
+                    (PodGoal::Run, None) => ORPHAN_GRACE_SECONDS,
                 };
-                desired.desired_state = PodRunOrTerminateGoal::Stop { grace_seconds: grace, since };
+                desired.desired_state = PodGoal::Stop { grace_seconds: grace, since };
                 desired.assigned = false;
             });
         }
     }
 
     /// Passes the newest pod object to the pod's worker, starting the worker if needed.
-    fn update_pod(&mut self, object: &KubeletCachedApiObject) {
+    fn update_pod(&mut self, object: &CachedObject) {
         if object.is_quarantined() {
             if object.metadata().deletion_timestamp.is_some() {
                 self.remove_pod(object);
@@ -281,12 +281,9 @@ impl PodManager {
         if changed {
             self.generation += 1;
         }
-        let mut desired = PodWorkerDesiredState {
+        let mut desired = DesiredState {
             pod: Some(Arc::new(pod)),
-            desired_state: stopping.map_or(PodRunOrTerminateGoal::Run, |since| PodRunOrTerminateGoal::Stop {
-                grace_seconds: grace,
-                since,
-            }),
+            desired_state: stopping.map_or(PodGoal::Run, |since| PodGoal::Stop { grace_seconds: grace, since }),
             assigned: true,
             node_fit: object.node_fit.clone().unwrap_or_default(),
             generation: self.generation,
@@ -303,7 +300,7 @@ impl PodManager {
         }
     }
 
-    fn spawn(&mut self, uid: &str, namespace: &str, stopping: Option<Timestamp>, desired: PodWorkerDesiredState) {
+    fn spawn(&mut self, uid: &str, namespace: &str, stopping: Option<Timestamp>, desired: DesiredState) {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
         let worker = supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone());
@@ -349,8 +346,8 @@ impl PodManager {
 
     fn stop_orphan(&mut self, uid: &str, grace_seconds: i64) {
         let since = Timestamp::now();
-        let order = PodRunOrTerminateGoal::Stop { grace_seconds, since };
-        let desired = PodWorkerDesiredState {
+        let order = PodGoal::Stop { grace_seconds, since };
+        let desired = DesiredState {
             pod: None,
             desired_state: order,
             assigned: false,
@@ -361,13 +358,10 @@ impl PodManager {
     }
 }
 
-type ObjectsByKey = BTreeMap<(String, String, String), KubeletCachedApiObject>;
+type ObjectsByKey = BTreeMap<(String, String, String), CachedObject>;
 
 /// Merges an assignment into `objects`. Returns the new or changed objects, and the removed ones.
-fn merge_assignment(
-    objects: &mut ObjectsByKey,
-    assignment: pb::Assignment,
-) -> (Vec<KubeletCachedApiObject>, Vec<KubeletCachedApiObject>) {
+fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (Vec<CachedObject>, Vec<CachedObject>) {
     let mut fresh = Vec::new();
     let mut gone = Vec::new();
     for name in assignment.removed {
@@ -383,7 +377,7 @@ fn merge_assignment(
             tracing::error!(resource = name.resource, name = name.name, "an assigned object is not valid JSON");
             continue;
         };
-        let object = KubeletCachedApiObject {
+        let object = CachedObject {
             resource: name.resource,
             namespace: name.namespace,
             name: name.name,
@@ -409,7 +403,7 @@ fn merge_assignment(
 }
 
 /// Reserves the IP addresses of running sandboxes before any new address is allocated. Returns the UIDs of their pods.
-pub fn adopt(store: &KubeletStateStore, containers: &[RuntimeContainer]) -> BTreeSet<String> {
+pub fn adopt(store: &Store, containers: &[RuntimeContainer]) -> BTreeSet<String> {
     let mut alive = BTreeSet::new();
     for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
         let uid = sandbox.label(label::POD_UID);

@@ -16,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior, Sleep, sleep};
 
 use super::PodManager;
 use crate::network::bridge_manager::BridgeState;
-use crate::pod::checkpoint::KubeletCachedApiObject;
+use crate::pod::checkpoint::CachedObject;
 use crate::runtime::{self, ContainerRuntimeEvent, RuntimeContainer};
 
 /// Interval at which all pods are synced even without an event.
@@ -39,7 +39,7 @@ type Timer = Option<Pin<Box<Sleep>>>;
 pub(super) struct SyncLoop {
     manager: PodManager,
     assignments: mpsc::Receiver<pb::Assignment>,
-    static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+    static_pods: watch::Receiver<Vec<CachedObject>>,
     bridge: watch::Receiver<BridgeState>,
     host_ip: watch::Receiver<String>,
     /// `None` while the container runtime is not connected.
@@ -58,7 +58,7 @@ impl SyncLoop {
     pub(super) fn new(
         manager: PodManager,
         assignments: mpsc::Receiver<pb::Assignment>,
-        static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
+        static_pods: watch::Receiver<Vec<CachedObject>>,
         startup_delay: Duration,
     ) -> Self {
         Self {

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, reconcile_container};
+use super::{PlanInputs, PodSyncAction, PodSyncPlan, reconcile_container};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 
 /// Advances the init containers and keeps the sidecars running. Returns whether the main containers may start.
 pub(super) fn reconcile_init_containers(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     pod: &core::Pod,
     sandbox: &RuntimeContainer,
     newest: &BTreeMap<&str, &RuntimeContainer>,
@@ -58,7 +58,7 @@ pub fn has_initialized(
 
 /// Returns the index of the init container that must run next, or the number of init containers if all are done.
 fn next_init_index(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     pod: &core::Pod,
     sandbox: &RuntimeContainer,
     newest: &BTreeMap<&str, &RuntimeContainer>,

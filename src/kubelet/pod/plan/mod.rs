@@ -31,14 +31,14 @@ use crate::spec::{podspec, roles};
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
 pub use init::has_initialized;
 pub use restart::{restarts, restarts_after};
-pub use termination::{ContainerGracefulStopProgress, ContainerKillReason, LifecycleHookState};
+pub use termination::{ContainerKillReason, LifecycleHookState, StopProgress};
 
 /// Seconds for which a failed pull is reported as `ErrImagePull` before the reason becomes `ImagePullBackOff`.
 pub const PULL_ERROR_SHOWN_SECONDS: i64 = 2;
 
 /// Whether a pod should run or terminate on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PodRunOrTerminateGoal {
+pub enum PodGoal {
     /// The pod should run.
     Run,
     /// The pod should terminate, because it is deleted or absent from a confirmed full assignment.
@@ -88,7 +88,7 @@ pub struct PodWorkerState {
     /// Progress of the postStart hooks, by container ID. Checkpointed.
     pub post_start: BTreeMap<String, LifecycleHookState>,
     /// Progress of container terminations, by container ID. Checkpointed.
-    pub terminations: BTreeMap<String, ContainerGracefulStopProgress>,
+    pub terminations: BTreeMap<String, StopProgress>,
     /// Whether the pod has reached a terminal phase. Checkpointed.
     pub finished: bool,
     /// The time and grace period in seconds, if the node has failed the pod, for example by eviction. Checkpointed.
@@ -132,11 +132,11 @@ impl PodWorkerState {
 }
 
 /// The inputs from which the next actions for one pod are computed.
-pub struct PodSyncPlanInputs<'a> {
+pub struct PlanInputs<'a> {
     /// The pod object, or `None` if only its containers are known.
     pub pod: Option<&'a core::Pod>,
     /// Whether the pod should run or terminate.
-    pub desired_state: PodRunOrTerminateGoal,
+    pub desired_state: PodGoal,
     /// The pod's observed containers, including sandboxes.
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
@@ -161,7 +161,7 @@ pub enum PodSyncAction {
     /// Run the container's postStart hook in the background.
     PostStart { id: String },
     /// Record that the container's termination has begun, and emit an Event with `message`.
-    BeginTermination { id: String, termination: ContainerGracefulStopProgress, message: String },
+    BeginTermination { id: String, termination: StopProgress, message: String },
     /// Run the container's preStop hook in the background, with a timeout of `seconds`.
     PreStop { id: String, seconds: i64 },
     /// Send the container its stop signal.
@@ -209,7 +209,7 @@ pub fn latest(containers: &[RuntimeContainer]) -> BTreeMap<&str, &RuntimeContain
 }
 
 /// Computes the next actions for one pod.
-pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
+pub fn compute_pod_actions(inputs: &PlanInputs<'_>) -> PodSyncPlan {
     let mut plan = PodSyncPlan::default();
     let running = || inputs.containers.iter().filter(|container| container.state == RuntimeContainerState::Running);
     match (inputs.desired_state, inputs.pod) {
@@ -218,7 +218,7 @@ pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
         _ if inputs.worker_state.lacks_lease && running().next().is_some() => {
             running().for_each(|container| plan.push(PodSyncAction::Kill { id: container.id.clone() }));
         }
-        (PodRunOrTerminateGoal::Stop { grace_seconds, since }, _) => {
+        (PodGoal::Stop { grace_seconds, since }, _) => {
             if termination::terminate_all(inputs, since, grace_seconds, &mut plan) {
                 let (sandboxes, others): (Vec<_>, Vec<_>) = inputs.containers.iter().partition(|c| c.is_sandbox());
                 for container in others.iter().chain(&sandboxes) {
@@ -227,14 +227,14 @@ pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
                 plan.push(PodSyncAction::Release);
             }
         }
-        (PodRunOrTerminateGoal::Run, Some(pod)) => plan_running_pod(inputs, pod, &mut plan),
+        (PodGoal::Run, Some(pod)) => plan_running_pod(inputs, pod, &mut plan),
         // Leave containers without a pod object alone: a later assignment may still include their pod.
-        (PodRunOrTerminateGoal::Run, None) => {}
+        (PodGoal::Run, None) => {}
     }
     plan
 }
 
-fn plan_running_pod(inputs: &PodSyncPlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) {
+fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) {
     let newest = latest(inputs.containers);
     let over = inputs.worker_state.finished || is_finished(pod, inputs.worker_state, &newest);
     plan.deadline_exceeded = !over && check_active_deadline(inputs, pod, plan);
@@ -310,7 +310,7 @@ pub fn should_restart(
 }
 
 /// Returns whether the pod has exceeded `activeDeadlineSeconds`. Otherwise requeues the pod for its deadline.
-fn check_active_deadline(inputs: &PodSyncPlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) -> bool {
+fn check_active_deadline(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) -> bool {
     let seconds = pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
     let deadline =
         seconds.map(|seconds| add_seconds(inputs.start_time, seconds)).filter(|deadline| inputs.now < *deadline);
@@ -321,7 +321,7 @@ fn check_active_deadline(inputs: &PodSyncPlanInputs<'_>, pod: &core::Pod, plan: 
 }
 
 /// Removes all containers except the current and the previous one of each name, and all sandboxes except the newest.
-fn remove_old(inputs: &PodSyncPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContainer>, plan: &mut PodSyncPlan) {
+fn remove_old(inputs: &PlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContainer>, plan: &mut PodSyncPlan) {
     let mut kept: BTreeSet<(&str, u32)> = BTreeSet::new();
     for (name, container) in newest {
         kept.insert((name, container.attempt()));
@@ -349,12 +349,7 @@ fn remove_old(inputs: &PodSyncPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeCo
 }
 
 /// Stops the containers of a pod that has lost its sandbox and with it its network, then creates a new sandbox.
-fn replace_sandbox(
-    inputs: &PodSyncPlanInputs<'_>,
-    pod: &core::Pod,
-    old: Option<&RuntimeContainer>,
-    plan: &mut PodSyncPlan,
-) {
+fn replace_sandbox(inputs: &PlanInputs<'_>, pod: &core::Pod, old: Option<&RuntimeContainer>, plan: &mut PodSyncPlan) {
     if !termination::terminate_all(inputs, inputs.now, roles::grace_seconds(pod), plan) {
         return;
     }
@@ -375,7 +370,7 @@ fn replace_sandbox(
 /// Plans the actions for one container of a pod whose sandbox is running. `blocked` delays its start. Returns whether
 /// the container is about to start or has yet to complete its postStart hook.
 fn reconcile_container(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     pod: &core::Pod,
     desired: &core::Container,
     current: Option<&RuntimeContainer>,
@@ -420,7 +415,7 @@ fn reconcile_container(
 /// Plans the termination, resize or postStart hook of a running container. Returns whether the hook has yet to
 /// complete.
 fn reconcile_running_container(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     pod: &core::Pod,
     desired: &core::Container,
     current: &RuntimeContainer,
@@ -430,9 +425,8 @@ fn reconcile_running_container(
     let reason =
         inputs.worker_state.unhealthy.get(&current.id).copied().or(changed.then_some(ContainerKillReason::SpecChanged));
     let begun = inputs.worker_state.terminations.get(&current.id).cloned();
-    let ending = begun.or_else(|| {
-        reason.map(|reason| ContainerGracefulStopProgress::new(inputs.now, reason.grace_seconds(pod, desired)))
-    });
+    let ending =
+        begun.or_else(|| reason.map(|reason| StopProgress::new(inputs.now, reason.grace_seconds(pod, desired))));
     if let Some(ending) = ending {
         let message = || reason.map_or_else(String::new, |reason| reason.message(pod, desired, current.role()));
         termination::terminate_container(inputs, current, ending, message, false, plan);
@@ -448,7 +442,7 @@ fn reconcile_running_container(
 
 /// Plans the start of an ephemeral container. It is never restarted, even if it was removed.
 fn reconcile_ephemeral_container(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     name: &str,
     current: Option<&RuntimeContainer>,
     plan: &mut PodSyncPlan,
@@ -466,14 +460,7 @@ fn reconcile_ephemeral_container(
 
 /// Plans the image pull or the start of a container. Returns false if the container is in back-off or its pull has
 /// failed.
-fn start(
-    inputs: &PodSyncPlanInputs<'_>,
-    name: &str,
-    attempt: u32,
-    step: u32,
-    blocked: bool,
-    plan: &mut PodSyncPlan,
-) -> bool {
+fn start(inputs: &PlanInputs<'_>, name: &str, attempt: u32, step: u32, blocked: bool, plan: &mut PodSyncPlan) -> bool {
     let name = name.to_owned();
     if let Some(failure) = inputs.worker_state.failures.get(&name)
         && retry_at(failure) > inputs.now

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, PodWorkerState, retry_at};
+use super::{PlanInputs, PodSyncAction, PodSyncPlan, PodWorkerState, retry_at};
 use crate::runtime::{RuntimeContainer, label};
 
 impl PodWorkerState {
@@ -37,7 +37,7 @@ pub(super) fn needs_restart(
 }
 
 pub(super) fn in_place(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     desired: &core::Container,
     current: &RuntimeContainer,
     plan: &mut PodSyncPlan,

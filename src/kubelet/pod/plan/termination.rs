@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
-use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, add_seconds, restart};
+use super::{PlanInputs, PodSyncAction, PodSyncPlan, add_seconds, restart};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 
@@ -32,7 +32,7 @@ pub enum LifecycleHookState {
 
 /// The progress of a running container's graceful termination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerGracefulStopProgress {
+pub struct StopProgress {
     /// Time at which the termination was decided. The grace period counts from it.
     pub since: Timestamp,
     /// Length of the grace period, in seconds.
@@ -43,10 +43,10 @@ pub struct ContainerGracefulStopProgress {
     pub signalled: Option<Timestamp>,
 }
 
-impl ContainerGracefulStopProgress {
+impl StopProgress {
     /// Creates a termination whose hook has not run and whose signal has not been sent.
-    pub fn new(since: Timestamp, grace_seconds: i64) -> ContainerGracefulStopProgress {
-        ContainerGracefulStopProgress { since, grace_seconds, hook: LifecycleHookState::Due, signalled: None }
+    pub fn new(since: Timestamp, grace_seconds: i64) -> StopProgress {
+        StopProgress { since, grace_seconds, hook: LifecycleHookState::Due, signalled: None }
     }
     fn deadline(&self) -> Timestamp {
         add_seconds(self.since, self.grace_seconds)
@@ -101,7 +101,7 @@ const DRAIN_SECONDS: i64 = 1;
 
 /// Plans the ordered termination of all containers except sandboxes. Returns whether none of them is running any more.
 pub(super) fn terminate_all(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     since: Timestamp,
     grace_seconds: i64,
     plan: &mut PodSyncPlan,
@@ -116,14 +116,7 @@ pub(super) fn terminate_all(
     for container in &running {
         let waits = drains || running.iter().any(|other| stops_before(other.role(), container.role()));
         let message = || format!("Stopping container {}", container.label(label::CONTAINER));
-        terminate_container(
-            inputs,
-            container,
-            ContainerGracefulStopProgress::new(since, grace_seconds),
-            message,
-            waits,
-            plan,
-        );
+        terminate_container(inputs, container, StopProgress::new(since, grace_seconds), message, waits, plan);
     }
     running.is_empty()
 }
@@ -141,9 +134,9 @@ fn stops_before(other: ContainerRole, role: ContainerRole) -> bool {
 /// Plans the next step in terminating one container. An earlier deadline from a previous termination wins. If `waits`
 /// is true, the signal is delayed, at most until the grace period ends.
 pub(super) fn terminate_container(
-    inputs: &PodSyncPlanInputs<'_>,
+    inputs: &PlanInputs<'_>,
     container: &RuntimeContainer,
-    requested: ContainerGracefulStopProgress,
+    requested: StopProgress,
     message: impl FnOnce() -> String,
     waits: bool,
     plan: &mut PodSyncPlan,

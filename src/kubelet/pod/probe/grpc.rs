@@ -14,13 +14,13 @@ const CHECK: &str = "/grpc.health.v1.Health/Check";
 const SERVING: i32 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct GrpcHealthCheckRequest {
+struct HealthCheckRequest {
     #[prost(string, tag = "1")]
     service: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct GrpcHealthCheckResponse {
+struct HealthCheckResponse {
     #[prost(int32, tag = "1")]
     status: i32,
 }
@@ -39,8 +39,8 @@ pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> R
         let channel = connected.map_err(|_| ProbeError::GrpcConnect { address: address.clone(), seconds })?;
         let mut client = tonic::client::Grpc::new(channel);
         client.ready().await.map_err(ProbeError::GrpcTransport)?;
-        let question = Request::new(GrpcHealthCheckRequest { service: service.to_owned() });
-        let codec = ProstCodec::<GrpcHealthCheckRequest, GrpcHealthCheckResponse>::default();
+        let question = Request::new(HealthCheckRequest { service: service.to_owned() });
+        let codec = ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
         client.unary(question, PathAndQuery::from_static(CHECK), codec).await.map_err(ProbeError::from)
     };
     let response = tokio::time::timeout(timeout, call).await;

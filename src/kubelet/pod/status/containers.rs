@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{PodStatusInputs, whole_seconds};
 use crate::pod::history;
-use crate::pod::plan::{self, ImagePullState, PodRunOrTerminateGoal};
+use crate::pod::plan::{self, ImagePullState, PodGoal};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 
@@ -103,7 +103,7 @@ fn restart_waiting_reason(
     exited: &RuntimeContainer,
     waiting: Option<(String, String)>,
 ) -> Option<(String, String)> {
-    let is_active = inputs.desired_state == PodRunOrTerminateGoal::Run && !inputs.worker_state.finished;
+    let is_active = inputs.desired_state == PodGoal::Run && !inputs.worker_state.finished;
     let will_restart = is_active && plan::should_restart(inputs.worker_state, inputs.pod, desired, exited);
     let (at, wait, _) = plan::back_off(exited);
     // Keep `CrashLoopBackOff` until the next instance runs, unless another error blocks it after the back-off.

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::pod::plan::{self, PodRunOrTerminateGoal, PodWorkerState};
+use crate::pod::plan::{self, PodGoal, PodWorkerState};
 use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 
@@ -27,7 +27,7 @@ pub struct PodStatusInputs<'a> {
     /// The pod object as assigned to this node.
     pub pod: &'a core::Pod,
     /// Whether the pod should run or terminate.
-    pub desired_state: PodRunOrTerminateGoal,
+    pub desired_state: PodGoal,
     /// The pod's observed containers, including sandboxes.
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
@@ -98,7 +98,7 @@ fn whole_seconds(at: Timestamp) -> Timestamp {
 
 /// The progress of a container across its restarts, from which the pod's phase is derived.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ContainerStateForPodPhase {
+enum ContainerProgress {
     /// The container has never run.
     NotStarted,
     Running,
@@ -112,7 +112,7 @@ fn container_progress(
     inputs: &PodStatusInputs<'_>,
     desired: &core::Container,
     status: &core::ContainerStatus,
-) -> ContainerStateForPodPhase {
+) -> ContainerProgress {
     let state = status.state.clone().unwrap_or_default();
     let last = status.last_state.clone().unwrap_or_default();
     let own = inputs.containers.iter().filter(|container| container.label(label::CONTAINER) == desired.name);
@@ -122,14 +122,14 @@ fn container_progress(
         exited.is_some_and(|current| plan::should_restart(inputs.worker_state, inputs.pod, desired, current));
     let vanished = current.is_none() && inputs.worker_state.attempts.contains_key(&desired.name);
     let code = match (state.running, state.terminated, last.terminated) {
-        (Some(_), ..) => return ContainerStateForPodPhase::Running,
+        (Some(_), ..) => return ContainerProgress::Running,
         (_, Some(end), _) | (_, None, Some(end)) => Some(end.exit_code),
         _ => vanished.then_some(VANISHED_EXIT_CODE),
     };
-    let Some(code) = code else { return ContainerStateForPodPhase::NotStarted };
-    let will_restart = inputs.desired_state == PodRunOrTerminateGoal::Run
-        && (restarts || plan::restarts_after(inputs.pod, desired, code));
-    ContainerStateForPodPhase::Terminated { succeeded: code == 0, will_restart }
+    let Some(code) = code else { return ContainerProgress::NotStarted };
+    let will_restart =
+        inputs.desired_state == PodGoal::Run && (restarts || plan::restarts_after(inputs.pod, desired, code));
+    ContainerProgress::Terminated { succeeded: code == 0, will_restart }
 }
 
 /// Returns the pod's phase, and its status reason and message if it has them.
@@ -158,50 +158,43 @@ fn phase(
         let sidecar = roles::is_sidecar(init);
         (sidecar, container_progress(inputs, init, status), status.started == Some(true))
     });
-    let inits: Vec<(bool, ContainerStateForPodPhase, bool)> = inits.collect();
-    let mains: Vec<ContainerStateForPodPhase> = roles::main_containers(inputs.pod)
+    let inits: Vec<(bool, ContainerProgress, bool)> = inits.collect();
+    let mains: Vec<ContainerProgress> = roles::main_containers(inputs.pod)
         .iter()
         .zip(mains)
         .map(|(main, status)| container_progress(inputs, main, status))
         .collect();
-    (
-        phase_from_progress(inputs.desired_state != PodRunOrTerminateGoal::Run, &inits, &mains, is_initialized)
-            .to_owned(),
-        None,
-    )
+    (phase_from_progress(inputs.desired_state != PodGoal::Run, &inits, &mains, is_initialized).to_owned(), None)
 }
 
 /// Derives the pod's phase. Each init container is given as: whether it is a sidecar, its progress, whether it has
 /// started.
 fn phase_from_progress(
     stopping: bool,
-    inits: &[(bool, ContainerStateForPodPhase, bool)],
-    mains: &[ContainerStateForPodPhase],
+    inits: &[(bool, ContainerProgress, bool)],
+    mains: &[ContainerProgress],
     is_initialized: bool,
 ) -> &'static str {
-    let failed = |(sidecar, progress, _): &(bool, ContainerStateForPodPhase, bool)| {
-        !sidecar && matches!(progress, ContainerStateForPodPhase::Terminated { succeeded: false, will_restart: false })
+    let failed = |(sidecar, progress, _): &(bool, ContainerProgress, bool)| {
+        !sidecar && matches!(progress, ContainerProgress::Terminated { succeeded: false, will_restart: false })
     };
-    let unprepared = |(sidecar, progress, started): &(bool, ContainerStateForPodPhase, bool)| match progress {
-        ContainerStateForPodPhase::NotStarted => true,
-        ContainerStateForPodPhase::Running if *sidecar => !is_initialized && !started,
-        ContainerStateForPodPhase::Running => true,
-        ContainerStateForPodPhase::Terminated { .. } => false,
+    let unprepared = |(sidecar, progress, started): &(bool, ContainerProgress, bool)| match progress {
+        ContainerProgress::NotStarted => true,
+        ContainerProgress::Running if *sidecar => !is_initialized && !started,
+        ContainerProgress::Running => true,
+        ContainerProgress::Terminated { .. } => false,
     };
-    let runs = mains.contains(&ContainerStateForPodPhase::Running)
-        || inits.iter().any(|(_, progress, _)| *progress == ContainerStateForPodPhase::Running);
-    let succeeded =
-        mains.iter().all(|main| matches!(main, ContainerStateForPodPhase::Terminated { succeeded: true, .. }));
+    let runs = mains.contains(&ContainerProgress::Running)
+        || inits.iter().any(|(_, progress, _)| *progress == ContainerProgress::Running);
+    let succeeded = mains.iter().all(|main| matches!(main, ContainerProgress::Terminated { succeeded: true, .. }));
     let over = if succeeded { "Succeeded" } else { "Failed" };
     match () {
         // In a terminating pod, containers that have not run yet never will.
         () if stopping && !runs => over,
         () if !runs && inits.iter().any(failed) => "Failed",
-        () if inits.iter().any(unprepared) || mains.contains(&ContainerStateForPodPhase::NotStarted) => "Pending",
+        () if inits.iter().any(unprepared) || mains.contains(&ContainerProgress::NotStarted) => "Pending",
         () if runs
-            || mains
-                .iter()
-                .any(|main| matches!(main, ContainerStateForPodPhase::Terminated { will_restart: true, .. })) =>
+            || mains.iter().any(|main| matches!(main, ContainerProgress::Terminated { will_restart: true, .. })) =>
         {
             "Running"
         }

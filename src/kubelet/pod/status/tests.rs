@@ -42,7 +42,7 @@ fn sandbox() -> RuntimeContainer {
 /// Asserts the pod's phase, readiness and container state, formatted as one line.
 fn check(
     policy: &str,
-    order: PodRunOrTerminateGoal,
+    order: PodGoal,
     containers: &[RuntimeContainer],
     worker_state: &PodWorkerState,
     ready: &[&str],
@@ -97,7 +97,7 @@ fn check(
 #[test]
 fn status_follows_the_container_lifecycle() {
     let nothing = PodWorkerState::default();
-    let run = PodRunOrTerminateGoal::Run;
+    let run = PodGoal::Run;
     check("Always", run, &[], &nothing, &[], "Pending ready=False ContainerCreating restarts=0");
     check("Always", run, &[sandbox()], &nothing, &[], "Pending ready=False ContainerCreating restarts=0");
     let up = [sandbox(), container("web", 0, RuntimeContainerState::Running, 0)];
@@ -122,7 +122,7 @@ fn waiting_containers_report_their_reason() {
     let crashing = [sandbox(), container("web", 2, RuntimeContainerState::Exited, 1)];
     check(
         "Always",
-        PodRunOrTerminateGoal::Run,
+        PodGoal::Run,
         &crashing,
         &PodWorkerState::default(),
         &[],
@@ -139,22 +139,8 @@ fn waiting_containers_report_their_reason() {
         worker_state.images.insert("web".to_owned(), failed);
         worker_state
     };
-    check(
-        "Always",
-        PodRunOrTerminateGoal::Run,
-        &[sandbox()],
-        &failed(0),
-        &[],
-        "Pending ready=False ErrImagePull restarts=0",
-    );
-    check(
-        "Always",
-        PodRunOrTerminateGoal::Run,
-        &[sandbox()],
-        &failed(5),
-        &[],
-        "Pending ready=False ImagePullBackOff restarts=0",
-    );
+    check("Always", PodGoal::Run, &[sandbox()], &failed(0), &[], "Pending ready=False ErrImagePull restarts=0");
+    check("Always", PodGoal::Run, &[sandbox()], &failed(5), &[], "Pending ready=False ImagePullBackOff restarts=0");
 }
 
 #[test]
@@ -173,7 +159,7 @@ fn an_ephemeral_container_has_a_status_of_its_own_and_changes_no_other() {
         let status = generate_pod_status(&PodStatusInputs {
             runtime: &crate::runtime::docker::PROFILE,
             pod: &pod,
-            desired_state: PodRunOrTerminateGoal::Run,
+            desired_state: PodGoal::Run,
             containers: &containers,
             worker_state: &worker_state,
             messages: &BTreeMap::new(),
@@ -210,7 +196,7 @@ fn summarize_status(
     let status = generate_pod_status(&PodStatusInputs {
         runtime: &crate::runtime::docker::PROFILE,
         pod: &serde_json::from_value(pod).expect("a pod"),
-        desired_state: PodRunOrTerminateGoal::Run,
+        desired_state: PodGoal::Run,
         containers: &containers,
         worker_state: &worker_state,
         messages: &BTreeMap::from([("web0".to_owned(), "last words".to_owned())]),
@@ -338,7 +324,7 @@ fn terminated_state_is_kept_after_containers_are_removed() {
         let status = generate_pod_status(&PodStatusInputs {
             runtime: &crate::runtime::docker::PROFILE,
             pod: &serde_json::from_value(pod.clone()).expect("a pod"),
-            desired_state: PodRunOrTerminateGoal::Run,
+            desired_state: PodGoal::Run,
             containers: &[],
             worker_state: &PodWorkerState { finished: true, ..PodWorkerState::default() },
             messages: &BTreeMap::new(),

@@ -11,8 +11,8 @@ use crate::fencing::lease::{self, FencingLeaseError};
 use crate::node::pressure;
 use crate::pod::admission::{self, PodAdmitResult};
 use crate::pod::allocation::PodResourceAllocation;
-use crate::pod::checkpoint::PodNodeFitCheckResult;
-use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::pod::checkpoint::FitResult;
+use crate::pod::pod_failure::PodFailure;
 use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, security};
@@ -39,7 +39,7 @@ impl PodWorker {
     pub(super) fn check_admission(
         &mut self,
         pod: &core::Pod,
-        fit: &PodNodeFitCheckResult,
+        fit: &FitResult,
         containers: &[RuntimeContainer],
     ) -> Option<Duration> {
         if self.state.finished {
@@ -51,7 +51,7 @@ impl PodWorker {
         let is_new = is_unstarted && !static_pods::is_static(pod);
         let mut rejection = None;
         if is_unstarted && let Err((reason, why)) = security::admit(pod, self.context.host.has_apparmor()) {
-            rejection = Some(KubeletPodFailureReason::rejected(reason, &why));
+            rejection = Some(PodFailure::rejected(reason, &why));
         } else if is_new && self.checkpoint.allocation.is_none() {
             match admission::admit(&self.context.store, &self.context.admissions, pod, fit) {
                 PodAdmitResult::Admit(allocation) => self.checkpoint.allocation = Some(allocation),
@@ -93,7 +93,7 @@ impl PodWorker {
         }
     }
 
-    fn mark_failed(&mut self, pod: &core::Pod, failure: KubeletPodFailureReason) {
+    fn mark_failed(&mut self, pod: &core::Pod, failure: PodFailure) {
         self.context.recorder.record_pod_event(pod, None, "Warning", &failure.reason, failure.event_message());
         self.state.finished = true;
         self.state.pending_resize = None;
@@ -103,13 +103,13 @@ impl PodWorker {
         self.checkpoint.failure = Some(failure);
     }
 
-    fn node_condition_rejection(&self, pod: &core::Pod) -> Option<KubeletPodFailureReason> {
+    fn node_condition_rejection(&self, pod: &core::Pod) -> Option<PodFailure> {
         if *self.context.shutting_down.borrow() {
-            return Some(KubeletPodFailureReason::rejected("NodeShutdown", "the node is shutting down."));
+            return Some(PodFailure::rejected("NodeShutdown", "the node is shutting down."));
         }
         pressure::admit(pod, &self.context.pressures.borrow())
             .err()
-            .map(|reason| KubeletPodFailureReason::rejected("Evicted", &reason.to_string()))
+            .map(|reason| PodFailure::rejected("Evicted", &reason.to_string()))
     }
 
     /// Allocates the resources in the pod's spec if they fit on the node, or regardless of that if `force` is true.

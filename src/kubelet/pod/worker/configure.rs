@@ -24,7 +24,7 @@ pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The inputs for a container's configuration that are prepared or read on the node's disk.
 #[derive(Default)]
-struct ContainerConfigHostFiles {
+struct HostFiles {
     mounts: Vec<ContainerMount>,
     seccomp: Option<String>,
     /// Warning about DNS settings that were omitted from `resolv.conf`.
@@ -62,7 +62,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         downward_api: &env::DownwardApiValues,
-    ) -> Result<env::ExpandedEnvAndCommand, ContainerStartFailure> {
+    ) -> Result<env::ExpandedProcess, ContainerStartFailure> {
         let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
         let context = self.context.clone();
         let pod = pod.clone();
@@ -110,7 +110,7 @@ impl PodWorker {
         let address = self.checkpoint.address;
         let read = blocking::call(move || {
             if !context.options.prepares_mounts {
-                return Ok(ContainerConfigHostFiles::default());
+                return Ok(HostFiles::default());
             }
             let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();
             let mut etc_files = Vec::new();
@@ -146,14 +146,9 @@ impl PodWorker {
                 std::fs::read_to_string(&path)
                     .map_err(|error| ContainerStartFailure::new("CreateContainerError", failed(error)))
             });
-            Ok::<_, ContainerStartFailure>(ContainerConfigHostFiles {
-                mounts,
-                seccomp: seccomp.transpose()?,
-                dns_warning,
-            })
+            Ok::<_, ContainerStartFailure>(HostFiles { mounts, seccomp: seccomp.transpose()?, dns_warning })
         });
-        let ContainerConfigHostFiles { mounts, seccomp, dns_warning } =
-            read.await.map_err(reported_as(CONFIG_ERROR))??;
+        let HostFiles { mounts, seccomp, dns_warning } = read.await.map_err(reported_as(CONFIG_ERROR))??;
         if let Some(dns_warning) = dns_warning {
             self.context.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);
         }

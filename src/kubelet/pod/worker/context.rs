@@ -6,22 +6,22 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::dependencies::Options;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::PodBridge;
-use crate::network::proxy::KubeletToKubeProxyClient;
-use crate::node::host::KubeletHostInterface;
+use crate::network::proxy::ProxyClient;
+use crate::node::host::Host;
 use crate::node::pressure::NodePressure;
-use crate::pod::admission::PodRejectionBackOff;
+use crate::pod::admission::RejectionBackoff;
 use crate::runtime::{ImageService, PodNetwork, RuntimeService};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::limiter::PerNamespaceSemaphore;
 use crate::volumes::manager::VolumeManager;
-use crate::volumes::tokens::ServiceAccountTokenClient;
+use crate::volumes::tokens::TokenClient;
 
 /// The parts of the kubelet that the workers of all pods call.
 pub struct PodWorkerContext {
@@ -32,11 +32,11 @@ pub struct PodWorkerContext {
     /// Frees pod addresses that are stuck.
     pub network: Arc<dyn PodNetwork>,
     /// Holds the assigned objects and the pods' checkpoints.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Queues pod statuses and removals for the masters.
-    pub outbox: Arc<KubeletStatusUpdateQueue>,
+    pub outbox: Arc<Outbox>,
     /// Records the pods' Events.
-    pub recorder: Arc<KubeletEventRecorder>,
+    pub recorder: Arc<EventRecorder>,
     /// Sets up and removes the pods' volumes.
     pub volumes: Arc<VolumeManager>,
     /// Pulls images.
@@ -48,13 +48,13 @@ pub struct PodWorkerContext {
     /// The fencing leases of this node's at-most-once pods.
     pub leases: Arc<FencingLeaseManager>,
     /// Requests ServiceAccount tokens from the masters.
-    pub tokens: Arc<ServiceAccountTokenClient>,
+    pub tokens: Arc<TokenClient>,
     /// The connection to the node proxy.
-    pub proxy: KubeletToKubeProxyClient,
+    pub proxy: ProxyClient,
     /// The pod bridge.
     pub bridge: PodBridge,
     /// Tells whether the machine has AppArmor.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// The address that the node announces.
     pub host_ip: watch::Receiver<String>,
     /// The node's current pressure conditions.
@@ -62,7 +62,7 @@ pub struct PodWorkerContext {
     /// Whether a graceful node shutdown is in progress.
     pub shutting_down: watch::Receiver<bool>,
     /// Locked while a pod is admitted or rejected, so that pods are admitted one at a time.
-    pub admissions: Mutex<PodRejectionBackOff>,
+    pub admissions: Mutex<RejectionBackoff>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
     /// Selects the work that is done for each pod.

@@ -9,7 +9,7 @@ use crate::volumes::tokens::TokenFetchError;
 
 /// The failure of a pod action that is logged and retried.
 #[derive(Debug, thiserror::Error)]
-pub enum PodSyncActionError {
+pub enum ActionError {
     /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),

@@ -5,8 +5,8 @@ use jiff::Timestamp;
 use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{PodWorker, PodWorkerDesiredState};
-use crate::pod::plan::{ImagePullState, PodRunOrTerminateGoal};
+use super::{DesiredState, PodWorker};
+use crate::pod::plan::{ImagePullState, PodGoal};
 use crate::spec::{podspec, security};
 
 /// The latest request for a container's image.
@@ -26,7 +26,7 @@ pub struct ImagePullResult {
 }
 
 impl PodWorker {
-    pub(super) fn start_pull(&mut self, desired: &PodWorkerDesiredState, container: &str) {
+    pub(super) fn start_pull(&mut self, desired: &DesiredState, container: &str) {
         let Some(pod) = desired.pod.clone() else { return };
         let Some(spec) = podspec::find_container(&pod, container) else { return };
         let reference = spec.image.clone().unwrap_or_default();
@@ -83,9 +83,9 @@ impl PodWorker {
     }
 
     /// Forgets requests for an image that the container no longer names, and cancels all pulls of a pod that ends.
-    pub(super) fn cancel_unneeded_pulls(&mut self, desired: &PodWorkerDesiredState) {
+    pub(super) fn cancel_unneeded_pulls(&mut self, desired: &DesiredState) {
         let Some(pod) = desired.pod.as_deref() else { return };
-        let is_ending = self.state.finished || desired.desired_state != PodRunOrTerminateGoal::Run;
+        let is_ending = self.state.finished || desired.desired_state != PodGoal::Run;
         let ephemeral = podspec::ephemeral(pod).iter().map(|one| (&one.name, &one.image));
         for (name, image) in security::containers(pod).map(|one| (&one.name, &one.image)).chain(ephemeral) {
             let Some(request) = self.image_requests.get(name) else { continue };

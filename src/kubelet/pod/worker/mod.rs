@@ -27,10 +27,9 @@ use rpc::pb;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::pod::checkpoint::{KubeletPodCheckpoint, PodNetworkPolicyIdentity, PodNodeFitCheckResult};
+use crate::pod::checkpoint::{FitResult, PodCheckpoint, PolicyIdentity};
 use crate::pod::plan::{
-    self, ImagePullState, PodRunOrTerminateGoal, PodSyncAction, PodSyncFailure, PodSyncPlan, PodSyncPlanInputs,
-    PodWorkerState,
+    self, ImagePullState, PlanInputs, PodGoal, PodSyncAction, PodSyncFailure, PodSyncPlan, PodWorkerState,
 };
 use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
 use crate::pod::status::DEADLINE_EXCEEDED;
@@ -42,20 +41,20 @@ use crate::util::message::truncated;
 use crate::util::redact::Redactor;
 pub use context::PodWorkerContext;
 use create::ContainerStartParams;
-use error::{ContainerStartFailure, PodSyncActionError};
+use error::{ActionError, ContainerStartFailure};
 pub use supervise::supervise;
 
 /// The desired state of one pod, which the pod manager sends to the pod's worker.
 #[derive(Debug, Clone)]
-pub struct PodWorkerDesiredState {
+pub struct DesiredState {
     /// The pod object, or `None` for an orphaned pod of which only containers or files are left.
     pub pod: Option<Arc<core::Pod>>,
     /// Whether the pod should run or terminate.
-    pub desired_state: PodRunOrTerminateGoal,
+    pub desired_state: PodGoal,
     /// Whether the pod is still assigned to this node, so that its removal must be reported to the masters.
     pub assigned: bool,
     /// The result of the master's admission checks.
-    pub node_fit: PodNodeFitCheckResult,
+    pub node_fit: FitResult,
     /// Incremented when an object that the pod uses may have changed.
     pub generation: u64,
 }
@@ -75,7 +74,7 @@ const MAX_CONCURRENT_EXEC_PROBES: usize = 8;
 pub struct PodWorker {
     context: Arc<PodWorkerContext>,
     uid: String,
-    desired: watch::Receiver<PodWorkerDesiredState>,
+    desired: watch::Receiver<DesiredState>,
     wake: Arc<Notify>,
     state: PodWorkerState,
     hooks: JoinSet<hooks::LifecycleHookResult>,
@@ -91,8 +90,8 @@ pub struct PodWorker {
     secrets: BTreeMap<String, Redactor>,
     messages: BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
-    checkpoint: KubeletPodCheckpoint,
-    renewal: token_renewal::PodTokenRenewalState,
+    checkpoint: PodCheckpoint,
+    renewal: token_renewal::TokenRenewal,
     last_sent_status: Option<(core::PodStatus, Timestamp)>,
     released: bool,
     /// Whether the pod needs a fencing lease and may still have running containers.
@@ -113,7 +112,7 @@ impl PodWorker {
     pub fn new(
         context: Arc<PodWorkerContext>,
         uid: &str,
-        desired: watch::Receiver<PodWorkerDesiredState>,
+        desired: watch::Receiver<DesiredState>,
         wake: Arc<Notify>,
     ) -> PodWorker {
         let record = context.store.pod_checkpoint(uid);
@@ -132,7 +131,7 @@ impl PodWorker {
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
             checkpoint: record,
-            renewal: token_renewal::PodTokenRenewalState::default(),
+            renewal: token_renewal::TokenRenewal::default(),
             last_sent_status: None,
             released: false,
             guarded: false,
@@ -160,7 +159,7 @@ impl PodWorker {
                     _ => continue,
                 }
             }
-            if self.released && desired.desired_state == PodRunOrTerminateGoal::Run {
+            if self.released && desired.desired_state == PodGoal::Run {
                 // The masters were restored from a snapshot that predates the pod's deletion.
                 self.context.outbox.forget(&self.uid);
                 *self = PodWorker::new(self.context.clone(), &self.uid, self.desired.clone(), self.wake.clone());
@@ -213,11 +212,11 @@ impl PodWorker {
     }
 
     /// Calls [`Self::sync_pod`], and records its duration.
-    async fn sync_pod_timed(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
+    async fn sync_pod_timed(&mut self, desired: &DesiredState) -> Option<Duration> {
         let operation = match desired.desired_state {
-            PodRunOrTerminateGoal::Run if self.checkpoint.status.is_none() => "create",
-            PodRunOrTerminateGoal::Run => "sync",
-            PodRunOrTerminateGoal::Stop { .. } => "kill",
+            PodGoal::Run if self.checkpoint.status.is_none() => "create",
+            PodGoal::Run => "sync",
+            PodGoal::Stop { .. } => "kill",
         };
         let started = tokio::time::Instant::now();
         let wait = self.sync_pod(desired).await;
@@ -228,12 +227,12 @@ impl PodWorker {
 
     /// Syncs the pod once: lists its containers, plans, reports the status and executes the plan. Returns the delay
     /// until the next sync.
-    async fn sync_pod(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
+    async fn sync_pod(&mut self, desired: &DesiredState) -> Option<Duration> {
         if let Some(pod) = &desired.pod {
             // A terminal phase is final even if this worker did not cause it. After a restore, the masters can accept
             // the last status of a pod whose deletion they have lost, while the pod is being started again.
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-            if desired.desired_state == PodRunOrTerminateGoal::Run && matches!(phase, Some("Succeeded" | "Failed")) {
+            if desired.desired_state == PodGoal::Run && matches!(phase, Some("Succeeded" | "Failed")) {
                 (self.state.finished, self.checkpoint.finished) = (true, true);
             }
             // Before the container runtime is asked, which may take longer than the lease lasts.
@@ -241,8 +240,8 @@ impl PodWorker {
             self.context.proxy.announce(pod, &self.checkpoint);
             let labels = pod.metadata.labels.clone().unwrap_or_default();
             self.checkpoint.policy_identity =
-                Some(PodNetworkPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
-            if desired.desired_state != PodRunOrTerminateGoal::Run && self.state.draining.is_none() {
+                Some(PolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
+            if desired.desired_state != PodGoal::Run && self.state.draining.is_none() {
                 self.state.draining = Some(self.context.proxy.is_behind_service(&self.context.store, pod));
             }
         }
@@ -265,16 +264,15 @@ impl PodWorker {
         self.clamp_timestamps(&mut containers, now);
         if let Some(pod) = &desired.pod {
             self.sync_probes(pod, &containers, desired.desired_state, now);
-            if desired.desired_state == PodRunOrTerminateGoal::Run
+            if desired.desired_state == PodGoal::Run
                 && let Some(requeue_after) = self.check_admission(pod, &desired.node_fit, &containers)
             {
                 return Some(requeue_after);
             }
             self.sync_fencing_lease(pod, &containers).await;
         }
-        let desired =
-            &PodWorkerDesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
-        let plan = plan::compute_pod_actions(&PodSyncPlanInputs {
+        let desired = &DesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
+        let plan = plan::compute_pod_actions(&PlanInputs {
             pod: desired.pod.as_deref(),
             desired_state: desired.desired_state,
             containers: &containers,
@@ -291,9 +289,8 @@ impl PodWorker {
             self.context.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
         }
         // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
-        let is_status_final = desired.desired_state != PodRunOrTerminateGoal::Run
-            && containers.is_empty()
-            && self.checkpoint.has_terminal_status();
+        let is_status_final =
+            desired.desired_state != PodGoal::Run && containers.is_empty() && self.checkpoint.has_terminal_status();
         // Report `Failed` only after the containers have stopped, because a controller then creates a replacement.
         let is_stopping = self.checkpoint.failure.is_some()
             && containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox());
@@ -315,7 +312,7 @@ impl PodWorker {
     /// Executes the plan's actions. Returns the delay until the next sync, if one is needed.
     async fn execute(
         &mut self,
-        desired: &PodWorkerDesiredState,
+        desired: &DesiredState,
         containers: &[RuntimeContainer],
         plan: PodSyncPlan,
     ) -> Option<Duration> {
@@ -363,11 +360,11 @@ impl PodWorker {
                     self.start_hook(find(id), hook::LifecycleHookKind::PreStop, limit);
                     Ok(())
                 }
-                PodSyncAction::Signal { id } => self.signal(find(id)).await.map_err(PodSyncActionError::from),
+                PodSyncAction::Signal { id } => self.signal(find(id)).await.map_err(ActionError::from),
                 PodSyncAction::Kill { id } => {
                     retry = true;
                     let Some(container) = find(id) else { continue };
-                    self.context.runtime.kill(container).await.map_err(PodSyncActionError::from)
+                    self.context.runtime.kill(container).await.map_err(ActionError::from)
                 }
                 PodSyncAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
                     requeue_now = true;
@@ -378,7 +375,7 @@ impl PodWorker {
                     requeue_now = true;
                     let Some(container) = find(id) else { continue };
                     let removed = remove_container(&self.context, container).await;
-                    removed.map(|()| self.checkpoint.containers.forget(id)).map_err(PodSyncActionError::from)
+                    removed.map(|()| self.checkpoint.containers.forget(id)).map_err(ActionError::from)
                 }
                 PodSyncAction::Release => self.release(desired, containers.is_empty()).await,
             };
@@ -425,7 +422,7 @@ impl PodWorker {
         self.state.failures.insert(subject.to_owned(), PodSyncFailure { reason, message, at, attempts: tries });
     }
 
-    async fn sync_sandbox(&mut self, desired: &PodWorkerDesiredState, attempt: u32) {
+    async fn sync_sandbox(&mut self, desired: &DesiredState, attempt: u32) {
         let Some(pod) = desired.pod.clone() else { return };
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
@@ -471,7 +468,7 @@ impl PodWorker {
 
     async fn start_container(
         &mut self,
-        desired: &PodWorkerDesiredState,
+        desired: &DesiredState,
         containers: &[RuntimeContainer],
         name: &str,
         attempt: u32,
@@ -527,7 +524,7 @@ impl PodWorker {
 
     /// Removes the pod's files, lease, address and checkpoint, and reports its removal. Does nothing unless the last
     /// listing showed no containers.
-    async fn release(&mut self, desired: &PodWorkerDesiredState, empty: bool) -> Result<(), PodSyncActionError> {
+    async fn release(&mut self, desired: &DesiredState, empty: bool) -> Result<(), ActionError> {
         if !empty {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
@@ -536,7 +533,7 @@ impl PodWorker {
         self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.
-        self.renewal = token_renewal::PodTokenRenewalState::default();
+        self.renewal = token_renewal::TokenRenewal::default();
         self.probes.clear();
         self.context.proxy.withdraw(&self.uid);
         self.context.store.release(&self.uid);

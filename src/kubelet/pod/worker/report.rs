@@ -12,7 +12,7 @@ use objects::typed::JsonConvertibleApiType;
 use rpc::pb;
 
 use super::PodWorker;
-use crate::pod::plan::{self, ContainerKillReason, PodRunOrTerminateGoal};
+use crate::pod::plan::{self, ContainerKillReason, PodGoal};
 use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
 use crate::pod::status::{self, PodStatusInputs};
 use crate::runtime::{ContainerLogQuery, RuntimeContainer, RuntimeContainerState, label};
@@ -46,11 +46,11 @@ impl PodWorker {
         &mut self,
         pod: &core::Pod,
         containers: &[RuntimeContainer],
-        desired_state: PodRunOrTerminateGoal,
+        desired_state: PodGoal,
         now: Timestamp,
     ) {
         let running = |id: &str| containers.iter().any(|c| c.id == id && c.state == RuntimeContainerState::Running);
-        let alive = desired_state == PodRunOrTerminateGoal::Run;
+        let alive = desired_state == PodGoal::Run;
         self.probes.retain(|(id, kind), _| running(id) && (alive || *kind == ProbeKind::Readiness));
         let newest = plan::latest(containers);
         for desired in roles::long_running_containers(pod) {
@@ -131,7 +131,7 @@ impl PodWorker {
     pub(super) async fn report_status(
         &mut self,
         pod: &Arc<core::Pod>,
-        desired_state: PodRunOrTerminateGoal,
+        desired_state: PodGoal,
         containers: &[RuntimeContainer],
         now: Timestamp,
     ) {

@@ -4,13 +4,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use crate::pod::checkpoint::KubeletPodCheckpoint;
+use crate::pod::checkpoint::PodCheckpoint;
 use crate::pod::plan::{self, LifecycleHookState, PodWorkerState};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 
 /// Restores a worker's state from the pod's checkpoint. A hook that was running is run again, and a ready container
 /// stays ready until a probe fails.
-pub fn restore_state(record: &KubeletPodCheckpoint) -> PodWorkerState {
+pub fn restore_state(record: &PodCheckpoint) -> PodWorkerState {
     let mut worker_state = PodWorkerState {
         finished: record.finished,
         failed_by_node: record.failure.as_ref().map(|end| (end.at, end.grace_seconds)),

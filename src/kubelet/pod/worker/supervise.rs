@@ -8,7 +8,7 @@ use base::task::catch_panic;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{PodWorker, PodWorkerContext, PodWorkerDesiredState};
+use super::{DesiredState, PodWorker, PodWorkerContext};
 
 /// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
 /// maximum.
@@ -19,7 +19,7 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 pub async fn supervise(
     context: Arc<PodWorkerContext>,
     uid: String,
-    mut desired: watch::Receiver<PodWorkerDesiredState>,
+    mut desired: watch::Receiver<DesiredState>,
     wake: Arc<Notify>,
 ) {
     let mut backoff = Backoff::new(MIN_BACK_OFF, MAX_BACK_OFF).with_seed(rand::random());

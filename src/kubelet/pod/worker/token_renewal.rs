@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::error::PodSyncActionError;
-use super::{PodWorker, PodWorkerDesiredState};
-use crate::pod::plan::PodRunOrTerminateGoal;
+use super::error::ActionError;
+use super::{DesiredState, PodWorker};
+use crate::pod::plan::PodGoal;
 use crate::spec::podspec;
-use crate::volumes::tokens::{self, CachedServiceAccountToken};
+use crate::volumes::tokens::{self, CachedToken};
 
 /// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
 /// meanwhile.
@@ -24,18 +24,18 @@ const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(320);
 
-type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, PodSyncActionError>;
+type TokenRenewalResult = Result<BTreeMap<String, CachedToken>, ActionError>;
 
 /// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
 #[derive(Default)]
-pub struct PodTokenRenewalState {
+pub struct TokenRenewal {
     request: Option<AbortOnDropHandle<TokenRenewalResult>>,
     not_before: Option<Timestamp>,
     /// Present while renewals fail.
     backoff: Option<Backoff>,
 }
 
-impl PodTokenRenewalState {
+impl TokenRenewal {
     /// Waits for the result of the in-flight renewal. Never completes if there is none.
     pub async fn result(&mut self) -> TokenRenewalResult {
         let Some(request) = &mut self.request else { return std::future::pending().await };
@@ -51,7 +51,7 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
 
 impl PodWorker {
     /// Fetches the pod's tokens that have never been issued.
-    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), PodSyncActionError> {
+    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), ActionError> {
         let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now());
         missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
         if !missing.is_empty() {
@@ -62,11 +62,8 @@ impl PodWorker {
     }
 
     /// Starts renewing the tokens that are due. Returns the delay until the next renewal.
-    pub(super) fn renew_tokens(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
-        let pod = desired
-            .pod
-            .as_ref()
-            .filter(|_| desired.desired_state == PodRunOrTerminateGoal::Run && !self.state.finished)?;
+    pub(super) fn renew_tokens(&mut self, desired: &DesiredState) -> Option<Duration> {
+        let pod = desired.pod.as_ref().filter(|_| desired.desired_state == PodGoal::Run && !self.state.finished)?;
         if self.renewal.request.is_some() {
             return None;
         }
@@ -96,7 +93,7 @@ impl PodWorker {
         let done = match response {
             Ok(fresh) => {
                 self.store_tokens(fresh);
-                self.context.volumes.refresh(&pod).await.map_err(PodSyncActionError::from)
+                self.context.volumes.refresh(&pod).await.map_err(ActionError::from)
             }
             Err(reason) => Err(reason),
         };
@@ -120,7 +117,7 @@ impl PodWorker {
         self.context.store.position().0
     }
 
-    fn store_tokens(&mut self, mut fresh: BTreeMap<String, CachedServiceAccountToken>) {
+    fn store_tokens(&mut self, mut fresh: BTreeMap<String, CachedToken>) {
         let epoch = self.epoch();
         fresh.values_mut().for_each(|token| token.epoch = epoch);
         self.checkpoint.tokens.extend(fresh);

@@ -12,13 +12,13 @@ use crate::runtime::{
 use crate::spec::podspec;
 
 /// Starts pods with the minimal Docker calls and no kubelet, as a benchmark baseline. Uses its own bridge and labels.
-pub struct PlainDockerBenchBaseline {
+pub struct DockerBaseline {
     docker: DockerRuntime,
     bridge: PodBridgeConfig,
     image: String,
 }
 
-impl PlainDockerBenchBaseline {
+impl DockerBaseline {
     /// Loads the images and creates the bridge for the baseline.
     ///
     /// # Errors

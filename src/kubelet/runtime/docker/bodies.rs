@@ -11,7 +11,7 @@ use bollard::models::{
 
 use crate::runtime::{
     CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, PidNamespaceMode, PodSandboxConfig,
-    RuntimeNamedVolume, SandboxNetwork, SeccompOrAppArmorProfile,
+    RuntimeNamedVolume, SandboxNetwork, SecurityProfile,
 };
 
 /// Docker rotates a container's log at this size and keeps this many files.
@@ -33,7 +33,7 @@ const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND B
 
 /// The properties of the node that a container's options depend on.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct HostLimitsAndCgroupMode {
+pub struct HostProperties {
     /// The soft and hard limit of open files. `None` keeps Docker's default.
     pub open_files: Option<i64>,
     /// Whether the node uses cgroup v2 exclusively.
@@ -114,9 +114,9 @@ fn security_options(spec: &ContainerConfig) -> Vec<String> {
     options.push(format!("no-new-privileges={}", spec.no_new_privileges));
     for (name, profile) in [("seccomp", &spec.seccomp), ("apparmor", &spec.apparmor)] {
         match profile {
-            SeccompOrAppArmorProfile::RuntimeDefault => {}
-            SeccompOrAppArmorProfile::Unconfined => options.push(format!("{name}=unconfined")),
-            SeccompOrAppArmorProfile::Localhost(own) => options.push(format!("{name}={own}")),
+            SecurityProfile::RuntimeDefault => {}
+            SecurityProfile::Unconfined => options.push(format!("{name}=unconfined")),
+            SecurityProfile::Localhost(own) => options.push(format!("{name}={own}")),
         }
     }
     options
@@ -126,11 +126,7 @@ fn security_options(spec: &ContainerConfig) -> Vec<String> {
 /// otherwise supply a value that a Kubernetes node does not have.
 ///
 /// `sandbox` is the default value unless the container is a pod's pause container.
-pub fn create(
-    spec: &ContainerConfig,
-    sandbox: &PodSandboxConfig,
-    node: HostLimitsAndCgroupMode,
-) -> ContainerCreateBody {
+pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProperties) -> ContainerCreateBody {
     let memory = spec.resources.memory.map(|bytes| bytes.max(MIN_MEMORY_BYTES));
     let open_files =
         |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
@@ -263,7 +259,7 @@ mod tests {
         let body = json!(create(
             &spec,
             &PodSandboxConfig::default(),
-            HostLimitsAndCgroupMode { open_files: Some(4096), cgroup_v2: true }
+            HostProperties { open_files: Some(4096), cgroup_v2: true }
         ));
         for (option, expected) in [
             ("/Init", json!(false)),

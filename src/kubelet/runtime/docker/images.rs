@@ -18,8 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause};
 use crate::runtime::{
-    ContainerConfig, Error, ImageFileExtractionRequest, ImageService, PullProgressCallback, RegistryCredentials,
-    Result, RuntimeImage, RuntimeService, label,
+    ContainerConfig, Error, ExportRequest, ImageService, PullProgressCallback, RegistryCredentials, Result,
+    RuntimeImage, RuntimeService, label,
 };
 use crate::util::blocking;
 
@@ -95,7 +95,7 @@ impl ImageService for DockerRuntime {
     }
 
     /// Reads the files through a container that is never started, which works with any storage driver.
-    async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File> {
+    async fn export_image_path(&self, request: &ExportRequest, spool: File) -> Result<File> {
         let reader = ContainerConfig {
             name: request.name.clone(),
             image: request.image.clone(),
@@ -120,8 +120,8 @@ impl ImageService for DockerRuntime {
 
 impl DockerRuntime {
     /// Writes the archive of the requested path in the container `id` to `spool`.
-    async fn download_path(&self, id: &str, request: &ImageFileExtractionRequest, mut spool: File) -> Result<File> {
-        let ImageFileExtractionRequest { path, max_bytes, .. } = request;
+    async fn download_path(&self, id: &str, request: &ExportRequest, mut spool: File) -> Result<File> {
+        let ExportRequest { path, max_bytes, .. } = request;
         let options = query::DownloadFromContainerOptions { path: path.clone() };
         let mut parts = self.client_for(id).await?.download_from_container(id, Some(options)).boxed();
         let mut bytes: u64 = 0;
@@ -264,7 +264,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::runtime::RuntimeNamedVolumeService;
+    use crate::runtime::VolumeService;
 
     fn pinned(config: Value) -> Result<ContainerConfig> {
         let mut spec = ContainerConfig { image: "app:1".to_owned(), ..ContainerConfig::default() };

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::runtime::RuntimeContainer;
 
 #[derive(Default)]
-struct ContainerInspectCacheState {
+struct CacheState {
     /// Docker's state string and the inspection result, by container ID.
     entries: HashMap<String, (String, RuntimeContainer)>,
     /// Counts invalidations, so that an inspection which raced with one is not cached.
@@ -22,31 +22,31 @@ struct ContainerInspectCacheState {
 
 /// A cache of container inspection results that Docker's events invalidate.
 #[derive(Default)]
-pub struct ContainerInspectCache {
-    state: Mutex<ContainerInspectCacheState>,
+pub struct InspectCache {
+    state: Mutex<CacheState>,
     listeners: AtomicUsize,
 }
 
 /// Keeps the inspect cache enabled while Docker's events are being received. Dropping it clears the cache.
-pub struct DockerEventSubscriptionGuard(Arc<ContainerInspectCache>);
+pub struct SubscriptionGuard(Arc<InspectCache>);
 
-impl Drop for DockerEventSubscriptionGuard {
+impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
         self.0.listeners.fetch_sub(1, Ordering::SeqCst);
         self.0.lock().entries.clear();
     }
 }
 
-impl ContainerInspectCache {
-    fn lock(&self) -> MutexGuard<'_, ContainerInspectCacheState> {
+impl InspectCache {
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
         self.state.lock()
     }
 
     /// Enables the cache for the duration of an event subscription. Earlier entries may be stale and are cleared.
-    pub fn listen(self: &Arc<Self>) -> DockerEventSubscriptionGuard {
+    pub fn listen(self: &Arc<Self>) -> SubscriptionGuard {
         self.lock().entries.clear();
         self.listeners.fetch_add(1, Ordering::SeqCst);
-        DockerEventSubscriptionGuard(self.clone())
+        SubscriptionGuard(self.clone())
     }
 
     /// Invalidates the entry of a container that has changed or is about to change.
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn entry_is_valid_until_it_is_invalidated() {
-        let cache = Arc::new(ContainerInspectCache::default());
+        let cache = Arc::new(InspectCache::default());
         let inspect = |id: &str| cache.insert(cache.generation(), "running", &container(id));
         inspect("a");
         assert_eq!(cache.get("a", "running"), None, "there is no event subscription");

@@ -38,7 +38,7 @@ use tokio::sync::OnceCell;
 
 use crate::util::blocking;
 
-use self::inspect_cache::ContainerInspectCache;
+use self::inspect_cache::InspectCache;
 use super::metrics::ContainerMetrics;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
@@ -46,11 +46,11 @@ use super::{
     AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRuntimeConventions,
     ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection,
     MAX_EXEC_OUTPUT_BYTES, PodPortConnection, PodSandboxConfig, ProcessOutputChunk, Result, RunSandboxError,
-    RuntimeContainer, RuntimeContainerState, RuntimeNamedVolumeService, RuntimeService, SandboxStartHook,
-    TerminalResizeTarget, label,
+    RuntimeContainer, RuntimeContainerState, RuntimeService, SandboxStartHook, TerminalResizeTarget, VolumeService,
+    label,
 };
 
-pub use baseline::PlainDockerBenchBaseline;
+pub use baseline::DockerBaseline;
 pub use logs::remove_log_files;
 pub use preflight::DockerPreflightReport;
 
@@ -101,7 +101,7 @@ pub struct DockerRuntime {
     cluster_id: String,
     node_uid: String,
     client: OnceCell<Client>,
-    inspect_cache: Arc<ContainerInspectCache>,
+    inspect_cache: Arc<InspectCache>,
     downloads: pulls::ImageDownloadTracker,
     /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
     log_exporter: tokio::sync::watch::Sender<Option<Arc<logs::CriLogExporter>>>,
@@ -210,7 +210,7 @@ impl DockerRuntime {
             Some(id) => self.open_files_limit(client, id).await?,
             None => None,
         };
-        let node = bodies::HostLimitsAndCgroupMode { open_files, cgroup_v2: cgroup::is_unified() };
+        let node = bodies::HostProperties { open_files, cgroup_v2: cgroup::is_unified() };
         let body = bodies::create(&spec, sandbox, node);
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
         match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
@@ -710,7 +710,7 @@ impl RuntimeService for DockerRuntime {
 }
 
 #[async_trait]
-impl RuntimeNamedVolumeService for DockerRuntime {
+impl VolumeService for DockerRuntime {
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
         let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
         let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());

@@ -24,7 +24,7 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
     let image = pause::image();
     assert!(image.bytes.len() < 16 * 1024 && crate::image::reference::is_sandbox(&image.name));
     let spec = pause::container_config(&sandbox, image.name);
-    let body = json!(bodies::create(&spec, &sandbox, bodies::HostLimitsAndCgroupMode::default()));
+    let body = json!(bodies::create(&spec, &sandbox, bodies::HostProperties::default()));
     for (option, expected) in [
         ("/Hostname", json!("web")),
         ("/Labels/hactl.io~1container", json!("-sandbox-")),

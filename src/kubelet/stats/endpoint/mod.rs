@@ -27,11 +27,11 @@ use tokio::sync::watch;
 use super::exposition::{GAUGE, PrometheusTextBuilder, labels, unlabelled};
 use super::volumes;
 use crate::image::pull::MAX_PARALLEL_PULLS;
-use crate::network::proxy::KubeletToKubeProxyClient;
-use crate::node::host::KubeletHostInterface;
+use crate::network::proxy::ProxyClient;
+use crate::node::host::Host;
 use crate::runtime::RuntimeService;
-use crate::store::KubeletStateStore;
-use crate::streams::limiter::PerUserKubeletStreamLimiter;
+use crate::store::Store;
+use crate::streams::limiter::StreamLimiter;
 use crate::util::blocking;
 use snapshot::{NodeStatsCache, PodStorageSnapshot};
 
@@ -40,17 +40,17 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
 /// Data sources for the kubelet's HTTP API.
-pub struct KubeletStatsSources {
+pub struct StatsSources {
     /// Lists and measures the running containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the assigned pods and the results of their probes.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Provides the proxy's metrics.
-    pub proxy: KubeletToKubeProxyClient,
+    pub proxy: ProxyClient,
     /// Counts the open streams.
-    pub streams: Arc<PerUserKubeletStreamLimiter>,
+    pub streams: Arc<StreamLimiter>,
     /// Provides the machine's CPU, memory and disk statistics.
-    pub host: Arc<dyn KubeletHostInterface>,
+    pub host: Arc<dyn Host>,
     /// Data directory, whose file system is reported as the node's file system.
     pub data_dir: PathBuf,
     /// Directory of the containers' log files, if the node writes them.
@@ -67,7 +67,7 @@ pub struct KubeletStatsSources {
 
 /// The reason why the kubelet's API has no page for a request. Its text is the body of the response.
 #[derive(Debug, thiserror::Error)]
-enum KubeletApiError {
+enum ApiError {
     /// The method is neither GET nor HEAD.
     #[error("405 method not allowed")]
     MethodNotAllowed,
@@ -83,10 +83,7 @@ enum KubeletApiError {
 }
 
 /// Serves HTTP requests on one connection from a master until it closes.
-pub async fn serve(
-    sources: Arc<KubeletStatsSources>,
-    connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) {
+pub async fn serve(sources: Arc<StatsSources>, connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let sources = sources.clone();
         let (request, _) = request.into_parts();
@@ -99,15 +96,15 @@ pub async fn serve(
 }
 
 /// Returns the response to an authorized request.
-pub async fn respond(sources: &Arc<KubeletStatsSources>, method: &Method, path: &str) -> Response<Full<Bytes>> {
+pub async fn respond(sources: &Arc<StatsSources>, method: &Method, path: &str) -> Response<Full<Bytes>> {
     let page = match *method {
         Method::GET | Method::HEAD => route(sources.clone(), path).await,
-        _ => Err(KubeletApiError::MethodNotAllowed),
+        _ => Err(ApiError::MethodNotAllowed),
     };
     match page {
         Ok((kind, body)) => response(StatusCode::OK, kind, body),
-        Err(error @ KubeletApiError::MethodNotAllowed) => error_response(StatusCode::METHOD_NOT_ALLOWED, &error),
-        Err(error @ KubeletApiError::NotFound) => error_response(StatusCode::NOT_FOUND, &error),
+        Err(error @ ApiError::MethodNotAllowed) => error_response(StatusCode::METHOD_NOT_ALLOWED, &error),
+        Err(error @ ApiError::NotFound) => error_response(StatusCode::NOT_FOUND, &error),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error),
     }
 }
@@ -125,7 +122,7 @@ fn response(status: StatusCode, kind: &'static str, body: String) -> Response<Fu
 }
 
 /// Returns the content type and the text of a page. Pages that grow with the pods are rendered off the async threads.
-async fn route(sources: Arc<KubeletStatsSources>, path: &str) -> Result<(&'static str, String), KubeletApiError> {
+async fn route(sources: Arc<StatsSources>, path: &str) -> Result<(&'static str, String), ApiError> {
     Ok(match path.trim_end_matches('/') {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => (TEXT, "ok".to_owned()),
         "/metrics" => {
@@ -151,12 +148,12 @@ async fn route(sources: Arc<KubeletStatsSources>, path: &str) -> Result<(&'stati
         }
         "/pods" => (JSON, blocking::call(move || pods(&sources)).await?),
         "/configz" => (JSON, configuration(&sources).to_string()),
-        _ => return Err(KubeletApiError::NotFound),
+        _ => return Err(ApiError::NotFound),
     })
 }
 
 /// Renders the response for `/metrics`. It needs no call to the container runtime, so it also works while that is down.
-fn kubelet_metrics(sources: &KubeletStatsSources, storage: &PodStorageSnapshot) -> String {
+fn kubelet_metrics(sources: &StatsSources, storage: &PodStorageSnapshot) -> String {
     let mut page = PrometheusTextBuilder::default();
     let node = labels(&[("node", &sources.store.node_name)]);
     page.metric("kubelet_node_name", GAUGE, "The node's name. The value is always 1.", [(node, 1.0)]);
@@ -186,14 +183,14 @@ fn kubelet_metrics(sources: &KubeletStatsSources, storage: &PodStorageSnapshot) 
 }
 
 /// Returns the pods assigned to this node as a `PodList` in JSON.
-fn pods(sources: &KubeletStatsSources) -> String {
+fn pods(sources: &StatsSources) -> String {
     let pods = sources.store.pods();
     let items = Vec::from_iter(pods.iter().map(|pod| pod.json.get())).join(",");
     format!(r#"{{"kind":"PodList","apiVersion":"v1","metadata":{{}},"items":[{items}]}}"#)
 }
 
 /// Returns the subset of `KubeletConfiguration` that `/configz` reports.
-fn configuration(sources: &KubeletStatsSources) -> Value {
+fn configuration(sources: &StatsSources) -> Value {
     let configuration = json!({
         "maxPods": sources.store.max_pods,
         "serializeImagePulls": false,

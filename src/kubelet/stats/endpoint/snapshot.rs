@@ -12,12 +12,12 @@ use rpc::pb;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{KubeletApiError, KubeletStatsSources};
+use super::{ApiError, StatsSources};
 use crate::node::host::{HostStats, HostSystemIdentifiers};
 use crate::runtime::metrics::{CgroupStatistic, ContainerMetrics, NetworkInterfaceCounters, network_interfaces};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::stats::volumes::{self, ClaimUsageMeter, FileSystemUsage, PodVolumeStats};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::blocking;
 
 /// Time for which a measurement serves further requests.
@@ -135,7 +135,7 @@ pub fn group_by_pod(
 ///
 /// # Errors
 /// Fails if a call to the container runtime fails.
-pub(super) async fn containers(sources: &Arc<KubeletStatsSources>) -> Result<Arc<NodeStatsSnapshot>, KubeletApiError> {
+pub(super) async fn containers(sources: &Arc<StatsSources>) -> Result<Arc<NodeStatsSnapshot>, ApiError> {
     let mut latest = sources.cache.containers.lock().await;
     let earlier = match latest.clone() {
         Some((at, snapshot)) if at.elapsed() < MAX_SNAPSHOT_AGE => return Ok(snapshot),
@@ -163,7 +163,7 @@ pub(super) async fn containers(sources: &Arc<KubeletStatsSources>) -> Result<Arc
     Ok(snapshot)
 }
 
-async fn measure_containers(sources: &KubeletStatsSources) -> crate::runtime::Result<Vec<MeasuredContainer>> {
+async fn measure_containers(sources: &StatsSources) -> crate::runtime::Result<Vec<MeasuredContainer>> {
     let mut running = sources.runtime.list_containers(None).await?;
     running.retain(|container| container.state == RuntimeContainerState::Running);
     let mut found = sources.runtime.list_container_metrics(&running).await?;
@@ -208,7 +208,7 @@ pub struct PodStorageSnapshot {
 ///
 /// # Errors
 /// Fails only if the measurement panics.
-pub(super) async fn storage(sources: &Arc<KubeletStatsSources>) -> Result<Arc<PodStorageSnapshot>, KubeletApiError> {
+pub(super) async fn storage(sources: &Arc<StatsSources>) -> Result<Arc<PodStorageSnapshot>, ApiError> {
     let mut latest = sources.cache.storage.lock().await;
     if let Some((_, snapshot)) = latest.clone().filter(|(at, _)| at.elapsed() < MAX_SNAPSHOT_AGE) {
         return Ok(snapshot);
@@ -225,7 +225,7 @@ pub(super) async fn storage(sources: &Arc<KubeletStatsSources>) -> Result<Arc<Po
 }
 
 /// Adds up the files in `<logs_dir>/<namespace>_<pod>_<uid>/<container>`. What is rotated away meanwhile is skipped.
-fn measure_logs(store: &KubeletStateStore, logs_dir: &Path) -> Vec<ContainerLogUsage> {
+fn measure_logs(store: &Store, logs_dir: &Path) -> Vec<ContainerLogUsage> {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().take(MAX_LOG_ENTRIES);
     let mut logs = Vec::new();
     // A long pod name is shortened in the directory's name, so only the UID identifies it.

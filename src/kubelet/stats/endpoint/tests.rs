@@ -10,10 +10,10 @@ use crate::runtime::metrics::{BlockDeviceCounters, CgroupStatistic, ContainerMet
 use crate::runtime::{ContainerStats, RuntimeContainer, RuntimeContainerState, label};
 
 /// Returns the sources of the node `n`, which has no pods.
-pub fn sources() -> Arc<KubeletStatsSources> {
-    Arc::new(KubeletStatsSources {
+pub fn sources() -> Arc<StatsSources> {
+    Arc::new(StatsSources {
         runtime: Arc::new(HollowRuntime::new("c", "n")),
-        store: Arc::new(KubeletStateStore::new(Default::default(), "n", Default::default(), 110)),
+        store: Arc::new(Store::new(Default::default(), "n", Default::default(), 110)),
         proxy: Default::default(),
         streams: Arc::default(),
         host: Arc::new(LinuxHost),

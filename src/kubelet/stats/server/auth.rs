@@ -216,14 +216,14 @@ impl CachedReviewResource {
 }
 
 /// Decides which requests the kubelet's port serves, like `KubeletAuth` of `pkg/kubelet/server`.
-pub struct KubeletRequestAuthorizer {
+pub struct RequestAuthorizer {
     client: Box<dyn ReviewClient>,
     node_name: String,
     tokens: CachedReviewResource,
     access: CachedReviewResource,
 }
 
-impl KubeletRequestAuthorizer {
+impl RequestAuthorizer {
     /// Creates the authorizer for the Node with this name.
     pub fn new(client: Box<dyn ReviewClient>, node_name: String) -> Self {
         let tokens = CachedReviewResource::new(TOKEN_REVIEWS, "authenticated");
@@ -340,12 +340,12 @@ pub(super) mod tests {
         }
     }
 
-    fn authorizer() -> (Arc<FakeMasters>, KubeletRequestAuthorizer) {
+    fn authorizer() -> (Arc<FakeMasters>, RequestAuthorizer) {
         let masters = Arc::new(FakeMasters::default());
-        (masters.clone(), KubeletRequestAuthorizer::new(Box::new(masters), "n".into()))
+        (masters.clone(), RequestAuthorizer::new(Box::new(masters), "n".into()))
     }
 
-    async fn check(authorizer: &KubeletRequestAuthorizer, line: &str, credential: &str) -> Result<(), AccessError> {
+    async fn check(authorizer: &RequestAuthorizer, line: &str, credential: &str) -> Result<(), AccessError> {
         let (method, path) = line.split_once(' ').expect("a request line");
         let request = http::Request::builder().method(method).uri(path).header(header::AUTHORIZATION, credential);
         let (request, ()) = request.body(()).expect("a request").into_parts();

@@ -26,8 +26,8 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::auth::{KubeletRequestAuthorizer, MasterReviewClient};
-use super::endpoint::{self, KubeletStatsSources};
+use self::auth::{MasterReviewClient, RequestAuthorizer};
+use super::endpoint::{self, StatsSources};
 use crate::config::Config;
 use crate::util::blocking;
 
@@ -45,7 +45,7 @@ const CERTIFICATE_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 /// The reason why the kubelet's port is not served.
 #[derive(Debug, thiserror::Error)]
-enum KubeletPortError {
+enum PortError {
     /// No port can be opened.
     #[error(transparent)]
     Listen(#[from] io::Error),
@@ -56,12 +56,12 @@ enum KubeletPortError {
 
 /// The TLS configuration of the port, for one set of trusted CAs.
 #[derive(Clone)]
-struct KubeletPortTls {
+struct PortTls {
     acceptor: TlsAcceptor,
     clients: CertificateAuthenticator,
 }
 
-impl KubeletPortTls {
+impl PortTls {
     fn new(certificate: &ReloadableCertificate, bundles: &CaBundles) -> Result<Self, PkiError> {
         let acceptor = TlsAcceptor::from(rpc::tls::kubelet_server(certificate, bundles)?);
         Ok(Self { acceptor, clients: CertificateAuthenticator::new(bundles)? })
@@ -70,16 +70,16 @@ impl KubeletPortTls {
 
 /// The kubelet's open port, before it is served.
 #[derive(Clone)]
-pub struct KubeletApiListener {
+pub struct ApiListener {
     listener: Arc<TcpListener>,
     certificate: ReloadableCertificate,
-    tls: KubeletPortTls,
-    authorizer: Arc<KubeletRequestAuthorizer>,
+    tls: PortTls,
+    authorizer: Arc<RequestAuthorizer>,
     /// The port number, for the Node's `status.daemonEndpoints`.
     pub port: u16,
 }
 
-impl KubeletApiListener {
+impl ApiListener {
     /// Opens the configured port or, if another program has it, a free one. Returns `None` if the port is turned off,
     /// and logs the reason if it cannot be opened.
     pub async fn open(config: &Config, masters: MasterFailoverClient) -> Option<Self> {
@@ -90,19 +90,19 @@ impl KubeletApiListener {
         opened.inspect_err(|error| tracing::error!(%error, "failed to open the kubelet's port for metrics")).ok()
     }
 
-    async fn try_open(config: &Config, masters: MasterFailoverClient) -> Result<Self, KubeletPortError> {
+    async fn try_open(config: &Config, masters: MasterFailoverClient) -> Result<Self, PortError> {
         let credential = pki::authority::self_signed_server(&config.node_name, CERTIFICATE_TTL, pki::unix_now())?;
         let certificate = ReloadableCertificate::new(&credential, "kubelet's serving")?;
-        let tls = KubeletPortTls::new(&certificate, &PkiDir::new(&config.data_dir).bundles()?)?;
+        let tls = PortTls::new(&certificate, &PkiDir::new(&config.data_dir).bundles()?)?;
         let listener = Arc::new(bind(Ipv4Addr::UNSPECIFIED, config.api_port).await?);
         let client = Box::new(MasterReviewClient::new(masters));
-        let authorizer = Arc::new(KubeletRequestAuthorizer::new(client, config.node_name.clone()));
+        let authorizer = Arc::new(RequestAuthorizer::new(client, config.node_name.clone()));
         Ok(Self { port: listener.local_addr()?.port(), listener, certificate, tls, authorizer })
     }
 
     /// Serves connections until the future is dropped, which closes them. The CAs are read again whenever the
     /// node's certificate report changes.
-    pub async fn serve(mut self, sources: Arc<KubeletStatsSources>) {
+    pub async fn serve(mut self, sources: Arc<StatsSources>) {
         let mut connections = OpenConnections::default();
         let mut trust = sources.certificate.clone();
         loop {
@@ -133,7 +133,7 @@ impl KubeletApiListener {
 
     async fn reload_trust(&mut self, dir: PkiDir) {
         let certificate = self.certificate.clone();
-        match blocking::call(move || KubeletPortTls::new(&certificate, &dir.bundles()?)).await {
+        match blocking::call(move || PortTls::new(&certificate, &dir.bundles()?)).await {
             Ok(Ok(tls)) => self.tls = tls,
             Ok(Err(error)) => tracing::error!(%error, "failed to reload the CAs of the kubelet's port"),
             Err(error) => tracing::error!(%error, "failed to reload the CAs of the kubelet's port"),
@@ -183,9 +183,9 @@ impl OpenConnections {
 
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    KubeletPortTls { acceptor, clients }: KubeletPortTls,
-    authorizer: Arc<KubeletRequestAuthorizer>,
-    sources: Arc<KubeletStatsSources>,
+    PortTls { acceptor, clients }: PortTls,
+    authorizer: Arc<RequestAuthorizer>,
+    sources: Arc<StatsSources>,
     is_authorized: Arc<AtomicBool>,
 ) {
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {

@@ -22,8 +22,8 @@ async fn certificates_and_tokens_are_accepted_over_tls() {
     let foreign = authorities();
     let serving = pki::authority::self_signed_server("n", CERTIFICATE_TTL, pki::unix_now()).expect("signed");
     let certificate = ReloadableCertificate::new(&serving, "serving").expect("a certificate");
-    let tls = KubeletPortTls::new(&certificate, &own.bundles()).expect("a configuration");
-    let authorizer = Arc::new(KubeletRequestAuthorizer::new(Box::new(Arc::new(FakeMasters::default())), "n".into()));
+    let tls = PortTls::new(&certificate, &own.bundles()).expect("a configuration");
+    let authorizer = Arc::new(RequestAuthorizer::new(Box::new(Arc::new(FakeMasters::default())), "n".into()));
     let sources = endpoint::tests::sources();
     for (credential, token, path, expected) in [
         (None, "", "/healthz", "HTTP/1.1 401"),

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{KubeletStreamingServer, MAX_FRAME_BYTES, internal_error, stream_error};
+use super::{MAX_FRAME_BYTES, StreamingServer, internal_error, stream_error};
 use crate::runtime::{
     AttachedStreams, Error, ExecStdioSelection, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
     RuntimeService, TerminalResizeTarget, label,
@@ -30,7 +30,7 @@ use crate::stats::endpoint;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The channels for both directions of one stream between the kubelet and a master.
-pub struct KubeletStreamFrameChannels {
+pub struct FrameChannels {
     /// Sends frames to the master.
     pub up: mpsc::Sender<pb::StreamFrame>,
     /// Receives frames from the master.
@@ -42,7 +42,7 @@ struct MasterDisconnected;
 
 type StreamSessionError = pb::StreamError;
 
-impl KubeletStreamFrameChannels {
+impl FrameChannels {
     async fn started(&self) -> Result<(), MasterDisconnected> {
         self.send(pb::StreamFrame { started: true, ..Default::default() }).await
     }
@@ -75,7 +75,7 @@ fn stdio(options: Option<pb::Stdio>) -> ExecStdioSelection {
 }
 
 async fn running_containers(
-    server: &KubeletStreamingServer,
+    server: &StreamingServer,
     open: &pb::StreamOpen,
 ) -> Result<Vec<RuntimeContainer>, StreamSessionError> {
     let containers = server.runtime.list_containers(Some(&open.uid)).await.map_err(|error| internal_error(&error))?;
@@ -83,10 +83,7 @@ async fn running_containers(
     Ok(running.collect())
 }
 
-async fn container(
-    server: &KubeletStreamingServer,
-    open: &pb::StreamOpen,
-) -> Result<RuntimeContainer, StreamSessionError> {
+async fn container(server: &StreamingServer, open: &pb::StreamOpen) -> Result<RuntimeContainer, StreamSessionError> {
     let named =
         |container: &RuntimeContainer| !container.is_sandbox() && container.label(label::CONTAINER) == open.container;
     let found = running_containers(server, open).await?.into_iter().filter(named).max_by_key(RuntimeContainer::attempt);
@@ -106,10 +103,10 @@ fn start_error(open: &pb::StreamOpen, error: &Error) -> StreamSessionError {
 
 /// Runs a command in a container and relays its streams. Returns the final frame with the exit code.
 pub async fn exec(
-    server: &Arc<KubeletStreamingServer>,
+    server: &Arc<StreamingServer>,
     open: &pb::StreamOpen,
     options: &pb::ExecOptions,
-    frames: KubeletStreamFrameChannels,
+    frames: FrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let container = container(server, open).await?;
     let stdio = stdio(options.stdio);
@@ -145,10 +142,10 @@ fn stream_closed_error() -> StreamSessionError {
 
 /// Attaches to a container's main process and relays its streams. Returns the final frame.
 pub async fn attach(
-    server: &KubeletStreamingServer,
+    server: &StreamingServer,
     open: &pb::StreamOpen,
     options: &pb::AttachOptions,
-    frames: KubeletStreamFrameChannels,
+    frames: FrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let container = container(server, open).await?;
     let runtime = &*server.runtime;
@@ -163,7 +160,7 @@ async fn relay_streams(
     runtime: &dyn RuntimeService,
     terminal: TerminalResizeTarget<'_>,
     attached: AttachedStreams,
-    mut frames: KubeletStreamFrameChannels,
+    mut frames: FrameChannels,
 ) -> Result<(), Option<StreamSessionError>> {
     frames.started().await.map_err(|MasterDisconnected| None)?;
     let AttachedStreams { input, mut output } = attached;
@@ -228,10 +225,10 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Resu
 
 /// Connects to a port of the pod and relays the data. Returns the final frame.
 pub async fn connect(
-    server: &KubeletStreamingServer,
+    server: &StreamingServer,
     open: &pb::StreamOpen,
     options: &pb::ConnectOptions,
-    frames: KubeletStreamFrameChannels,
+    frames: FrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let port = u16::try_from(options.port)
         .map_err(|_| stream_error(400, "BadRequest", format!("no port: {}", options.port)))?;
@@ -261,8 +258,8 @@ pub async fn connect(
 
 /// Serves the kubelet's HTTP API over the stream. Returns the final frame.
 pub async fn serve_kubelet_api(
-    server: &Arc<KubeletStreamingServer>,
-    frames: KubeletStreamFrameChannels,
+    server: &Arc<StreamingServer>,
+    frames: FrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let (near, far) = tokio::io::duplex(MAX_FRAME_BYTES);
     let _serving =
@@ -273,7 +270,7 @@ pub async fn serve_kubelet_api(
 /// Relays data between a connection and the master until both directions have ended or the master disconnects.
 async fn relay_connection(
     connection: impl AsyncRead + AsyncWrite,
-    mut frames: KubeletStreamFrameChannels,
+    mut frames: FrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     frames.started().await.map_err(|MasterDisconnected| stream_closed_error())?;
     let (mut from, mut to) = tokio::io::split(connection);

@@ -11,14 +11,14 @@ use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
 use crate::runtime::hollow::{HollowRuntime, PRIVATE_PORT};
 use crate::runtime::{ContainerConfig, PodSandboxConfig, contract::labels};
-use crate::stats::endpoint::KubeletStatsSources;
-use crate::store::KubeletStateStore;
-use crate::streams::limiter::PerUserKubeletStreamLimiter;
+use crate::stats::endpoint::StatsSources;
+use crate::store::Store;
+use crate::streams::limiter::StreamLimiter;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with one pod, `u1`, that has a sandbox and the container `web`.
-async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
+async fn node() -> (Arc<HollowRuntime>, Arc<StreamingServer>) {
     let hollow = Arc::new(HollowRuntime::new("c", "n"));
     let sandbox =
         PodSandboxConfig { name: "sandbox".into(), labels: labels("u1", label::SANDBOX), ..Default::default() };
@@ -28,9 +28,9 @@ async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
         ContainerConfig { name: "web".into(), image, labels: labels("u1", "web"), sandbox_id, ..Default::default() };
     let id = hollow.create_container(&spec).await.expect("created");
     hollow.start_container(&id).await.expect("started");
-    let store = Arc::new(KubeletStateStore::new(KubeletCheckpoint::default(), "node-1", Default::default(), 110));
-    let streams = Arc::new(PerUserKubeletStreamLimiter::default());
-    let stats = Arc::new(KubeletStatsSources {
+    let store = Arc::new(Store::new(KubeletCheckpoint::default(), "node-1", Default::default(), 110));
+    let streams = Arc::new(StreamLimiter::default());
+    let stats = Arc::new(StatsSources {
         runtime: hollow.clone(),
         store: store.clone(),
         proxy: Default::default(),
@@ -46,24 +46,23 @@ async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
     let host_ip = watch::channel("192.0.2.1".to_owned()).1;
     let runtime = hollow.clone();
     let proxy = Default::default();
-    let server = KubeletStreamingServer { runtime, store, host_ip, proxy, streams, stats, agent: None };
+    let server = StreamingServer { runtime, store, host_ip, proxy, streams, stats, agent: None };
     (hollow, Arc::new(server))
 }
 
 /// The master's end of one stream under test.
-struct FakeMasterStreamEnd {
+struct MasterEnd {
     down: mpsc::Sender<pb::StreamFrame>,
     up: mpsc::Receiver<pb::StreamFrame>,
     task: tokio::task::JoinHandle<Result<pb::StreamFrame, StreamSessionError>>,
 }
 
-impl FakeMasterStreamEnd {
-    fn open(server: &Arc<KubeletStreamingServer>, open: pb::StreamOpen) -> Self {
+impl MasterEnd {
+    fn open(server: &Arc<StreamingServer>, open: pb::StreamOpen) -> Self {
         let (up, from) = mpsc::channel(MAX_QUEUED_FRAMES);
         let (to, down) = mpsc::channel(MAX_QUEUED_FRAMES);
         let server = server.clone();
-        let response =
-            tokio::spawn(async move { dispatch(&server, &open, KubeletStreamFrameChannels { up, down }).await });
+        let response = tokio::spawn(async move { dispatch(&server, &open, FrameChannels { up, down }).await });
         Self { down: to, up: from, task: response }
     }
 
@@ -105,7 +104,7 @@ fn started() -> pb::StreamFrame {
 #[tokio::test]
 async fn exec_and_attach_relay_input_output_and_exit_code() {
     let (hollow, server) = node().await;
-    let mut master = FakeMasterStreamEnd::open(&server, exec("web", "cat"));
+    let mut master = MasterEnd::open(&server, exec("web", "cat"));
     assert_eq!(master.receive().await, started());
     let size = Some(pb::TerminalSize { width: 80, height: 24 });
     master.down.send(pb::StreamFrame { channel: RESIZE, size, ..Default::default() }).await.expect("taken");
@@ -113,14 +112,11 @@ async fn exec_and_attach_relay_input_output_and_exit_code() {
     assert_eq!(master.receive().await, data_frame(b"hello"));
     master.send(b"", true).await;
     assert_eq!(master.finish().await.expect("ended"), final_frame(Some(0)));
-    assert_eq!(
-        FakeMasterStreamEnd::open(&server, exec("web", "false")).finish().await.expect("ended"),
-        final_frame(Some(1))
-    );
+    assert_eq!(MasterEnd::open(&server, exec("web", "false")).finish().await.expect("ended"), final_frame(Some(1)));
     assert_eq!(hollow.execs(), 0);
 
     let attach = pb::StreamOpen { attach: Some(pb::AttachOptions::default()), ..pod("web") };
-    let mut master = FakeMasterStreamEnd::open(&server, attach);
+    let mut master = MasterEnd::open(&server, attach);
     assert_eq!(master.receive().await, started());
     master.send(b"there", false).await;
     assert_eq!(master.receive().await, data_frame(b"there"));
@@ -131,7 +127,7 @@ async fn exec_and_attach_relay_input_output_and_exit_code() {
 #[tokio::test]
 async fn exec_is_killed_when_the_master_disconnects() {
     let (hollow, server) = node().await;
-    let mut master = FakeMasterStreamEnd::open(&server, exec("web", "cat"));
+    let mut master = MasterEnd::open(&server, exec("web", "cat"));
     assert_eq!(master.receive().await, started());
     assert_eq!(hollow.execs(), 1);
     // The task that serves the stream is dropped when the master's call ends.
@@ -143,8 +139,8 @@ async fn exec_is_killed_when_the_master_disconnects() {
     };
     tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
 
-    let master = FakeMasterStreamEnd::open(&server, exec("web", "cat"));
-    let FakeMasterStreamEnd { down, up, task: response } = master;
+    let master = MasterEnd::open(&server, exec("web", "cat"));
+    let MasterEnd { down, up, task: response } = master;
     drop((down, up));
     assert!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").expect("no panic").is_err());
     assert_eq!(hollow.execs(), 0);
@@ -153,7 +149,7 @@ async fn exec_is_killed_when_the_master_disconnects() {
 #[tokio::test]
 async fn port_forward_relays_until_both_directions_close() {
     let (_, server) = node().await;
-    let mut master = FakeMasterStreamEnd::open(&server, connect(80));
+    let mut master = MasterEnd::open(&server, connect(80));
     assert_eq!(master.receive().await, started());
     master.send(b"over", false).await;
     assert_eq!(master.receive().await, data_frame(b"over"));
@@ -166,11 +162,11 @@ async fn port_forward_relays_until_both_directions_close() {
 async fn a_proxy_reaches_nothing_that_listens_on_the_loopback_alone() {
     let (_, server) = node().await;
     let port = u32::from(PRIVATE_PORT);
-    assert_eq!(FakeMasterStreamEnd::open(&server, connect(port)).receive().await, started(), "a forwarded port does");
+    assert_eq!(MasterEnd::open(&server, connect(port)).receive().await, started(), "a forwarded port does");
     let proxy = |port| pb::ConnectOptions { port, verb: "get".into(), resource: "pods".into(), ..Default::default() };
     let open = |port| pb::StreamOpen { connect: Some(proxy(port)), ..pod("") };
-    assert_eq!(FakeMasterStreamEnd::open(&server, open(80)).receive().await, started());
-    let refused = FakeMasterStreamEnd::open(&server, open(port)).finish().await.expect_err("refused");
+    assert_eq!(MasterEnd::open(&server, open(80)).receive().await, started());
+    let refused = MasterEnd::open(&server, open(port)).finish().await.expect_err("refused");
     assert!(refused.message.contains("nobody listens there"), "{refused:?}");
 }
 
@@ -187,7 +183,7 @@ async fn kubelet_api_is_served_over_a_stream() {
         ("/exec", "404 page not found"),
     ] {
         let open = pb::StreamOpen { itself: Some(pb::NodeOptions::default()), ..Default::default() };
-        let mut master = FakeMasterStreamEnd::open(&server, open);
+        let mut master = MasterEnd::open(&server, open);
         assert_eq!(master.receive().await, started());
         let request = format!("GET {path} HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n");
         let frame = pb::StreamFrame { channel: STDIN, data: request.into(), ..Default::default() };
@@ -217,12 +213,12 @@ async fn streams_to_missing_containers_or_over_the_limit_are_rejected() {
         (nowhere, 404, "does not run"),
         (connect(70_000), 400, "no port"),
     ] {
-        let refused = FakeMasterStreamEnd::open(&server, open).finish().await.expect_err("refused");
+        let refused = MasterEnd::open(&server, open).finish().await.expect_err("refused");
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.message.contains(text), "{refused:?}");
     }
     let all: Vec<_> = std::iter::from_fn(|| server.streams.try_acquire("").ok()).collect();
-    let refused = FakeMasterStreamEnd::open(&server, exec("web", "cat")).finish().await.expect_err("full");
+    let refused = MasterEnd::open(&server, exec("web", "cat")).finish().await.expect_err("full");
     assert_eq!(refused.code, 503, "{refused:?}");
     drop(all);
 }

@@ -37,22 +37,22 @@ use tonic::Code;
 pub use error::CsiError;
 use maintenance::CsiVolumeSchedule;
 use records::CsiMountState::{self, Mounted, Uncertain, Unmounted};
-use records::{CsiVolumeRecord, CsiVolumeRecordStore};
+use records::{CsiVolumeRecord, RecordStore};
 use registry::CsiDriverRegistry;
 use requests::{CsiRequestBuilder, path_text};
 pub use root_dir::{private_root_dir, unmount_all};
 
-use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::events::EventRecorder;
+use crate::client::outbox::Outbox;
 use crate::runtime::RuntimeNamedVolume;
 use crate::spec::podspec;
 use crate::stats::operations::storage;
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
 use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget, apply_fs_group};
 use crate::volumes::subpath;
-use crate::volumes::tokens::ServiceAccountTokenClient;
+use crate::volumes::tokens::TokenClient;
 
 /// Time for which a pod waits for a VolumeAttachment before it gets a `FailedMount` Event and tries again.
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,20 +72,20 @@ pub struct CsiPluginConfig {
     /// Identifies this boot of the machine. No mount survives a reboot.
     pub boot_id: String,
     /// Provides the objects that volumes refer to.
-    pub store: Arc<KubeletStateStore>,
+    pub store: Arc<Store>,
     /// Queues the reports of drivers, volumes in use and expansions.
-    pub outbox: Arc<KubeletStatusUpdateQueue>,
+    pub outbox: Arc<Outbox>,
     /// Records the pods' Events.
-    pub recorder: Arc<KubeletEventRecorder>,
+    pub recorder: Arc<EventRecorder>,
     /// Requests the tokens that drivers ask for.
-    pub tokens: Arc<ServiceAccountTokenClient>,
+    pub tokens: Arc<TokenClient>,
 }
 
 /// Mounts, expands and unmounts the volumes of the CSI drivers on one node.
 pub struct CsiPlugin {
     config: CsiPluginConfig,
     registry: CsiDriverRegistry,
-    records: CsiVolumeRecordStore,
+    records: RecordStore,
     /// The lock of each volume, by its unique name, which is held during calls to the driver.
     volumes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CsiVolumeSchedule>>>>,
 }
@@ -146,7 +146,7 @@ impl CsiPlugin {
         config.root_dir = config.root_dir.map(|root| config.data_dir.join(root));
         Self {
             registry: CsiDriverRegistry::new(config.root_dir.is_some()),
-            records: CsiVolumeRecordStore::new(&config.data_dir, config.boot_id.clone(), config.outbox.clone()),
+            records: RecordStore::new(&config.data_dir, config.boot_id.clone(), config.outbox.clone()),
             volumes: Mutex::default(),
             config,
         }

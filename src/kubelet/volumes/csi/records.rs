@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 
 use super::sha256;
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::outbox::Outbox;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, io_context};
 
@@ -125,16 +125,16 @@ pub fn read_all(directory: &Path) -> Result<Option<Vec<CsiVolumeRecord>>, Volume
 }
 
 /// The records of a node's CSI volumes. They are read from disk at the first use.
-pub struct CsiVolumeRecordStore {
+pub struct RecordStore {
     directory: PathBuf,
     boot_id: String,
-    outbox: Arc<KubeletStatusUpdateQueue>,
+    outbox: Arc<Outbox>,
     records: OnceCell<Mutex<RecordsByKey>>,
 }
 
-impl CsiVolumeRecordStore {
+impl RecordStore {
     /// Creates the store of the node with this data directory. Does no IO.
-    pub fn new(data_dir: &Path, boot_id: String, outbox: Arc<KubeletStatusUpdateQueue>) -> Self {
+    pub fn new(data_dir: &Path, boot_id: String, outbox: Arc<Outbox>) -> Self {
         Self { directory: directory(data_dir), boot_id, outbox, records: OnceCell::new() }
     }
 

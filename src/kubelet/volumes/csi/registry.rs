@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::client::{RegisteredCsiDriver, call};
 use super::{CsiError, RetryBackOff, is_builtin};
-use crate::client::outbox::KubeletStatusUpdateQueue;
+use crate::client::outbox::Outbox;
 use crate::util::blocking;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl CsiDriverRegistry {
     }
 
     /// Keeps the registry equal to the sockets in `directory`, and reports its drivers. Never returns.
-    pub async fn run(&self, directory: PathBuf, outbox: &KubeletStatusUpdateQueue) {
+    pub async fn run(&self, directory: PathBuf, outbox: &Outbox) {
         let mut sockets: BTreeMap<PluginSocketId, PluginSocketState> = BTreeMap::new();
         let mut attempts = FuturesUnordered::new();
         let mut scans = tokio::time::interval(SCAN_INTERVAL);

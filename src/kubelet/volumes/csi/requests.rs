@@ -18,9 +18,9 @@ use super::client::RegisteredCsiDriver;
 use super::records::CsiVolumeRecord;
 use super::{CsiError, sha256};
 use crate::spec::{podspec, security};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::volumes::plugins::BoundVolume;
-use crate::volumes::tokens::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec, ServiceAccountTokenClient};
+use crate::volumes::tokens::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec, TokenClient};
 
 /// Pseudo resource name under which the masters assign the Secrets that PersistentVolumes name.
 const VOLUME_SECRETS: &str = "volumesecrets";
@@ -61,7 +61,7 @@ pub struct CsiRequestBuilder<'a> {
     /// The volume and its pod.
     pub volume: &'a BoundVolume,
     source: &'a core::CSIPersistentVolumeSource,
-    store: &'a KubeletStateStore,
+    store: &'a Store,
     spec: CsiDriverSpec,
 }
 
@@ -76,7 +76,7 @@ impl<'a> CsiRequestBuilder<'a> {
     /// # Errors
     /// Fails if the CSIDriver does not allow this kind of volume.
     pub fn new(
-        store: &'a KubeletStateStore,
+        store: &'a Store,
         driver: Arc<RegisteredCsiDriver>,
         volume: &'a BoundVolume,
         source: &'a core::CSIPersistentVolumeSource,
@@ -223,7 +223,7 @@ impl<'a> CsiRequestBuilder<'a> {
         &self,
         record: &CsiVolumeRecord,
         publish_context: HashMap<String, String>,
-        tokens: &ServiceAccountTokenClient,
+        tokens: &TokenClient,
     ) -> Result<csi::NodePublishVolumeRequest, CsiError> {
         let pod = &self.volume.pod;
         let mut secrets = self.secrets(self.source.node_publish_secret_ref.as_ref())?;
@@ -257,7 +257,7 @@ impl<'a> CsiRequestBuilder<'a> {
     }
 
     /// Returns the pod's tokens for the driver as JSON by audience, or `None` if it asks for none.
-    async fn tokens(&self, client: &ServiceAccountTokenClient) -> Result<Option<String>, CsiError> {
+    async fn tokens(&self, client: &TokenClient) -> Result<Option<String>, CsiError> {
         let specs = Vec::from_iter(self.spec.token_requests.iter().flatten().map(|request| ProjectedTokenSpec {
             audience: request.audience.clone().unwrap_or_default(),
             expiration_seconds: request.expiration_seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS),

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver};
-use crate::runtime::{RuntimeNamedVolume, RuntimeNamedVolumeService};
+use crate::runtime::{RuntimeNamedVolume, VolumeService};
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
 
@@ -38,13 +38,13 @@ static FORMATTING: Mutex<()> = Mutex::new(());
 /// Provides the cloud disks that the cloud controller has attached to this node.
 pub struct CloudDiskPlugin {
     /// Locates the runtime volumes that mount the disks.
-    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
+    pub volumes: Arc<dyn VolumeService>,
     /// The disks that are mounted on this node.
     pub disks: MountedCloudDisks,
 }
 
-fn attached(volume: &BoundVolume) -> Result<CloudDiskBlockDevice, VolumeError> {
-    CloudDiskBlockDevice::find(&volume.metadata, &volume.node_name)
+fn attached(volume: &BoundVolume) -> Result<BlockDevice, VolumeError> {
+    BlockDevice::find(&volume.metadata, &volume.node_name)
         .ok_or_else(|| volume.unusable(VolumeUnmountableReason::NotAttached))
 }
 
@@ -75,12 +75,12 @@ impl VolumePlugin for CloudDiskPlugin {
 }
 
 /// A cloud disk that is attached to this node as a block device.
-struct CloudDiskBlockDevice {
+struct BlockDevice {
     uid: String,
     device: String,
 }
 
-impl CloudDiskBlockDevice {
+impl BlockDevice {
     /// Returns the disk of a PersistentVolume, or `None` until it is attached to this node and its device exists.
     fn find(volume: &ObjectMeta, node: &str) -> Option<Self> {
         let mut words = volume.annotations.as_ref()?.get(objects::kinds::ATTACHED)?.split(' ');
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn mounted_disks_are_identified_by_their_mount_path() {
-        let name = CloudDiskBlockDevice { uid: "a-b".into(), device: "/dev/x".into() }.volume().name;
+        let name = BlockDevice { uid: "a-b".into(), device: "/dev/x".into() }.volume().name;
         let table = format!("/dev/vda / ext4 rw 0 0\n/dev/sdc /var/lib/docker/volumes/{name}/_data ext4 rw 0 0\n");
         assert_eq!(mounted(&table), [("a-b".into(), "/dev/sdc".into())].into());
     }
@@ -216,7 +216,7 @@ mod tests {
     fn blank_disk_is_formatted_once_and_foreign_disk_never() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4 << 20).unwrap();
-        let disk = |last| CloudDiskBlockDevice {
+        let disk = |last| BlockDevice {
             uid: format!("00000000-0000-4000-8000-00000000000{last}"),
             device: file.path().display().to_string(),
         };

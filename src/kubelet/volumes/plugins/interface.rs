@@ -15,9 +15,9 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::runtime::RuntimeNamedVolume;
-use crate::spec::env::PodReferencedObjectSource;
+use crate::spec::env::ObjectSource;
 use crate::spec::{podspec, security};
-use crate::store::KubeletStateStore;
+use crate::store::Store;
 use crate::util::{blocking, tree};
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::host_files::{READ_WRITE_MASK, set_ownership};
@@ -87,11 +87,7 @@ impl BoundVolume {
     ///
     /// # Errors
     /// Fails if the volume's claim is not bound, or the claim of an ephemeral volume is not controlled by the pod.
-    pub fn resolve(
-        store: &KubeletStateStore,
-        pod: &Arc<core::Pod>,
-        volume: &core::Volume,
-    ) -> Result<Option<Self>, VolumeError> {
+    pub fn resolve(store: &Store, pod: &Arc<core::Pod>, volume: &core::Volume) -> Result<Option<Self>, VolumeError> {
         let namespace = podspec::namespace(pod);
         let claim = match &volume.persistent_volume_claim {
             Some(source) => Some(source.claim_name.clone()),
@@ -155,7 +151,7 @@ impl BoundVolume {
 }
 
 /// Returns the name of the claim of a generic ephemeral volume, after checking that the pod controls that claim.
-fn ephemeral_claim(store: &KubeletStateStore, pod: &core::Pod, volume: &str) -> Result<String, VolumeError> {
+fn ephemeral_claim(store: &Store, pod: &core::Pod, volume: &str) -> Result<String, VolumeError> {
     let namespace = podspec::namespace(pod);
     let pod_name = podspec::name(pod);
     let name = format!("{pod_name}-{volume}");

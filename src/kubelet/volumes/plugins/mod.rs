@@ -27,7 +27,7 @@ pub fn all(
     vec![
         Box::new(host_path::HostPathPlugin),
         Box::new(local::LocalProvisionerPlugin { root: provisioned(data_dir) }),
-        Box::new(runtime_volume::RuntimeNamedVolumePlugin { volumes: volumes.clone(), driver }),
+        Box::new(runtime_volume::RuntimeVolumePlugin { volumes: volumes.clone(), driver }),
         Box::new(CloudDiskPlugin { volumes: volumes.clone(), disks }),
         Box::new(nfs::NfsPlugin::new(data_dir)),
         Box::new(csi),

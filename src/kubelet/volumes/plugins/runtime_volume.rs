@@ -6,19 +6,19 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
-use crate::runtime::{RuntimeNamedVolume, RuntimeNamedVolumeService};
+use crate::runtime::{RuntimeNamedVolume, VolumeService};
 use crate::volumes::error::VolumeError;
 
 /// Provides the named volumes of the container runtime. The attribute `driver` selects one of its volume drivers.
-pub struct RuntimeNamedVolumePlugin {
+pub struct RuntimeVolumePlugin {
     /// Locates and removes the volumes.
-    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
+    pub volumes: Arc<dyn VolumeService>,
     /// The CSI driver name under which PersistentVolumes refer to them.
     pub driver: &'static str,
 }
 
 #[async_trait]
-impl VolumePlugin for RuntimeNamedVolumePlugin {
+impl VolumePlugin for RuntimeVolumePlugin {
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
         has_driver(spec, self.driver)
     }

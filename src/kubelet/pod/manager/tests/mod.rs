@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::components::KubeletSharedComponents;
+use crate::components::Components;
 use crate::config::Config;
 use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{
-    ContainerRuntimeServices, ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState,
-    RuntimeNamedVolumeService, RuntimeService,
+    ContainerRuntimeServices, ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState, RuntimeService,
+    VolumeService,
 };
 
 mod admission;
@@ -29,7 +29,7 @@ mod storage;
 
 struct PodManagerFixture {
     shared: Arc<PodWorkerContext>,
-    parts: KubeletSharedComponents,
+    parts: Components,
     assignments: mpsc::Sender<pb::Assignment>,
     revision: u64,
     stop: CancellationToken,
@@ -39,7 +39,7 @@ struct PodManagerFixture {
 }
 
 async fn start(
-    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + RuntimeNamedVolumeService>,
+    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + VolumeService>,
     cluster_id: &str,
     bridge: PodBridgeConfig,
     dir: &std::path::Path,
@@ -50,9 +50,9 @@ async fn start(
         Config { data_dir: dir.to_owned(), cluster_id: cluster_id.into(), node_uid: "n".into(), ..Config::default() };
     let allocatable =
         crate::spec::env::NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
-    let store = Arc::new(KubeletStateStore::new(checkpoint, "node-1", allocatable, 110));
+    let store = Arc::new(Store::new(checkpoint, "node-1", allocatable, 110));
     // The guard watches a different runtime, which simulates a guard that was killed.
-    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(hollow().0));
+    let guard = Arc::new(crate::fencing::guard::HollowGuard::start(hollow().0));
     let dependencies = crate::KubeletDependencies {
         services: ContainerRuntimeServices::new(runtime),
         uplink: Arc::new(crate::client::uplink::tests::NoMasters::default()),
@@ -60,7 +60,7 @@ async fn start(
         guard,
         options: crate::Options::default(),
     };
-    let parts = KubeletSharedComponents::new(&config, &dependencies, store, "192.0.2.1".to_owned());
+    let parts = Components::new(&config, &dependencies, store, "192.0.2.1".to_owned());
     let shared = parts.workers.clone();
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);

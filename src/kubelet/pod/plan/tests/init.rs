@@ -19,8 +19,8 @@ fn side(state: RuntimeContainerState) -> RuntimeContainer {
     labelled(container("side", 0, state), label::ROLE, "sidecar/1")
 }
 
-fn case(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
-    let case = PodSyncPlanTestCase::with_sandbox(containers).spec(inits()).image(ImagePullState::Ready);
+fn case(containers: Vec<RuntimeContainer>) -> TestCase {
+    let case = TestCase::with_sandbox(containers).spec(inits()).image(ImagePullState::Ready);
     case.with_state(|memory| {
         memory.started.insert("side0".to_owned());
     })
@@ -29,7 +29,7 @@ fn case(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
 #[test]
 fn init_containers_run_in_order() {
     let running = |name: &str| labelled(container(name, 0, Running), label::ROLE, "init");
-    PodSyncPlanTestCase::with_sandbox(vec![]).spec(inits()).check("pull a");
+    TestCase::with_sandbox(vec![]).spec(inits()).check("pull a");
     case(vec![]).check("run a0/0");
     case(vec![running("a")]).check("");
     case(vec![a(0)]).check("run side0/0");

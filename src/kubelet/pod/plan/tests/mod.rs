@@ -64,50 +64,50 @@ fn exited(name: &str, attempt: u32, code: i32) -> RuntimeContainer {
     RuntimeContainer { exit_code: code, ..container(name, attempt, RuntimeContainerState::Exited) }
 }
 
-struct PodSyncPlanTestCase {
+struct TestCase {
     pod: core::Pod,
-    desired_state: PodRunOrTerminateGoal,
+    desired_state: PodGoal,
     containers: Vec<RuntimeContainer>,
     worker_state: PodWorkerState,
 }
 
-impl PodSyncPlanTestCase {
-    fn new(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
-        PodSyncPlanTestCase {
+impl TestCase {
+    fn new(containers: Vec<RuntimeContainer>) -> TestCase {
+        TestCase {
             pod: pod(json!({})),
-            desired_state: PodRunOrTerminateGoal::Run,
+            desired_state: PodGoal::Run,
             containers,
             worker_state: PodWorkerState::default(),
         }
     }
     /// Creates a case with a running sandbox and these containers.
-    fn with_sandbox(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
-        PodSyncPlanTestCase::new([vec![container("S", 0, Running)], containers].concat())
+    fn with_sandbox(containers: Vec<RuntimeContainer>) -> TestCase {
+        TestCase::new([vec![container("S", 0, Running)], containers].concat())
     }
-    fn spec(mut self, spec: Value) -> PodSyncPlanTestCase {
+    fn spec(mut self, spec: Value) -> TestCase {
         self.pod = pod(spec);
         self
     }
-    fn policy(self, policy: &str) -> PodSyncPlanTestCase {
+    fn policy(self, policy: &str) -> TestCase {
         self.spec(json!({"restartPolicy": policy}))
     }
-    fn stopping(mut self, grace_seconds: i64, since: i64) -> PodSyncPlanTestCase {
+    fn stopping(mut self, grace_seconds: i64, since: i64) -> TestCase {
         let since = at(since);
-        self.desired_state = PodRunOrTerminateGoal::Stop { grace_seconds, since };
+        self.desired_state = PodGoal::Stop { grace_seconds, since };
         self
     }
-    fn image(mut self, state: ImagePullState) -> PodSyncPlanTestCase {
+    fn image(mut self, state: ImagePullState) -> TestCase {
         for desired in roles::init_containers(&self.pod).iter().chain(roles::main_containers(&self.pod)) {
             self.worker_state.images.insert(desired.name.clone(), state.clone());
         }
         self
     }
-    fn with_state(mut self, change: impl FnOnce(&mut PodWorkerState)) -> PodSyncPlanTestCase {
+    fn with_state(mut self, change: impl FnOnce(&mut PodWorkerState)) -> TestCase {
         change(&mut self.worker_state);
         self
     }
     fn check(self, expect: &str) {
-        let plan = compute_pod_actions(&PodSyncPlanInputs {
+        let plan = compute_pod_actions(&PlanInputs {
             pod: Some(&self.pod),
             desired_state: self.desired_state,
             containers: &self.containers,
@@ -148,12 +148,12 @@ use RuntimeContainerState::{Created, Exited, Running};
 
 #[test]
 fn new_pod_gets_a_sandbox_an_image_and_a_container() {
-    PodSyncPlanTestCase::new(vec![]).check("sandbox0");
-    PodSyncPlanTestCase::with_sandbox(vec![]).check("pull web");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(ImagePullState::Pulling).check("");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(ImagePullState::Ready).check("run web0/0");
-    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Created)]).check("remove web0");
-    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]).check("");
+    TestCase::new(vec![]).check("sandbox0");
+    TestCase::with_sandbox(vec![]).check("pull web");
+    TestCase::with_sandbox(vec![]).image(ImagePullState::Pulling).check("");
+    TestCase::with_sandbox(vec![]).image(ImagePullState::Ready).check("run web0/0");
+    TestCase::with_sandbox(vec![container("web", 0, Created)]).check("remove web0");
+    TestCase::with_sandbox(vec![container("web", 0, Running)]).check("");
 }
 
 #[test]
@@ -164,16 +164,15 @@ fn failures_back_off() {
         at: at(NOW - ago),
         tries,
     };
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(1, 1)).check("+1s");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(5, 1)).check("+5s");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(10, 1)).check("pull web");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(10, 2)).check("+10s");
-    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(299, 60)).check("+1s");
+    TestCase::with_sandbox(vec![]).image(failed(1, 1)).check("+1s");
+    TestCase::with_sandbox(vec![]).image(failed(5, 1)).check("+5s");
+    TestCase::with_sandbox(vec![]).image(failed(10, 1)).check("pull web");
+    TestCase::with_sandbox(vec![]).image(failed(10, 2)).check("+10s");
+    TestCase::with_sandbox(vec![]).image(failed(299, 60)).check("+1s");
     let broken = |tries| {
         let failure =
             PodSyncFailure { reason: "FailedMount", message: String::new(), at: at(NOW - 1), attempts: tries };
-        PodSyncPlanTestCase::new(vec![])
-            .with_state(|memory| drop(memory.failures.insert(label::SANDBOX.to_owned(), failure)))
+        TestCase::new(vec![]).with_state(|memory| drop(memory.failures.insert(label::SANDBOX.to_owned(), failure)))
     };
     broken(3).check("+3s");
     broken(1).check("sandbox0");
@@ -181,11 +180,9 @@ fn failures_back_off() {
 
 #[test]
 fn exited_containers_restart_by_policy_and_back_off() {
-    let ended = |attempt, code| {
-        PodSyncPlanTestCase::with_sandbox(vec![exited("web", attempt, code)]).image(ImagePullState::Ready)
-    };
+    let ended = |attempt, code| TestCase::with_sandbox(vec![exited("web", attempt, code)]).image(ImagePullState::Ready);
     ended(0, 0).check("run web1/1");
-    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Exited)]).check("pull web");
+    TestCase::with_sandbox(vec![container("web", 0, Exited)]).check("pull web");
     ended(1, 1).check("+5s");
     ended(3, 1).check("+35s");
     ended(30, 1).check("+295s");
@@ -194,7 +191,7 @@ fn exited_containers_restart_by_policy_and_back_off() {
     ended(0, 1).policy("Never").check("kill S0, finished");
     let mut long = container("web", 5, Exited);
     long.started = Some(at(NOW - 700));
-    PodSyncPlanTestCase::with_sandbox(vec![long]).image(ImagePullState::Ready).check("run web6/1");
+    TestCase::with_sandbox(vec![long]).image(ImagePullState::Ready).check("run web6/1");
 }
 
 #[test]
@@ -204,7 +201,7 @@ fn container_restart_policy_overrides_the_pod_policy() {
         let rules = [rule("In", &[42]), rule("NotIn", &[0, 1, 2])];
         let web = json!({"name": "web", "restartPolicy": policy, "restartPolicyRules": rules});
         let spec = json!({"restartPolicy": "Never", "containers": [web]});
-        PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, code)]).spec(spec).image(ImagePullState::Ready)
+        TestCase::with_sandbox(vec![exited("web", 0, code)]).spec(spec).image(ImagePullState::Ready)
     };
     own("Never", 42).check("run web1/1");
     own("Never", 3).check("run web1/1");
@@ -217,33 +214,33 @@ fn container_restart_policy_overrides_the_pod_policy() {
 #[test]
 fn only_the_current_and_previous_container_are_kept() {
     let all = vec![container("web", 1, Exited), container("web", 2, Exited), container("web", 3, Running)];
-    PodSyncPlanTestCase::with_sandbox(all).check("remove web1");
+    TestCase::with_sandbox(all).check("remove web1");
 }
 
 #[test]
 fn containers_are_stopped_when_the_sandbox_is_lost() {
     let end = "end web0 (30s: Stopping container web), signal web0, +30s";
-    PodSyncPlanTestCase::new(vec![container("S", 0, Exited), container("web", 0, Running)]).check(end);
-    PodSyncPlanTestCase::new(vec![container("S", 0, Exited), container("web", 0, Exited)]).check("remove S0, sandbox1");
-    PodSyncPlanTestCase::new(vec![container("web", 0, Running)]).check(end);
-    PodSyncPlanTestCase::new(vec![container("S", 0, Created)]).check("remove S0, sandbox1");
+    TestCase::new(vec![container("S", 0, Exited), container("web", 0, Running)]).check(end);
+    TestCase::new(vec![container("S", 0, Exited), container("web", 0, Exited)]).check("remove S0, sandbox1");
+    TestCase::new(vec![container("web", 0, Running)]).check(end);
+    TestCase::new(vec![container("S", 0, Created)]).check("remove S0, sandbox1");
 }
 
 #[test]
 fn after_a_reboot_ordinary_pods_start_and_finished_ones_do_not() {
     let killed = || vec![container("S", 0, Exited), exited("web", 0, 255)];
-    PodSyncPlanTestCase::new(killed()).check("remove S0, sandbox1");
-    PodSyncPlanTestCase::new(killed()).policy("Never").check("finished");
-    PodSyncPlanTestCase::new(vec![]).policy("Never").with_state(|memory| memory.finished = true).check("finished");
+    TestCase::new(killed()).check("remove S0, sandbox1");
+    TestCase::new(killed()).policy("Never").check("finished");
+    TestCase::new(vec![]).policy("Never").with_state(|memory| memory.finished = true).check("finished");
 }
 
 #[test]
 fn containers_without_a_pod_object_are_left_alone() {
     let containers = [container("S", 0, Running), container("web", 0, Running)];
     let memory = &PodWorkerState::default();
-    let given = PodSyncPlanInputs {
+    let given = PlanInputs {
         pod: None,
-        desired_state: PodRunOrTerminateGoal::Run,
+        desired_state: PodGoal::Run,
         containers: &containers,
         worker_state: memory,
         start_time: at(NOW),
@@ -256,10 +253,10 @@ fn containers_without_a_pod_object_are_left_alone() {
 fn an_ephemeral_container_runs_once() {
     let spec = json!({"ephemeralContainers": [{"name": "debugger", "image": "i:1"}]});
     let planned = |more: &[RuntimeContainer]| {
-        let up = PodSyncPlanTestCase::with_sandbox([&[container("web", 0, Running)], more].concat()).spec(spec.clone());
+        let up = TestCase::with_sandbox([&[container("web", 0, Running)], more].concat()).spec(spec.clone());
         up.with_state(|memory| drop(memory.images.insert("debugger".to_owned(), ImagePullState::Ready)))
     };
-    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]).spec(spec.clone()).check("pull debugger");
+    TestCase::with_sandbox(vec![container("web", 0, Running)]).spec(spec.clone()).check("pull debugger");
     planned(&[]).check("run debugger0/0");
     planned(&[container("debugger", 0, Created)]).check("remove debugger0");
     planned(&[container("debugger", 0, Running)]).check("");
@@ -275,33 +272,31 @@ fn an_ephemeral_container_runs_once() {
 #[test]
 fn pod_is_terminated_at_its_active_deadline() {
     let limited = |seconds: i64| json!({"activeDeadlineSeconds": seconds});
-    let up = || PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]);
+    let up = || TestCase::with_sandbox(vec![container("web", 0, Running)]);
     up().spec(limited(130)).check("+30s");
     let end = "end web0 (30s: Stopping container web), signal web0, +30s, finished, exceeded";
     up().spec(limited(100)).check(end);
     // A pod that finished before its deadline has not exceeded it.
     let done = json!({"activeDeadlineSeconds": 1, "restartPolicy": "Never"});
-    PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, 0)]).spec(done).check("kill S0, finished");
+    TestCase::with_sandbox(vec![exited("web", 0, 0)]).spec(done).check("kill S0, finished");
 }
 
 #[test]
 fn a_replaced_container_that_was_started_from_outside_is_killed() {
-    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running), container("web", 1, Running)])
-        .check("kill web0");
+    TestCase::with_sandbox(vec![container("web", 0, Running), container("web", 1, Running)]).check("kill web0");
 }
 
 #[test]
 fn a_container_that_the_kubelet_stopped_for_a_restart_has_not_completed() {
     let stopped = |memory: &mut PodWorkerState| {
-        memory.terminations.insert("web0".to_owned(), ContainerGracefulStopProgress::new(at(NOW - 6), 30));
+        memory.terminations.insert("web0".to_owned(), StopProgress::new(at(NOW - 6), 30));
     };
     let old_image = labelled(exited("web", 0, 0), label::SPEC_HASH, "old");
-    PodSyncPlanTestCase::with_sandbox(vec![old_image])
+    TestCase::with_sandbox(vec![old_image])
         .policy("Never")
         .image(ImagePullState::Ready)
         .with_state(stopped)
         .check("run web1/0");
-    let case =
-        PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, 0)]).policy("OnFailure").image(ImagePullState::Ready);
+    let case = TestCase::with_sandbox(vec![exited("web", 0, 0)]).policy("OnFailure").image(ImagePullState::Ready);
     case.with_state(stopped).check("run web1/1");
 }

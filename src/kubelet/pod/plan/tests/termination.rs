@@ -11,12 +11,8 @@ fn web_with_pre_stop() -> Vec<RuntimeContainer> {
 }
 
 /// Returns a function that records a termination which began `ago` seconds earlier.
-fn since(
-    ago: i64,
-    grace_seconds: i64,
-    change: impl FnOnce(&mut ContainerGracefulStopProgress),
-) -> impl FnOnce(&mut PodWorkerState) {
-    let mut ending = ContainerGracefulStopProgress::new(at(NOW - ago), grace_seconds);
+fn since(ago: i64, grace_seconds: i64, change: impl FnOnce(&mut StopProgress)) -> impl FnOnce(&mut PodWorkerState) {
+    let mut ending = StopProgress::new(at(NOW - ago), grace_seconds);
     change(&mut ending);
     move |memory| {
         memory.terminations.insert("web0".to_owned(), ending);
@@ -25,23 +21,23 @@ fn since(
 
 #[test]
 fn deleted_pod_is_signalled_killed_and_released() {
-    PodSyncPlanTestCase::with_sandbox(running_web())
+    TestCase::with_sandbox(running_web())
         .stopping(30, NOW)
         .check("end web0 (30s: Stopping container web), signal web0, +30s");
     // Even with a grace period of 0, a container gets a minimum time to exit.
-    PodSyncPlanTestCase::with_sandbox(running_web())
+    TestCase::with_sandbox(running_web())
         .stopping(0, NOW)
         .check("end web0 (0s: Stopping container web), signal web0, +2s");
     let asked = |ago: i64| since(ago, 30, move |ending| ending.signalled = Some(at(NOW - ago)));
-    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW - 10).with_state(asked(10)).check("+20s");
-    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW - 30).with_state(asked(30)).check("kill web0");
+    TestCase::with_sandbox(running_web()).stopping(30, NOW - 10).with_state(asked(10)).check("+20s");
+    TestCase::with_sandbox(running_web()).stopping(30, NOW - 30).with_state(asked(30)).check("kill web0");
     // A second deletion can shorten the grace period, but a kubelet restart does not extend it.
-    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(12, NOW - 10).with_state(asked(10)).check("+2s");
-    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW).with_state(asked(10)).check("+20s");
-    PodSyncPlanTestCase::new(vec![container("web", 0, Exited), container("S", 0, Running)])
+    TestCase::with_sandbox(running_web()).stopping(12, NOW - 10).with_state(asked(10)).check("+2s");
+    TestCase::with_sandbox(running_web()).stopping(30, NOW).with_state(asked(10)).check("+20s");
+    TestCase::new(vec![container("web", 0, Exited), container("S", 0, Running)])
         .stopping(30, NOW)
         .check("remove web0, remove S0, release");
-    PodSyncPlanTestCase::new(vec![]).stopping(30, NOW).check("release");
+    TestCase::new(vec![]).stopping(30, NOW).check("release");
 }
 
 #[test]
@@ -50,35 +46,32 @@ fn evicted_pod_stops_with_the_eviction_grace_period() {
         memory.finished = true;
         memory.failed_by_node = Some((at(NOW), 1));
     };
-    PodSyncPlanTestCase::with_sandbox(running_web())
+    TestCase::with_sandbox(running_web())
         .with_state(ended)
         .check("end web0 (1s: Stopping container web), signal web0, +2s, finished");
     let signalled = since(2, 1, |ending| ending.signalled = Some(at(NOW - 2)));
-    PodSyncPlanTestCase::with_sandbox(running_web())
-        .with_state(signalled)
-        .with_state(ended)
-        .check("kill web0, finished");
+    TestCase::with_sandbox(running_web()).with_state(signalled).with_state(ended).check("kill web0, finished");
 }
 
 #[test]
 fn pre_stop_hook_counts_against_the_grace_period() {
-    let stopping = |change: fn(&mut ContainerGracefulStopProgress)| {
-        PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
+    let stopping = |change: fn(&mut StopProgress)| {
+        TestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
     };
-    PodSyncPlanTestCase::with_sandbox(web_with_pre_stop())
+    TestCase::with_sandbox(web_with_pre_stop())
         .stopping(30, NOW)
         .check("end web0 (30s: Stopping container web), pre-stop web0 30s, +30s");
     // A restarted kubelet runs the hook again.
     stopping(|_| {}).check("pre-stop web0 20s, +20s");
     stopping(|ending| ending.hook = LifecycleHookState::Running).check("+20s");
     stopping(|ending| ending.hook = LifecycleHookState::Ended).check("signal web0, +20s");
-    let late = |change: fn(&mut ContainerGracefulStopProgress)| {
-        PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
+    let late = |change: fn(&mut StopProgress)| {
+        TestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
     };
     late(|ending| ending.hook = LifecycleHookState::Running).check("signal web0, +2s");
     late(|ending| ending.signalled = Some(at(NOW - 1))).check("+1s");
     late(|ending| ending.signalled = Some(at(NOW - 2))).check("kill web0");
-    PodSyncPlanTestCase::with_sandbox(web_with_pre_stop())
+    TestCase::with_sandbox(web_with_pre_stop())
         .stopping(0, NOW)
         .check("end web0 (0s: Stopping container web), signal web0, +2s");
 }
@@ -91,10 +84,10 @@ fn sidecars_end_last_and_in_reverse() {
     };
     let known = |memory: &mut PodWorkerState| {
         for id in ["web0", "side00", "side10"] {
-            memory.terminations.insert(id.to_owned(), ContainerGracefulStopProgress::new(at(NOW), 30));
+            memory.terminations.insert(id.to_owned(), StopProgress::new(at(NOW), 30));
         }
     };
-    let stopping = |containers| PodSyncPlanTestCase::with_sandbox(containers).stopping(30, NOW);
+    let stopping = |containers| TestCase::with_sandbox(containers).stopping(30, NOW);
     let reported = |name: &str| format!("end {name}0 (30s: Stopping container {name})");
     let all =
         [reported("side0"), reported("side1"), reported("web"), "signal web0".to_owned(), "+30s".to_owned()].join(", ");
@@ -102,15 +95,14 @@ fn sidecars_end_last_and_in_reverse() {
     stopping(vec![side(0), side(1)]).with_state(known).check("signal side10, +30s");
     stopping(vec![side(0)]).with_state(known).check("signal side00, +30s");
     // After the grace period, containers no longer wait for each other.
-    let late =
-        PodSyncPlanTestCase::with_sandbox(vec![side(0), running_web().remove(0)]).stopping(0, NOW).with_state(known);
+    let late = TestCase::with_sandbox(vec![side(0), running_web().remove(0)]).stopping(0, NOW).with_state(known);
     late.check("signal side00, signal web0, +2s");
 }
 
 #[test]
 fn unhealthy_and_changed_containers_stop_gracefully() {
     let ill = |reason| {
-        PodSyncPlanTestCase::with_sandbox(running_web()).with_state(|memory| {
+        TestCase::with_sandbox(running_web()).with_state(|memory| {
             memory.unhealthy.insert("web0".to_owned(), reason);
         })
     };
@@ -125,16 +117,16 @@ fn unhealthy_and_changed_containers_stop_gracefully() {
     let own = "end web0 (7s: Container web failed liveness probe, will be restarted), signal web0, +7s";
     ill(ContainerKillReason::Liveness).spec(spec).check(own);
     // The termination continues even if the probe result is lost.
-    PodSyncPlanTestCase::with_sandbox(running_web())
+    TestCase::with_sandbox(running_web())
         .with_state(since(5, 7, |ending| ending.signalled = Some(at(NOW - 5))))
         .check("+2s");
-    PodSyncPlanTestCase::with_sandbox(running_web())
+    TestCase::with_sandbox(running_web())
         .with_state(since(7, 7, |ending| ending.signalled = Some(at(NOW - 7))))
         .check("kill web0");
     let other = |state| labelled(container("web", 0, state), label::SPEC_HASH, "old");
     let changed = "end web0 (30s: Container web definition changed, will be restarted), signal web0, +30s";
-    PodSyncPlanTestCase::with_sandbox(vec![other(Running)]).check(changed);
-    PodSyncPlanTestCase::with_sandbox(vec![other(Exited)]).image(ImagePullState::Ready).check("run web1/0");
+    TestCase::with_sandbox(vec![other(Running)]).check(changed);
+    TestCase::with_sandbox(vec![other(Exited)]).image(ImagePullState::Ready).check("run web1/0");
 }
 
 #[test]
@@ -142,8 +134,7 @@ fn post_start_hook_delays_later_containers() {
     let hook = json!({"postStart": {"sleep": {"seconds": 1}}});
     let spec = json!({"containers": [{"name": "web", "lifecycle": hook}, {"name": "app"}]});
     let web = |state| labelled(container("web", 0, state), label::POST_START, "{}");
-    let case =
-        |containers| PodSyncPlanTestCase::with_sandbox(containers).spec(spec.clone()).image(ImagePullState::Ready);
+    let case = |containers| TestCase::with_sandbox(containers).spec(spec.clone()).image(ImagePullState::Ready);
     let hook_is = |hook: LifecycleHookState| {
         move |memory: &mut PodWorkerState| {
             memory.post_start.insert("web0".to_owned(), hook);

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
 use super::local_driver::{self, LogEntry, LogPosition};
-use crate::runtime::{ContainerLogQuery, StdoutOrStderr};
+use crate::runtime::{ContainerLogQuery, OutputStream};
 use crate::util::blocking;
 
 /// Bytes of the log that one client holds in memory.
@@ -37,7 +37,7 @@ pub async fn frames(
     let since = query.since.saturating_mul(1_000_000_000);
     let only = query.only;
     let is_selected = move |entry: &LogEntry| {
-        entry.time_nano >= since && only.is_none_or(|only| entry.is_stderr() == (only == StdoutOrStderr::Stderr))
+        entry.time_nano >= since && only.is_none_or(|only| entry.is_stderr() == (only == OutputStream::Stderr))
     };
     let batches = stream::try_unfold(LogFollower { directory, position, exited: Some(exited) }, LogFollower::next);
     let frames =

@@ -18,7 +18,7 @@ use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 
 use super::{follow, terminal};
-use crate::runtime::{ContainerLogQuery, StdoutOrStderr};
+use crate::runtime::{ContainerLogQuery, OutputStream};
 
 /// The size at which Docker splits a line.
 const RECORD_BYTES: usize = 16 * 1024;
@@ -74,8 +74,8 @@ pub async fn read(
     };
     let options = LogsOptions {
         follow: query.follow,
-        stdout: query.only != Some(StdoutOrStderr::Stderr),
-        stderr: query.only != Some(StdoutOrStderr::Stdout),
+        stdout: query.only != Some(OutputStream::Stderr),
+        stderr: query.only != Some(OutputStream::Stdout),
         since: i32::try_from(query.since).unwrap_or(i32::MAX),
         timestamps: true,
         tail: tail.map_or_else(|| "all".to_owned(), |tail| tail.records.to_string()),
@@ -154,7 +154,7 @@ async fn locate_tail(
 
 /// The records that a line consists of, by their position in the response.
 #[derive(Clone, Copy)]
-struct LogLineRecordRange {
+struct RecordRange {
     first: u64,
     last: u64,
     /// The line did not start after the first record of the response, so its start may be missing.
@@ -164,7 +164,7 @@ struct LogLineRecordRange {
 /// A log line whose last record has not arrived yet.
 struct PartialLogLine {
     timestamp: LogTimestamp,
-    span: LogLineRecordRange,
+    span: RecordRange,
     pending: Vec<u8>,
 }
 
@@ -180,7 +180,7 @@ struct LogLineAssembler {
     records: u64,
     first_timestamp: Option<LogTimestamp>,
     /// The finished lines, if they are recorded. The size of the log limits their number.
-    spans: Option<Vec<LogLineRecordRange>>,
+    spans: Option<Vec<RecordRange>>,
     output: Vec<u8>,
 }
 
@@ -206,7 +206,7 @@ impl LogLineAssembler {
         let is_continuation = self.open[stream].is_some();
         let mut line = self.open[stream].take().unwrap_or_else(|| PartialLogLine {
             timestamp,
-            span: LogLineRecordRange { first: position, last: position, may_be_cut },
+            span: RecordRange { first: position, last: position, may_be_cut },
             pending: if self.timestamps { timestamp.to_vec() } else { Vec::new() },
         });
         line.span.last = position;

@@ -50,17 +50,17 @@ pub fn read(
             return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
         }
         let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-        Ok(FramedRead::new(reader, TtyContainerLogDecoder { repair }).map_err(Error::from))
+        Ok(FramedRead::new(reader, TtyDecoder { repair }).map_err(Error::from))
     };
     stream::once(frames).try_flatten().boxed()
 }
 
-struct TtyContainerLogDecoder {
+struct TtyDecoder {
     /// Whether Docker may omit the newline of a split line.
     repair: bool,
 }
 
-impl Decoder for TtyContainerLogDecoder {
+impl Decoder for TtyDecoder {
     type Item = LogOutput;
     type Error = io::Error;
 
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn an_endless_line_is_passed_on_in_whole_records() {
         let record = format!("2026-01-01T00:00:00.000000000Z {}", "x".repeat(16 << 10));
-        let mut decoder = TtyContainerLogDecoder { repair: false };
+        let mut decoder = TtyDecoder { repair: false };
         let mut buffer = BytesMut::new();
         for _ in 0..20 {
             buffer.extend_from_slice(record.as_bytes());

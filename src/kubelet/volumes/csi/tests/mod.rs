@@ -16,26 +16,21 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::*;
-use crate::pod::checkpoint::KubeletCachedApiObject;
+use crate::pod::checkpoint::CachedObject;
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::{HollowRuntime, PROFILE};
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins;
 
 /// Returns the CSI plugin of a node with this data directory.
-pub fn plugin(
-    data_dir: &Path,
-    store: &Arc<KubeletStateStore>,
-    outbox: &Arc<KubeletStatusUpdateQueue>,
-    boot_id: &str,
-) -> Arc<CsiPlugin> {
+pub fn plugin(data_dir: &Path, store: &Arc<Store>, outbox: &Arc<Outbox>, boot_id: &str) -> Arc<CsiPlugin> {
     Arc::new(CsiPlugin::new(CsiPluginConfig {
         data_dir: data_dir.into(),
         root_dir: Some(private_root_dir(data_dir)),
         boot_id: boot_id.into(),
         store: store.clone(),
         outbox: outbox.clone(),
-        recorder: Arc::new(KubeletEventRecorder::new("n", outbox.clone())),
+        recorder: Arc::new(EventRecorder::new("n", outbox.clone())),
         tokens: Arc::default(),
     }))
 }
@@ -43,7 +38,7 @@ pub fn plugin(
 /// A node with a driver, and the objects of the claim `data`, whose volume `h` is attached.
 struct CsiNodeFixture {
     dir: tempfile::TempDir,
-    store: Arc<KubeletStateStore>,
+    store: Arc<Store>,
     driver: Arc<StrictCsiDriver>,
     server: Option<AbortOnDropHandle<()>>,
 }
@@ -52,7 +47,7 @@ struct CsiNodeFixture {
 struct KubeletProcess {
     volumes: VolumeManager,
     csi: Arc<CsiPlugin>,
-    outbox: Arc<KubeletStatusUpdateQueue>,
+    outbox: Arc<Outbox>,
     _registry: AbortOnDropHandle<()>,
 }
 
@@ -93,7 +88,7 @@ impl CsiNodeFixture {
         let driver = StrictCsiDriver::new("n", &dir.path().join("storage"), interceptor);
         driver.state().attached.insert("h".into());
         let server = Some(driver.serve(&private_root_dir(dir.path())));
-        let store = Arc::new(KubeletStateStore::new(Default::default(), "n", Default::default(), 10));
+        let store = Arc::new(Store::new(Default::default(), "n", Default::default(), 10));
         let node = Self { dir, store, driver, server };
         node.set_claim("data", "none");
         node.set_volume("1Gi");
@@ -109,7 +104,7 @@ impl CsiNodeFixture {
     }
 
     fn assign(&self, resource: &str, namespace: &str, name: &str, json: Value) {
-        let object = KubeletCachedApiObject {
+        let object = CachedObject {
             resource: resource.into(),
             namespace: namespace.into(),
             name: name.into(),
