@@ -20,10 +20,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
-use master::ClusterStoreSizeLimits;
-use master::leader::{LeaderContext, LeaderOnlyBackgroundTask, NodeHeartbeats};
+use master::StoreLimits;
+use master::leader::{LeaderContext, NodeHeartbeats, Task};
 use master::membership::versions::StateVersionUpgrader;
-use master::sessions::{NodeSessionDependencies, NodeSessionManager};
+use master::sessions::{SessionDependencies, SessionManager};
 use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use serde_json::Value;
@@ -43,7 +43,7 @@ pub const CLUSTER_ID: &str = "simulated";
 
 /// The API server, node sessions and leader tasks of one simulated master process.
 pub struct SimControlPlane {
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     pub heartbeats: NodeHeartbeats,
     api: axum::Router,
 }
@@ -140,7 +140,7 @@ impl SimControlPlane {
         let seeds = Arc::new(SeedGenerator::new(random.next_u64()));
         let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
         let trust = watch::Sender::new(pb::Trust::default());
-        let sessions = NodeSessionManager::new(NodeSessionDependencies {
+        let sessions = SessionManager::new(SessionDependencies {
             replica: replica.clone(),
             heartbeats: heartbeats.clone(),
             cluster_id: CLUSTER_ID.into(),
@@ -184,8 +184,8 @@ impl SimControlPlane {
             now: now.clone(),
             seeds,
             store_limits: match cluster.quota() {
-                0 => ClusterStoreSizeLimits::default(),
-                quota => ClusterStoreSizeLimits { quota, ..ClusterStoreSizeLimits::default() },
+                0 => StoreLimits::default(),
+                quota => StoreLimits { quota, ..StoreLimits::default() },
             },
         };
         let raise = StateVersionUpgrader {
@@ -208,7 +208,7 @@ impl SimControlPlane {
             };
             let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
             let raise = Arc::new(raise);
-            LeaderOnlyBackgroundTask::new("state-version", move |_| raise.clone().run()).spawn(&tasks, &replica);
+            Task::new("state-version", move |_| raise.clone().run()).spawn(&tasks, &replica);
             tokio::join!(
                 leader.run(tasks.clone()),
                 reporting.report(&cluster, id, &replica, &masters, &shutdown),

@@ -240,7 +240,7 @@ pub(crate) struct HostAddressWatcher {
     /// The number of polls in a row that have not found the advertised address.
     missing_polls: u32,
     /// Publishes the master's advertised addresses and any problem with them to the master role.
-    pub master: watch::Sender<master::AdvertisedAddressChangeStatus>,
+    pub master: watch::Sender<master::AddressChanges>,
     /// Publishes the master addresses that the kubelet must never forget.
     pub pinned_masters: watch::Sender<Vec<String>>,
 }
@@ -283,7 +283,7 @@ impl HostAddressWatcher {
         let Some(role) = installation.master else { return Ok(()) };
         let record = AdvertisedAddressRecord::load(&self.data_dir);
         let advertised = (role.advertise_api, role.advertise_peer);
-        let state = master::AdvertisedAddressChangeStatus {
+        let state = master::AddressChanges {
             problem: self.check_master(&advertised, &record)?,
             advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
             changed_at: record.changed_at,

@@ -75,7 +75,7 @@ pub fn master_config(
 
 /// Returns the settings of authentication with OpenID Connect, or `None` if it is off.
 fn oidc(settings: &ResolvedSettings) -> Option<master::OidcConfig> {
-    let console = settings.console_oidc_client_id.clone().map(|client_id| master::ConsoleOidcClientConfig {
+    let console = settings.console_oidc_client_id.clone().map(|client_id| master::ConsoleClient {
         issuer: settings.console_oidc_issuer.clone(),
         client_id,
         client_secret_file: settings.console_oidc_client_secret_file.clone(),
@@ -147,8 +147,8 @@ pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLif
 }
 
 /// Returns the validated size and retention limits of the replicated store.
-fn store_limits(settings: &ResolvedSettings) -> Result<master::ClusterStoreSizeLimits> {
-    let limits = master::ClusterStoreSizeLimits {
+fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
+    let limits = master::StoreLimits {
         disk_reserve: settings.disk_reserve,
         disk_slow: settings.disk_slow_threshold,
         log_entries: settings.raft_log_entries,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterStoreSizeLimits, Error, ListenerConnectionLimits};
+use crate::{Error, ListenerConnectionLimits, StoreLimits};
 
 /// The Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ impl Default for RaftTimeoutConfig {
 
 /// The changes of a master's address since its start, as the process that runs it observes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AdvertisedAddressChangeStatus {
+pub struct AddressChanges {
     /// The `host:port` of the API and of the peer port, if they are no longer those in [`Config`].
     pub advertised: Option<(String, String)>,
     /// The time at which the master's address last changed, possibly before this start, in Unix seconds.
@@ -65,14 +65,14 @@ pub struct Config {
     pub advertise_peer: String,
     /// Overrides the two advertised addresses while the master runs. Read the current addresses with
     /// [`Config::member`].
-    pub address: tokio::sync::watch::Sender<AdvertisedAddressChangeStatus>,
+    pub address: tokio::sync::watch::Sender<AddressChanges>,
     /// Settings for controllers, the scheduler and admission. The master determines `masters`, `root_ca_pem` and
     /// `mount_tokens` itself.
     pub settings: control::Settings,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTimeoutConfig,
     /// Limits on the size of the store and of its history.
-    pub store_limits: ClusterStoreSizeLimits,
+    pub store_limits: StoreLimits,
     /// Settings for the snapshots that the leader saves periodically; `None` disables them.
     pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
     /// The folder of manifests that this master applies; `None` if it has none.
@@ -128,7 +128,7 @@ impl Config {
             advertise_peer: "127.0.0.1:6444".into(),
             settings: control::Settings::default(),
             timing: RaftTimeoutConfig::default(),
-            store_limits: ClusterStoreSizeLimits::default(),
+            store_limits: StoreLimits::default(),
             automatic_snapshots: None,
             manifests: None,
             lifetimes: rpc::pki::CertificateLifetimes::default(),
@@ -170,7 +170,7 @@ impl Config {
 /// The contents of `master.json`, which `create` or `join` writes for the first start. Later starts read the members
 /// from the Raft state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MasterBootstrapFile {
+pub struct BootstrapFile {
     /// Unique ID of the cluster to which this data directory belongs.
     pub cluster_id: String,
     /// The Raft member ID that owns this data directory.
@@ -209,7 +209,7 @@ impl From<MemberInfo> for InitialRaftMember {
     }
 }
 
-impl MasterBootstrapFile {
+impl BootstrapFile {
     const NAME: &str = "master.json";
 
     /// Reads `master.json` from the data directory.
@@ -293,9 +293,9 @@ mod tests {
     #[test]
     fn a_missing_or_damaged_master_file_needs_replacement() {
         let dir = tempfile::tempdir().expect("dir");
-        assert!(MasterBootstrapFile::load(dir.path()).expect_err("missing").needs_replacement());
-        std::fs::write(dir.path().join(MasterBootstrapFile::NAME), "{").expect("write");
-        assert!(MasterBootstrapFile::load(dir.path()).expect_err("damaged").needs_replacement());
+        assert!(BootstrapFile::load(dir.path()).expect_err("missing").needs_replacement());
+        std::fs::write(dir.path().join(BootstrapFile::NAME), "{").expect("write");
+        assert!(BootstrapFile::load(dir.path()).expect_err("damaged").needs_replacement());
     }
 
     #[test]

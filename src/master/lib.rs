@@ -39,7 +39,7 @@ pub mod snapshot;
 mod startup;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AdvertisedAddressChangeStatus, Config, MasterBootstrapFile, RaftTimeoutConfig, host};
+pub use config::{AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use manifests::ManifestFolderConfig;
@@ -51,8 +51,8 @@ pub use membership::bootstrap::{
 pub use membership::fence::known_epoch;
 pub use membership::port_probe::connect as probe_tcp;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
-pub use oidc::{ConsoleOidcClientConfig, OidcConfig};
-pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
+pub use oidc::{ConsoleClient, OidcConfig};
+pub use pki::trust::{RenewalOptions, renew_offline};
 pub use problem::Problem;
 pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
@@ -61,7 +61,7 @@ pub use server::metrics::{
 };
 pub use status::json as status_json;
 pub use storage::fsync_latency::measure_fsync_latency;
-pub use storage::limits::ClusterStoreSizeLimits;
+pub use storage::limits::StoreLimits;
 
 pub mod membership;
 mod pki;

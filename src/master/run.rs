@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::{availability, front_proxy};
-use crate::leader::{LeaderContext, LeaderOnlyBackgroundTask, cloud_controller};
+use crate::leader::{LeaderContext, Task, cloud_controller};
 use crate::membership::fence::{self, Fence};
 use crate::membership::versions::StateVersionUpgrader;
 use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, voter};
@@ -161,14 +161,14 @@ fn spawn_leader_tasks(tasks: &Supervisor, leader: LeaderContext, operations: &Op
     let cluster = operations.upgrade_target.clone();
     let context = leader.clone();
     let drive = move |term| UpgradeDriver::new(cluster.clone(), context.clone(), term).run();
-    LeaderOnlyBackgroundTask::new("upgrade", drive).surviving_lease_lapses().spawn(tasks, replica);
+    Task::new("upgrade", drive).surviving_lease_lapses().spawn(tasks, replica);
 
     let upgrader = Arc::new(StateVersionUpgrader::new(operations.upgrade_target.clone()));
-    LeaderOnlyBackgroundTask::new("state-version", move |_| upgrader.clone().run()).spawn(tasks, replica);
+    Task::new("state-version", move |_| upgrader.clone().run()).spawn(tasks, replica);
 
     let context = Arc::new(leader.clone());
     let probe = move |term| availability::run(context.clone(), term);
-    LeaderOnlyBackgroundTask::new("apiservice-availability", probe).spawn(tasks, replica);
+    Task::new("apiservice-availability", probe).spawn(tasks, replica);
 }
 
 fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store, services: &Services) {
@@ -183,9 +183,7 @@ fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store
         heartbeats: services.heartbeats.clone(),
         trust: identity.trust.clone(),
     };
-    LeaderOnlyBackgroundTask::new("cloud", move |term| runner.clone().run(term))
-        .surviving_lease_lapses()
-        .spawn(tasks, &store.replica);
+    Task::new("cloud", move |term| runner.clone().run(term)).surviving_lease_lapses().spawn(tasks, &store.replica);
 }
 
 /// Starts the tasks that keep certificates, keys and tokens valid.
@@ -209,9 +207,9 @@ fn spawn_credential_tasks(
 
     let replica = &store.replica;
     let Rotations { encryption_keys, signing_keys, authorities, .. } = operations.rotations.clone();
-    LeaderOnlyBackgroundTask::new("encryption-keys", move |_| encryption_keys.clone().run()).spawn(tasks, replica);
-    LeaderOnlyBackgroundTask::new("token-signing-keys", move |_| signing_keys.clone().run()).spawn(tasks, replica);
-    LeaderOnlyBackgroundTask::new("certificate-authorities", move |_| authorities.clone().run()).spawn(tasks, replica);
+    Task::new("encryption-keys", move |_| encryption_keys.clone().run()).spawn(tasks, replica);
+    Task::new("token-signing-keys", move |_| signing_keys.clone().run()).spawn(tasks, replica);
+    Task::new("certificate-authorities", move |_| authorities.clone().run()).spawn(tasks, replica);
 
     let controller = token_secrets::Controller {
         replica: replica.clone(),
@@ -220,11 +218,11 @@ fn spawn_credential_tasks(
         keys: identity.keys.clone(),
         signer: services.signer.clone(),
     };
-    LeaderOnlyBackgroundTask::new("token-secrets", move |term| controller.clone().run(term)).spawn(tasks, replica);
+    Task::new("token-secrets", move |term| controller.clone().run(term)).spawn(tasks, replica);
 
     let renewer =
         front_proxy::Renewer { replica: replica.clone(), trust: identity.trust.clone(), keys: identity.keys.clone() };
-    LeaderOnlyBackgroundTask::new("front-proxy-certificates", move |_| renewer.clone().run()).spawn(tasks, replica);
+    Task::new("front-proxy-certificates", move |_| renewer.clone().run()).spawn(tasks, replica);
 }
 
 /// Starts the tasks that keep this master in the Raft membership, with its current addresses.
@@ -316,7 +314,7 @@ fn spawn_snapshots(
         capturer: operations.capturer.clone(),
         health: health.clone(),
     };
-    LeaderOnlyBackgroundTask::new("snapshots", move |term| saver.clone().run(schedule.clone(), term))
+    Task::new("snapshots", move |term| saver.clone().run(schedule.clone(), term))
         .surviving_lease_lapses()
         .spawn(tasks, &store.replica);
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use state::{Command, Precondition, State};
 
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::storage::records;
 
 /// Interval at which the leader checks whether the certificates must be replaced or re-encrypted.
@@ -129,7 +129,7 @@ pub(super) fn plan(
 #[derive(Clone)]
 pub struct Renewer {
     pub replica: ReplicatedStoreHandle,
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
 }
 

@@ -3,7 +3,7 @@
 //! tonic reads and decodes a whole message before it calls a handler, so the handlers' own checks come too late to
 //! bound memory. They remain, and decide whatever depends on the message.
 //!
-//! **Invariant:** a method that `GrpcMethodAccessLevel::for_path` does not list is for administrators only.
+//! **Invariant:** a method that `AccessLevel::for_path` does not list is for administrators only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const MAX_NODE_SESSIONS: usize = 16;
 
 /// The access class of a gRPC method, which determines who may call it and which concurrency limit applies.
 #[derive(Clone, Copy)]
-enum GrpcMethodAccessLevel {
+enum AccessLevel {
     /// Anyone may call the method, because a joining machine has no certificate yet.
     Public,
     /// A node may call the method, even if its certificate has recently expired.
@@ -49,7 +49,7 @@ enum GrpcMethodAccessLevel {
     Administrator,
 }
 
-impl GrpcMethodAccessLevel {
+impl AccessLevel {
     fn for_path(path: &str) -> Self {
         match path.strip_prefix("/hactl.v1.").unwrap_or_default() {
             "Cluster/Issuers" | "Cluster/Join" | "Cluster/CheckPeerPort" => Self::Public,
@@ -95,13 +95,13 @@ impl GrpcAuthorizationLayer {
                 .cloned()
                 .unwrap_or(AuthenticatedCertIdentity::Anonymous),
         );
-        let access = GrpcMethodAccessLevel::for_path(request.uri().path());
+        let access = AccessLevel::for_path(request.uri().path());
         let Some(pool) = self.authorize(access, &head)? else { return Ok(next.run(request).await) };
         let key = request.extensions().get::<Arc<OpenConnectionGuard>>().map(|connection| connection.caller_key());
         let permit = pool
             .try_acquire(&key.unwrap_or_default())
             .map_err(|_| Status::unavailable("too many concurrent calls of this client; try again later"))?;
-        if matches!(access, GrpcMethodAccessLevel::NodeSession) {
+        if matches!(access, AccessLevel::NodeSession) {
             return Ok(apiserver::hold_until_sent(next.run(request).await, permit));
         }
         let (parts, body) = request.into_parts();
@@ -112,26 +112,18 @@ impl GrpcAuthorizationLayer {
     }
 
     /// Returns the pool that limits the caller's concurrent calls, or `None` if the call is not limited here.
-    fn authorize(
-        &self,
-        access: GrpcMethodAccessLevel,
-        head: &tonic::Request<()>,
-    ) -> Result<Option<&PermitPool>, Status> {
+    fn authorize(&self, access: AccessLevel, head: &tonic::Request<()>) -> Result<Option<&PermitPool>, Status> {
         let identity = caller(head);
         match access {
-            GrpcMethodAccessLevel::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),
-            GrpcMethodAccessLevel::Leave if matches!(identity, AuthenticatedCertIdentity::Node { .. }) => {
+            AccessLevel::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),
+            AccessLevel::Leave if matches!(identity, AuthenticatedCertIdentity::Node { .. }) => {
                 Ok(Some(&self.node_calls))
             }
-            GrpcMethodAccessLevel::Leave | GrpcMethodAccessLevel::Administrator => require_admin(head).map(|()| None),
-            GrpcMethodAccessLevel::Renewal => {
-                require_node_allow_expired(head, &self.cluster_id).map(|_| Some(&self.node_calls))
-            }
-            GrpcMethodAccessLevel::NodeUnary => require_node(head, &self.cluster_id).map(|_| Some(&self.node_calls)),
-            GrpcMethodAccessLevel::NodeSession => {
-                require_node(head, &self.cluster_id).map(|_| Some(&self.node_sessions))
-            }
-            GrpcMethodAccessLevel::NodeStream => require_node(head, &self.cluster_id).map(|_| None),
+            AccessLevel::Leave | AccessLevel::Administrator => require_admin(head).map(|()| None),
+            AccessLevel::Renewal => require_node_allow_expired(head, &self.cluster_id).map(|_| Some(&self.node_calls)),
+            AccessLevel::NodeUnary => require_node(head, &self.cluster_id).map(|_| Some(&self.node_calls)),
+            AccessLevel::NodeSession => require_node(head, &self.cluster_id).map(|_| Some(&self.node_sessions)),
+            AccessLevel::NodeStream => require_node(head, &self.cluster_id).map(|_| None),
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::machines::Machines;
 use crate::membership::members::{Members, consensus_status};
 use crate::pki::ca_rotation::Authorities;
 use crate::pki::rotation::{RotationProgressStream, Rotations};
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::snapshot::capture::Capturer;
 use crate::status::Reporter;
 use crate::storage::records;
@@ -32,12 +32,12 @@ const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
-pub struct ClusterAdminGrpcService {
+pub struct ClusterService {
     pub config: Arc<Config>,
     pub replica: ReplicatedStoreHandle,
     pub consensus: Arc<RaftMemberHandle>,
     pub members: Members,
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     pub registrar: Registrar,
     pub reporter: Arc<Reporter>,
     pub capturer: Capturer,
@@ -55,7 +55,7 @@ fn roles(master: bool, node: bool) -> &'static str {
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterAdminGrpcService {
+impl Cluster for ClusterService {
     async fn issuers(&self, request: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
         let bundles = self.trust.bundles();
         let token = records::token(&self.replica.local_state(), &request.get_ref().token_id);
@@ -288,7 +288,7 @@ impl Cluster for ClusterAdminGrpcService {
     }
 }
 
-impl ClusterAdminGrpcService {
+impl ClusterService {
     pub(super) async fn delete_node(&self, name: &str, uid: Option<String>) -> Result<(), Status> {
         let key = Key::node(name);
         let mut preconditions = vec![Precondition::exists(key.clone())];

@@ -26,8 +26,8 @@ use crate::config::{Config, api_hosts, shared_ips};
 use crate::membership::members::Members;
 use crate::membership::{bootstrap, port_probe};
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::trust::MasterCertificateManager;
-use crate::sessions::{self, NodeSessionManager};
+use crate::pki::trust::CertificateManager;
+use crate::sessions::{self, SessionManager};
 use crate::storage::records;
 
 /// Maximum number of attempts to register a machine when concurrent joins conflict.
@@ -38,8 +38,8 @@ pub struct Registrar {
     pub config: Arc<Config>,
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
     /// `None` without a cloud provider that has instance identity.
     pub instance_verifier: Option<cloud::identity::InstanceIdentityVerifier>,
@@ -422,7 +422,7 @@ fn name_taken_error(name: &str) -> Status {
 /// # Errors
 /// `INVALID_ARGUMENT` if the name is not a valid Node name, or admission rejects the Node.
 pub async fn node_registration(
-    sessions: &NodeSessionManager,
+    sessions: &SessionManager,
     state: &State,
     name: &str,
     uid: &str,
@@ -432,7 +432,7 @@ pub async fn node_registration(
     let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
     let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx)
         .await
-        .map_err(|rejection| invalid_argument(sessions::KubeletWriteRejection::from(rejection.error).1))?;
+        .map_err(|rejection| invalid_argument(sessions::WriteRejection::from(rejection.error).1))?;
     command.time_ms = Timestamp::now().as_millisecond();
     command.system = true;
     Ok(command)

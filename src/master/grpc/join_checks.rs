@@ -31,7 +31,7 @@ const MIN_JOINED_INSTANCE_AGE_MS: i64 = 60 * 60_000;
 
 /// The record of a cloud instance that has joined the cluster, stored under the instance's name.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct JoinedCloudInstanceRecord {
+struct JoinedInstance {
     unique_id: String,
     /// The fingerprint of the nonce with which the instance joined.
     joiner: String,
@@ -115,14 +115,11 @@ pub(super) async fn admit_instance(
         return Err(denied("it is that of another machine"));
     }
     let key = joined_instance_key(name);
-    let joined = JoinedCloudInstanceRecord { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
+    let joined = JoinedInstance { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
     let state = replica.local_state();
     let may_retry =
         state.get(&key).is_some_and(|record| now.as_millisecond() - record.header.creation_ms <= INSTANCE_RETRY_MS);
-    let expect = match state
-        .get(&key)
-        .map(|record| (record.revision, records::spec::<JoinedCloudInstanceRecord>(record)))
-    {
+    let expect = match state.get(&key).map(|record| (record.revision, records::spec::<JoinedInstance>(record))) {
         None => Precondition::absent(key.clone()),
         Some((_, Some(earlier))) if earlier == joined && may_retry => return Ok(()),
         // The cloud has reused the name of a terminated instance.

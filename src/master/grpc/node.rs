@@ -12,8 +12,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{caller, require_node, require_node_allow_expired};
 use crate::config::Config;
-use crate::pki::trust::MasterCertificateManager;
-use crate::sessions::{MasterMessageStream, NodeSessionManager, NodeWriteRateLimitClass, check_node};
+use crate::pki::trust::CertificateManager;
+use crate::sessions::{MasterMessageStream, SessionManager, WriteClass, check_node};
 
 /// The gRPC metadata key in which a node identifies the requested stream that it is opening.
 const STREAM_ID_METADATA: &str = "hactl-stream";
@@ -22,8 +22,8 @@ const STREAM_ID_METADATA: &str = "hactl-stream";
 pub struct NodeGrpcService {
     pub config: Arc<Config>,
     pub replica: ReplicatedStoreHandle,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
 }
 
 #[tonic::async_trait]
@@ -61,7 +61,7 @@ impl NodeSession for NodeGrpcService {
         // Only this linearizable check keeps a deleted node from obtaining a valid certificate.
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
-        if !self.sessions.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
+        if !self.sessions.try_charge(&name, WriteClass::Session, 0) {
             return Err(Status::resource_exhausted(format!("node {name} renews its certificate too often")));
         }
         tracing::info!(node = name, late, "renewing node certificate");

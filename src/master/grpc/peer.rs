@@ -27,18 +27,18 @@ use crate::membership::hash_check;
 use crate::pki::ca_rotation::Authorities;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation::{RotationProgressStream, Rotations};
-use crate::sessions::NodeSessionManager;
+use crate::sessions::SessionManager;
 use crate::status::Reporter;
 use crate::storage::records;
 
 /// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
-pub struct MasterPeerGrpcService {
+pub struct PeerService {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
     pub peers: RaftPeerClientPool,
     pub heartbeats: NodeHeartbeats,
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     pub authorizer: RequestAuthorizer,
     pub machines: Machines,
     pub reporter: Arc<Reporter>,
@@ -47,7 +47,7 @@ pub struct MasterPeerGrpcService {
     pub rotations: Rotations,
 }
 
-impl MasterPeerGrpcService {
+impl PeerService {
     /// Returns the caller's member ID after checking its cluster, epoch and membership.
     fn require_member<T>(&self, request: &Request<T>) -> Result<u64, Status> {
         let config = &self.config;
@@ -78,7 +78,7 @@ fn body(bytes: bytes::Bytes) -> Response<pb::RaftMessage> {
 }
 
 #[tonic::async_trait]
-impl Peer for MasterPeerGrpcService {
+impl Peer for PeerService {
     async fn vote(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
         self.require_member(&request)?;
         Ok(body(self.consensus.peers().vote(request.into_inner().body).await?))

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use crate::membership::addresses::{MasterAddressList, member_to_proto};
+use crate::membership::addresses::{MasterAddresses, member_to_proto};
 
 /// Timeout for votes and leadership transfers. It is far above their latency on a slow link, so Raft's own timeouts
 /// normally end a call; only a hung connection reaches it.
@@ -31,7 +31,7 @@ pub struct GrpcPeerTransport {
     peers: RaftPeerClientPool,
     /// The members' current addresses, which override the address of a call. openraft keeps replicating to the address
     /// that a member had when the term began.
-    current: Option<MasterAddressList>,
+    current: Option<MasterAddresses>,
     /// The heartbeat stream to each member, keyed by member ID and address.
     heartbeat_streams: Mutex<BTreeMap<(u64, String), HeartbeatStreamSlot>>,
 }
@@ -52,7 +52,7 @@ impl GrpcPeerTransport {
     }
 
     /// Creates a transport that calls the members listed in `current` at their addresses in that list.
-    pub fn with_current_addresses(peers: RaftPeerClientPool, current: MasterAddressList) -> Self {
+    pub fn with_current_addresses(peers: RaftPeerClientPool, current: MasterAddresses) -> Self {
         Self { current: Some(current), ..Self::new(peers) }
     }
 

@@ -13,25 +13,25 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::membership::addresses::MasterAddressList;
-use crate::sessions::{CrossMasterStreamRelay, EstablishedKubeletStream};
+use crate::membership::addresses::MasterAddresses;
+use crate::sessions::{EstablishedStream, StreamRelay};
 
 /// Maximum number of relayed stream frames buffered for a slow node.
 const MAX_BUFFERED_FRAMES: usize = 16;
 
 /// Opens streams to nodes through the master that holds their session.
-pub struct GrpcCrossMasterStreamRelay {
+pub struct GrpcStreamRelay {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// gRPC clients for the other masters.
     pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
-    pub addresses: MasterAddressList,
+    pub addresses: MasterAddresses,
 }
 
 #[async_trait::async_trait]
-impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError> {
+impl StreamRelay for GrpcStreamRelay {
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedStream>, StreamError> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
         let mut attempts: FuturesUnordered<_> = others
             .map(|member| {
@@ -42,7 +42,7 @@ impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
                     let (down, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
                     let frames = ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok()));
                     let up = client.relay(futures::stream::iter([first]).chain(frames)).await?;
-                    Ok::<_, Status>(EstablishedKubeletStream { up: up.into_inner().boxed(), down })
+                    Ok::<_, Status>(EstablishedStream { up: up.into_inner().boxed(), down })
                 }
             })
             .collect();

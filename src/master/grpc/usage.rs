@@ -15,27 +15,27 @@ use rpc::pb;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use tonic::Status;
 
-use crate::membership::addresses::MasterAddressList;
-use crate::sessions::NodeSessionManager;
+use crate::membership::addresses::MasterAddresses;
+use crate::sessions::SessionManager;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the latest resource usage samples of all nodes from all masters.
-pub struct ClusterResourceUsageCollector {
+pub struct UsageCollector {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// The node sessions of this master, which cache their nodes' latest samples.
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     /// gRPC clients for the other masters.
     pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
-    pub addresses: MasterAddressList,
+    pub addresses: MasterAddresses,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 }
 
 #[async_trait::async_trait]
-impl ResourceUsageSource for ClusterResourceUsageCollector {
+impl ResourceUsageSource for UsageCollector {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         let requested =
             pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), ..Default::default() };
@@ -59,7 +59,7 @@ impl ResourceUsageSource for ClusterResourceUsageCollector {
     }
 }
 
-impl ClusterResourceUsageCollector {
+impl UsageCollector {
     /// Returns the newest usage sample of each node, keyed by node name.
     async fn gather(&self, requested: pb::UsagesRequest) -> BTreeMap<String, pb::HeldUsage> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);

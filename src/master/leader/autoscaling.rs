@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
-use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, catch_panic, panic_event};
+use super::panic_isolation::{PanicBackoff, block_in_place, catch_panic, panic_event};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "horizontal-pod-autoscaler";
@@ -40,7 +40,7 @@ const MAX_TIME_PER_NAMESPACE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct HpaControllerRunner {
     autoscaler: HpaController,
-    backoff: PerObjectPanicBackoff,
+    backoff: PanicBackoff,
     /// Time spent evaluating autoscalers in this round, by namespace.
     spent: BTreeMap<String, Duration>,
 }

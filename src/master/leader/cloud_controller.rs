@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::grpc::join_checks;
 use crate::leader::NodeHeartbeats;
 use crate::membership::members::Members;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::storage::records;
 
 /// Time without a heartbeat after which a node is reported as unresponsive. The heartbeat interval and forwarding by
@@ -39,7 +39,7 @@ pub struct Runner {
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
     pub heartbeats: NodeHeartbeats,
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
 }
 
 impl Runner {
@@ -48,7 +48,7 @@ impl Runner {
     /// # Errors
     /// Fails if the controller cannot be created from the cloud settings.
     pub async fn run(self, term: replica::Term) -> Result<(), BoxError> {
-        let host = Arc::new(MasterCloudControllerAdapter {
+        let host = Arc::new(CloudAdapter {
             master: self.clone(),
             started: (Timestamp::now(), Instant::now()),
             unresponsive_since: Mutex::default(),
@@ -60,14 +60,14 @@ impl Runner {
 }
 
 /// Gives the cloud controller access to this master's clock, members, node heartbeats and join tokens.
-struct MasterCloudControllerAdapter {
+struct CloudAdapter {
     master: Runner,
     started: (Timestamp, Instant),
     /// The members that do not respond to status requests, by ID, with the time of the first failure.
     unresponsive_since: Mutex<BTreeMap<u64, Instant>>,
 }
 
-impl MasterCloudControllerAdapter {
+impl CloudAdapter {
     async fn set_tokens(&self, awaited: BTreeMap<String, AllowedMachines>) -> Result<(), tonic::Status> {
         let replica = &self.master.replica;
         let now = Timestamp::now();
@@ -118,7 +118,7 @@ impl MasterCloudControllerAdapter {
 }
 
 #[tonic::async_trait]
-impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
+impl cloud::CloudControllerDependencies for CloudAdapter {
     fn context(&self) -> ReconcileContext {
         let state = self.master.replica.local_state();
         let now = self.started.0 + self.started.1.elapsed();

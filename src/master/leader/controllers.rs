@@ -35,7 +35,7 @@ const MIN_WAITING_PLAN_KIB: u64 = 32;
 const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The result of proposing the commands of one reconcile.
-struct ReconcilePlanExecutionResult {
+struct PlanOutcome {
     item: WorkItem,
     requeue_after: Option<Duration>,
     rejection: Option<WriteAdmissionRejection>,
@@ -174,7 +174,7 @@ async fn execute_plan(
     name: &'static str,
     reconciled: ReconcileResult,
     _room: Option<SharePermit>,
-) -> ReconcilePlanExecutionResult {
+) -> PlanOutcome {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
     let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan.await else {
         let state = leader.replica.local_state();
@@ -184,13 +184,7 @@ async fn execute_plan(
         // An Event that could not be written is retried after the object's next panic.
         leader.write_all(term, name, Vec::from_iter(event)).await;
         tokio::time::sleep(worker::MAX_COOLDOWN).await;
-        return ReconcilePlanExecutionResult {
-            item,
-            requeue_after: None,
-            rejection: None,
-            failed: true,
-            deposed: false,
-        };
+        return PlanOutcome { item, requeue_after: None, rejection: None, failed: true, deposed: false };
     };
     let outcomes = leader.propose_all(term, commands).await;
     let mut failed = false;
@@ -211,7 +205,7 @@ async fn execute_plan(
         }
     }
     futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
-    ReconcilePlanExecutionResult { item, requeue_after, rejection, failed, deposed }
+    PlanOutcome { item, requeue_after, rejection, failed, deposed }
 }
 
 #[cfg(test)]

@@ -48,9 +48,9 @@ use tokio::sync::watch;
 pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::{catch_panic, poll_in_place};
 pub use reachability::PodReachabilityTracker;
-pub use tasks::LeaderOnlyBackgroundTask;
+pub use tasks::Task;
 
-use crate::ClusterStoreSizeLimits;
+use crate::StoreLimits;
 
 /// The dependencies of the loops that run on the leader. Each loop gets a clone.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ pub struct LeaderContext {
     /// The source of random seeds. Every reconcile draws one.
     pub seeds: Arc<SeedGenerator>,
     /// The limits for history compaction and the store quota.
-    pub store_limits: ClusterStoreSizeLimits,
+    pub store_limits: StoreLimits,
     /// The source of resource usage and traffic metrics for the autoscaler.
     pub usages: Arc<dyn apiserver::ResourceUsageSource>,
     /// The connections to aggregated API servers, for their probes and their metrics.
@@ -192,7 +192,7 @@ mod tests {
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
             seeds: Arc::new(SeedGenerator::new(1)),
-            store_limits: ClusterStoreSizeLimits::default(),
+            store_limits: StoreLimits::default(),
         }
     }
 

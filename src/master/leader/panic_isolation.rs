@@ -37,14 +37,14 @@ pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut Reco
 
 /// The objects that recently caused a panic, each with an exponential back-off.
 #[derive(Default)]
-pub struct PerObjectPanicBackoff(BTreeMap<Key, PanicRetrySchedule>);
+pub struct PanicBackoff(BTreeMap<Key, PanicRetrySchedule>);
 
 struct PanicRetrySchedule {
     at: Instant,
     failures: u32,
 }
 
-impl PerObjectPanicBackoff {
+impl PanicBackoff {
     /// Records a panic, and doubles the object's delay.
     pub fn record(&mut self, key: Key, now: Instant) {
         self.0.retain(|_, retry| now < retry.at + MAX_BACKOFF);
@@ -96,7 +96,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_with_each_panic_of_the_same_object() {
-        let mut backoff = PerObjectPanicBackoff::default();
+        let mut backoff = PanicBackoff::default();
         let key = Key::node("a");
         let mut now = Instant::now();
         for seconds in [10, 20, 40, 80, 160, 320, 600, 600] {

@@ -41,14 +41,14 @@ const BYTE_COST_NS: u64 = 20;
 
 /// Identifies a flow, the unit of fairness in the controllers' work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WorkQueueFairnessFlowId {
+pub enum FlowId {
     /// The keys and events of a namespace. The empty name stands for the events of cluster-scoped objects.
     Namespace(String),
     /// The cluster-scoped keys of the controller with this index.
     Controller(usize),
 }
 
-impl WorkQueueFairnessFlowId {
+impl FlowId {
     fn for_item((controller, key): &WorkItem) -> Self {
         if key.namespace.is_empty() { Self::Controller(*controller) } else { Self::Namespace(key.namespace.clone()) }
     }
@@ -58,7 +58,7 @@ impl WorkQueueFairnessFlowId {
 #[derive(Debug)]
 pub struct ReconcileBatch {
     /// The flow from which the batch was taken.
-    pub flow: WorkQueueFairnessFlowId,
+    pub flow: FlowId,
     /// The revisions of events that have yet to be mapped to keys.
     pub events: VecDeque<Revision>,
     /// The keys to reconcile, each with its controller's index.
@@ -66,7 +66,7 @@ pub struct ReconcileBatch {
 }
 
 #[derive(Debug, Default)]
-struct WorkQueueFairnessFlow {
+struct Flow {
     events: VecDeque<Revision>,
     /// The ready keys, by controller index. Controllers take turns in the order of `controllers`.
     ready: BTreeMap<usize, VecDeque<Key>>,
@@ -79,7 +79,7 @@ struct WorkQueueFairnessFlow {
     cost: Duration,
 }
 
-impl WorkQueueFairnessFlow {
+impl Flow {
     /// Returns the position in `controllers` of the next controller that may reconcile.
     fn next_controller(&self) -> Option<usize> {
         let may_plan =
@@ -161,9 +161,9 @@ pub struct ControllerWorkQueue {
     /// The metrics of each controller, in the order of `controllers`.
     metrics: Vec<WorkQueueMetrics>,
     /// The flows that have queued, running or in-flight work.
-    flows: BTreeMap<WorkQueueFairnessFlowId, WorkQueueFairnessFlow>,
+    flows: BTreeMap<FlowId, Flow>,
     /// The flows that can run a batch now, ordered by cost.
-    runnable: BTreeSet<(Duration, WorkQueueFairnessFlowId)>,
+    runnable: BTreeSet<(Duration, FlowId)>,
     /// The cost of the flow that was served last. No flow's cost is lower, so that being idle earns no credit.
     virtual_time: Duration,
     ready_count: usize,
@@ -190,11 +190,7 @@ impl ControllerWorkQueue {
     }
 
     /// Changes a flow, and keeps `runnable` up to date.
-    fn update_flow<T>(
-        &mut self,
-        id: WorkQueueFairnessFlowId,
-        change: impl FnOnce(&mut WorkQueueFairnessFlow) -> T,
-    ) -> T {
+    fn update_flow<T>(&mut self, id: FlowId, change: impl FnOnce(&mut Flow) -> T) -> T {
         let mut flow = self.flows.remove(&id).unwrap_or_default();
         self.runnable.remove(&(flow.cost, id.clone()));
         flow.cost = flow.cost.max(self.virtual_time);
@@ -210,13 +206,11 @@ impl ControllerWorkQueue {
 
     /// Queues an event of this namespace, to be mapped to keys at the namespace's cost.
     pub fn add_event(&mut self, namespace: &str, revision: Revision) {
-        self.update_flow(WorkQueueFairnessFlowId::Namespace(namespace.to_owned()), |flow| {
-            flow.events.push_back(revision)
-        });
+        self.update_flow(FlowId::Namespace(namespace.to_owned()), |flow| flow.events.push_back(revision));
     }
 
     /// Drops the events of a flow that a resync at `revision` has covered.
-    pub fn forget_events(&mut self, flow: WorkQueueFairnessFlowId, revision: Revision) {
+    pub fn forget_events(&mut self, flow: FlowId, revision: Revision) {
         self.update_flow(flow, |flow| flow.events.retain(|event| *event > revision));
     }
 
@@ -231,7 +225,7 @@ impl ControllerWorkQueue {
             self.ready_count += 1;
             self.metrics[item.0].adds.increment(1);
             self.metrics[item.0].depth.increment(1.0);
-            self.update_flow(WorkQueueFairnessFlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
+            self.update_flow(FlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
         }
     }
 
@@ -283,7 +277,7 @@ impl ControllerWorkQueue {
         let Some(entry) = self.entries.get_mut(item).filter(|_| commands > 0) else { return };
         (entry.commands, entry.bytes) = (commands, bytes);
         self.bytes += bytes;
-        self.update_flow(WorkQueueFairnessFlowId::for_item(item), |flow| {
+        self.update_flow(FlowId::for_item(item), |flow| {
             *flow.commands.entry(item.0).or_default() += commands;
             flow.bytes += bytes;
             flow.cost += Duration::from_nanos(bytes * BYTE_COST_NS);
@@ -318,7 +312,7 @@ impl ControllerWorkQueue {
         }
         if commands > 0 {
             self.bytes -= bytes;
-            self.update_flow(WorkQueueFairnessFlowId::for_item(&item), |flow| {
+            self.update_flow(FlowId::for_item(&item), |flow| {
                 flow.bytes -= bytes;
                 *flow.commands.entry(item.0).or_default() -= commands;
                 flow.commands.retain(|_, commands| *commands > 0);

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
-use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, panic_event};
+use super::panic_isolation::{PanicBackoff, block_in_place, panic_event};
 use crate::server::metrics::scheduler::{PendingPodsGauge, SchedulingPassMetrics};
 
 /// The source of the Events that this loop records.
@@ -33,7 +33,7 @@ const MAX_PANICS_PER_NAMESPACE: usize = 3;
 #[derive(Default)]
 struct PanicIsolatedScheduler {
     scheduler: Scheduler,
-    backoff: PerObjectPanicBackoff,
+    backoff: PanicBackoff,
     /// The time at which the earliest panic back-off ends.
     retry_at: Option<Instant>,
 }
@@ -72,7 +72,7 @@ impl PanicIsolatedScheduler {
 }
 
 /// Returns the objects that are in panic back-off, and the Namespaces that have too many of them.
-fn excluded(backoff: &PerObjectPanicBackoff, now: Instant) -> BTreeSet<Key> {
+fn excluded(backoff: &PanicBackoff, now: Instant) -> BTreeSet<Key> {
     let mut excluded = BTreeSet::new();
     let mut counts = BTreeMap::<&str, usize>::new();
     for (key, _) in backoff.waiting(now) {
@@ -188,7 +188,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_namespace_is_paused_only_after_several_of_its_pods_caused_a_panic() {
-        let mut backoff = PerObjectPanicBackoff::default();
+        let mut backoff = PanicBackoff::default();
         let now = Instant::now();
         for (count, name) in (1..).zip(["a", "b", "c"]) {
             let pod = Key::new("", "pods", "tenant", name);

@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use replica::{ReplicatedStoreHandle, Term};
 
 /// A background task that runs only while this member leads.
-pub struct LeaderOnlyBackgroundTask<S> {
+pub struct Task<S> {
     /// The name of the task in log lines, metrics and the status.
     name: &'static str,
     /// Whether the task continues while the leader lease has lapsed, and stops only when the Raft term changes.
@@ -18,7 +18,7 @@ pub struct LeaderOnlyBackgroundTask<S> {
     start: S,
 }
 
-impl<S, F> LeaderOnlyBackgroundTask<S>
+impl<S, F> Task<S>
 where
     S: Fn(Term) -> F + Send + Sync + 'static,
     F: Future<Output: Outcome> + Send + 'static,
@@ -83,7 +83,7 @@ mod tests {
         let health = Registry::<()>::default();
         let tasks = Tasks::new(&CancellationToken::new(), &health);
         let recorded = starts.clone();
-        LeaderOnlyBackgroundTask::new("test", move |term| run(recorded.clone(), term)).spawn(&tasks, &replica);
+        Task::new("test", move |term| run(recorded.clone(), term)).spawn(&tasks, &replica);
 
         // Each running instance holds a reference, in addition to the test and the task.
         let observe = async || {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::LeaderContext;
 use super::panic_isolation::{catch_panic, panic_event, poll_in_place};
-use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFairnessFlowId};
+use super::queue::{FlowId, MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem};
 
 /// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -131,9 +131,9 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
 }
 
 /// Returns whether an event of this flow can affect the key. A tenant's events never affect another namespace.
-fn may_affect(flow: &WorkQueueFairnessFlowId, key: &Key) -> bool {
+fn may_affect(flow: &FlowId, key: &Key) -> bool {
     match flow {
-        WorkQueueFairnessFlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
+        FlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
             key.namespace.is_empty() || key.namespace == *name
         }
         _ => true,

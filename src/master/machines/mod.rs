@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use crate::config::Config;
 use crate::membership::members::Members;
-use crate::sessions::{NodeSessionManager, forward_to_master};
+use crate::sessions::{SessionManager, forward_to_master};
 
 /// Maximum number of frames buffered in each direction of a call.
 const MAX_BUFFERED_FRAMES: usize = 16;
@@ -47,7 +47,7 @@ pub struct Machines {
     pub config: Arc<Config>,
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     /// The main runtime. Callers may be on the Raft runtime, whose single thread must never block.
     pub runtime: Handle,
 }

@@ -34,9 +34,9 @@ pub(super) enum ApiRequestError {
 }
 
 /// A client of the API server's router, with an administrator's rights.
-pub(super) struct InProcessApiClient(pub axum::Router);
+pub(super) struct LoopbackClient(pub axum::Router);
 
-impl InProcessApiClient {
+impl LoopbackClient {
     /// Returns the JSON of the object at `path`.
     pub async fn get(&self, path: &str) -> Result<Bytes, ApiRequestError> {
         self.send(Method::GET, path, Bytes::new()).await

@@ -22,7 +22,7 @@ use replica::ReplicatedStoreHandle;
 use serde_json::Value;
 use state::{Key, Revision, State};
 
-use super::api::{ApiRequestError, InProcessApiClient};
+use super::api::{ApiRequestError, LoopbackClient};
 use super::claims::{self, ClaimScope};
 use super::error::{DocumentError, ManifestError};
 use super::parse::{Manifest, ManifestObject};
@@ -67,7 +67,7 @@ pub(super) struct ManifestApplier {
     pub master: String,
     pub replica: ReplicatedStoreHandle,
     pub kinds: Arc<KindRegistry>,
-    pub api: InProcessApiClient,
+    pub api: LoopbackClient,
 }
 
 impl ManifestApplier {

@@ -30,7 +30,7 @@ use replica::ReplicatedStoreHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::api::InProcessApiClient;
+use self::api::LoopbackClient;
 use self::apply::{ManifestApplier, SyncedManifest};
 use self::error::ManifestError;
 use self::folder::FileStamp;
@@ -101,7 +101,7 @@ impl Syncer {
     /// Keeps the folder applied until the future is dropped.
     pub async fn run(self) {
         let Self { config, master, replica, kinds, api, health, serving } = self;
-        let applier = ManifestApplier { master, replica, kinds, api: InProcessApiClient(api) };
+        let applier = ManifestApplier { master, replica, kinds, api: LoopbackClient(api) };
         let folder = ManifestFolder { applier, config, health, files: BTreeMap::new(), ignored: BTreeSet::new() };
 
         serving.run_until_cancelled(keep_applied(folder)).await;

@@ -6,12 +6,12 @@ use tokio::sync::watch;
 
 /// The addresses of the current masters. Clones are cheap and share the same list.
 #[derive(Clone)]
-pub struct MasterAddressList {
+pub struct MasterAddresses {
     members: watch::Sender<Vec<MemberInfo>>,
     api: watch::Sender<Vec<String>>,
 }
 
-impl MasterAddressList {
+impl MasterAddresses {
     /// Creates the list from the initial members.
     pub fn new(members: Vec<MemberInfo>) -> Self {
         let addresses = Self { members: watch::Sender::default(), api: watch::Sender::default() };

@@ -13,7 +13,7 @@ use rpc::pki::{
 use rpc::token::JoinToken;
 
 use crate::Error;
-use crate::config::{MasterBootstrapFile, api_hosts, shared_ips};
+use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
 
@@ -101,12 +101,8 @@ pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Err
     if let Some(node) = node {
         dir.write_credential(files::NODE, &node)?;
     }
-    let file = MasterBootstrapFile {
-        cluster_id: cluster_id.clone(),
-        member_id: FIRST_MEMBER,
-        members: Vec::new(),
-        started: false,
-    };
+    let file =
+        BootstrapFile { cluster_id: cluster_id.clone(), member_id: FIRST_MEMBER, members: Vec::new(), started: false };
     file.save(&options.data_dir)?;
     write_kubeconfig(
         &options.data_dir,
@@ -250,7 +246,7 @@ pub fn join_instance<'a>(
             }
             dir.write_credential(files::PEER, &credential(&response.peer_certificate_pem, peer_key))?;
             dir.write_credential(files::API, &credential(&response.api_certificate_pem, api_key))?;
-            let file = MasterBootstrapFile {
+            let file = BootstrapFile {
                 cluster_id: response.cluster_id.clone(),
                 member_id: response.member_id,
                 members: response.members.into_iter().map(Into::into).collect(),

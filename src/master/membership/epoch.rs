@@ -22,7 +22,7 @@ use rpc::pki::{
 use serde::{Deserialize, Serialize};
 use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 
-use crate::config::{MasterBootstrapFile, api_hosts, shared_ips};
+use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
@@ -169,8 +169,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         recovery::EpochStart { at, revision_bump: ahead },
         &commands,
     )?;
-    let file =
-        MasterBootstrapFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
+    let file = BootstrapFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
     file.save(&options.data_dir)?;
     let server = kubeconfig::KubeconfigServer {
         context: "hactl".to_owned(),
@@ -278,7 +277,7 @@ pub fn recover(
     commands.extend(assume_leases_extended(&offline.state, now)?);
     let member_id = member.id;
     let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
-    let file = MasterBootstrapFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
+    let file = BootstrapFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
     file.save(data_dir)?;
     Ok(ClusterRecoverySummary {
         cluster_id: cluster_id.to_owned(),
@@ -300,7 +299,7 @@ pub fn complete_recovery(data_dir: &Path) -> Result<(), Error> {
 }
 
 /// The result of probing another member before a recovery.
-pub struct PreRecoveryPeerProbeResult {
+pub struct PeerProbe {
     /// The member that was probed.
     pub member: RaftMember,
     /// Whether the probed member is a Raft voter.
@@ -321,7 +320,7 @@ pub fn probe_other_members<'a>(
     me: &'a RaftPeerCertSubject,
     offline: &'a StoppedMember,
     lifetimes: &'a CertificateLifetimes,
-) -> BoxFuture<'a, Result<Vec<PreRecoveryPeerProbeResult>, Error>> {
+) -> BoxFuture<'a, Result<Vec<PeerProbe>, Error>> {
     Box::pin(async move {
         let issuers = PkiDir::new(data_dir).authorities()?;
         let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
@@ -352,12 +351,7 @@ pub fn probe_other_members<'a>(
                 } else {
                     (alive, message)
                 };
-                PreRecoveryPeerProbeResult {
-                    voter: offline.voters.contains(&member.id),
-                    member: member.clone(),
-                    alive,
-                    message,
-                }
+                PeerProbe { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
             }
         });
         Ok(futures::future::join_all(others).await)

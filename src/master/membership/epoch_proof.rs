@@ -6,21 +6,21 @@ use rpc::AuthenticatedCertIdentity;
 use rpc::peer::RaftPeerClientPool;
 use rpc::pki::inspect;
 
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 
 /// Creates and verifies proofs of the cluster epoch. A proof is a certificate signed by the peer CA, which only a
 /// master of that epoch holds: a node can relay it, but nobody can forge it.
 #[derive(Clone)]
-pub struct RecoveryEpochProofSigner {
+pub struct EpochSigner {
     /// The CAs and this master's certificates, used to create and verify proofs.
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     /// ID of this cluster. Proofs from other clusters are ignored.
     pub cluster_id: String,
     /// The peer clients, which are notified of every verified epoch.
     pub peers: RaftPeerClientPool,
 }
 
-impl RecoveryEpochProofSigner {
+impl EpochSigner {
     /// Returns the proof of this master's epoch: its peer certificate in PEM format.
     pub fn proof(&self) -> Vec<u8> {
         self.trust.peer_certificate_pem().into_bytes()

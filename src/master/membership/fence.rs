@@ -24,7 +24,7 @@ use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
 use tonic::Status;
 
-use crate::membership::addresses::MasterAddressList;
+use crate::membership::addresses::MasterAddresses;
 use crate::{Config, Error};
 
 /// Base timeout for a member's status response. It is short, because masters that start together do not serve each
@@ -148,7 +148,7 @@ pub async fn check_with_peers(
 const SUPERSEDED_MARKER_FILE: &str = "overtaken.json";
 
 #[derive(serde::Serialize, serde::Deserialize)]
-struct StaleRecoveryEpochMarker {
+struct StaleEpochMarker {
     epoch: u64,
 }
 
@@ -176,14 +176,14 @@ pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
         Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(source) => return Err(Error::File { path, source }),
     };
-    let known: StaleRecoveryEpochMarker = serde_json::from_slice(&bytes)
+    let known: StaleEpochMarker = serde_json::from_slice(&bytes)
         .map_err(|cause| Error::Invalid(format!("{} is damaged: {cause}", path.display())))?;
     Ok(known.epoch)
 }
 
 fn record_superseding_epoch(config: &Config, epoch: u64) {
     let path = config.data_dir.join(SUPERSEDED_MARKER_FILE);
-    let written = serde_json::to_vec(&StaleRecoveryEpochMarker { epoch })
+    let written = serde_json::to_vec(&StaleEpochMarker { epoch })
         .map_err(|cause| cause.to_string())
         .and_then(|bytes| base::fs::replace_private(&path, bytes).map_err(|cause| cause.to_string()));
     if let Err(cause) = written {
@@ -212,7 +212,7 @@ pub struct Fence {
     pub incarnation: u64,
     pub consensus: Arc<RaftMemberHandle>,
     pub peers: RaftPeerClientPool,
-    pub addresses: MasterAddressList,
+    pub addresses: MasterAddresses,
 }
 
 impl Fence {

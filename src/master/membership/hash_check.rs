@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::membership::members::Members;
 use crate::problem::Problem;
-use crate::sessions::NodeSessionManager;
+use crate::sessions::SessionManager;
 
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -71,7 +71,7 @@ fn compare_hashes<'a>(
 pub struct Checker {
     pub consensus: Arc<RaftMemberHandle>,
     pub members: Members,
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     pub health: Registry<Problem>,
     pub serving: CancellationToken,
 }

@@ -14,7 +14,7 @@ use tonic::Request;
 
 use crate::leader::NodeHeartbeats;
 use crate::membership::members::Members;
-use crate::sessions::NodeSessionManager;
+use crate::sessions::SessionManager;
 
 /// Interval at which node heartbeats are reported to the leader.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub struct Relay {
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     pub heartbeats: NodeHeartbeats,
     /// The main runtime, whose stalls are measured.
     pub runtime: Handle,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::membership::members::Members;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 
 /// Interval at which the member list is refreshed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
 pub struct Refresher {
     pub members: Members,
     pub peers: RaftPeerClientPool,
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     pub settings: watch::Sender<Arc<Services>>,
 }
 

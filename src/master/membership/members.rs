@@ -10,7 +10,7 @@ use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass};
 use tonic::{Request, Status};
 
-use super::addresses::{MasterAddressList, raft_members};
+use super::addresses::{MasterAddresses, raft_members};
 use crate::config::Config;
 use crate::storage::records;
 
@@ -25,7 +25,7 @@ pub struct Members {
     consensus: Arc<RaftMemberHandle>,
     replica: ReplicatedStoreHandle,
     peers: RaftPeerClientPool,
-    addresses: MasterAddressList,
+    addresses: MasterAddresses,
 }
 
 impl Members {
@@ -35,7 +35,7 @@ impl Members {
         consensus: Arc<RaftMemberHandle>,
         replica: ReplicatedStoreHandle,
         peers: RaftPeerClientPool,
-        addresses: MasterAddressList,
+        addresses: MasterAddresses,
     ) -> Self {
         Self { config, consensus, replica, peers, addresses }
     }

@@ -12,13 +12,13 @@ use rpc::pki::{files, inspect};
 use tokio_util::sync::CancellationToken;
 
 use super::error::RaftMembershipError;
-use crate::config::{Config, MasterBootstrapFile};
+use crate::config::{BootstrapFile, Config};
 use crate::grpc::join::node_registration;
 use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::membership::addresses::{MasterAddressList, member_from_proto, member_to_proto, raft_members};
+use crate::membership::addresses::{MasterAddresses, member_from_proto, member_to_proto, raft_members};
 use crate::membership::members::Members;
-use crate::pki::trust::MasterCertificateManager;
-use crate::sessions::NodeSessionManager;
+use crate::pki::trust::CertificateManager;
+use crate::sessions::SessionManager;
 use crate::storage::records::{self, RaftMemberRecord};
 
 /// Delay between attempts to become a voter.
@@ -32,16 +32,16 @@ pub struct Promoter {
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
     pub peers: RaftPeerClientPool,
-    pub addresses: MasterAddressList,
+    pub addresses: MasterAddresses,
     pub members: Members,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
 }
 
 impl Promoter {
     /// Makes this master a Raft voter, retrying until it succeeds, and then records that in `master.json`. The first
     /// master initializes the cluster; a later one is added as a learner and then promoted.
-    pub async fn run(self, file: MasterBootstrapFile, shutdown: CancellationToken) {
+    pub async fn run(self, file: BootstrapFile, shutdown: CancellationToken) {
         let mut last_error = None;
         loop {
             match self.try_become_voter(&file).await {
@@ -61,7 +61,7 @@ impl Promoter {
         }
         self.addresses.set(raft_members(&self.consensus));
         if !file.started {
-            let file = MasterBootstrapFile { started: true, ..file };
+            let file = BootstrapFile { started: true, ..file };
             if let Err(error) = file.save(&self.config.data_dir) {
                 tracing::error!(%error, "failed to record in master.json that this master has started");
             }
@@ -69,7 +69,7 @@ impl Promoter {
     }
 
     /// Makes one attempt to become a voter, and returns the reason if this master is not one yet.
-    async fn try_become_voter(&self, file: &MasterBootstrapFile) -> Result<(), RaftMembershipError> {
+    async fn try_become_voter(&self, file: &BootstrapFile) -> Result<(), RaftMembershipError> {
         let own = member_from_proto(self.config.member());
         let begins = file.members.is_empty();
         if begins && !file.started {
@@ -91,11 +91,7 @@ impl Promoter {
 
     /// Asks each known member in turn to add this master as a learner, until the leader is found. It also tries the
     /// members that those report, because the membership may have changed since the join.
-    async fn request_add_learner(
-        &self,
-        file: &MasterBootstrapFile,
-        own: RaftMember,
-    ) -> Result<(), RaftMembershipError> {
+    async fn request_add_learner(&self, file: &BootstrapFile, own: RaftMember) -> Result<(), RaftMembershipError> {
         let transport = GrpcPeerTransport::new(self.peers.clone());
         let mut known: Vec<RaftMember> = file.members.iter().cloned().map(RaftMember::from).collect();
         let mut reasons = Vec::new();

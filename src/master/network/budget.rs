@@ -20,7 +20,7 @@ pub fn limit(resource: &str) -> (usize, &'static str) {
 
 /// The cost of one object in the network feed, counted against its namespace's budget.
 #[derive(Clone, Copy, PartialEq)]
-pub struct ObjectProxyConfigSize {
+pub struct FeedCost {
     /// The revision at which the object was created. Older objects are admitted first.
     pub created: Revision,
     /// The object's cost, in the unit of its resource's limit.
@@ -28,23 +28,23 @@ pub struct ObjectProxyConfigSize {
 }
 
 #[derive(Default)]
-struct ProxyConfigNamespaceUsage {
-    charges: BTreeMap<Key, ObjectProxyConfigSize>,
+struct NamespaceUsage {
+    charges: BTreeMap<Key, FeedCost>,
     total: usize,
     rejected: BTreeSet<Key>,
 }
 
 /// Tracks every namespace's use of the network feed, and decides which objects fit within the limits.
 #[derive(Default)]
-pub struct ProxyConfigNamespaceBudget {
+pub struct FeedBudget {
     /// The feed usage, keyed by resource and namespace.
-    accounts: BTreeMap<(String, String), ProxyConfigNamespaceUsage>,
+    accounts: BTreeMap<(String, String), NamespaceUsage>,
     changed: BTreeSet<(String, String)>,
 }
 
-impl ProxyConfigNamespaceBudget {
+impl FeedBudget {
     /// Replaces the cost of an object. Returns whether it is admitted, which the next `reevaluate` may reverse.
-    pub fn charge(&mut self, key: &Key, charge: Option<ObjectProxyConfigSize>) -> bool {
+    pub fn charge(&mut self, key: &Key, charge: Option<FeedCost>) -> bool {
         let id = (key.resource.clone(), key.namespace.clone());
         let account = self.accounts.entry(id.clone()).or_default();
         let old = match charge {

@@ -9,9 +9,9 @@ use prost::Message as _;
 use rpc::pb;
 use tokio::net::TcpStream;
 
-use crate::grpc::stream_relay::GrpcCrossMasterStreamRelay;
+use crate::grpc::stream_relay::GrpcStreamRelay;
 use crate::membership::members::Members;
-use crate::sessions::{CrossMasterStreamRelay as _, NodeSessionManager};
+use crate::sessions::{SessionManager, StreamRelay as _};
 
 /// Timeout for a response from another node or master. The requesting node's own timeout is longer.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -19,8 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// Asks other nodes and masters on behalf of a node.
 pub struct Checker {
     pub members: Members,
-    pub sessions: NodeSessionManager,
-    pub relay: Arc<GrpcCrossMasterStreamRelay>,
+    pub sessions: SessionManager,
+    pub relay: Arc<GrpcStreamRelay>,
 }
 
 impl Checker {

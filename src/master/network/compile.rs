@@ -21,8 +21,8 @@ use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceNftablesRuleCost};
 use state::{Key, ObjectChangeEvent, Record, Revision, State};
 
-use super::budget::{self, ITEM_OVERHEAD_BYTES, ObjectProxyConfigSize, ProxyConfigNamespaceBudget};
-use super::hosts::{ConflictResolvedIngress, IngressHostConflictResolver, IngressWithHostClaims};
+use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
+use super::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use crate::leader::catch_panic;
@@ -44,14 +44,14 @@ const SOURCES: [(&str, &str); 5] = [
 
 /// One version of the network feed: all encoded items and their digest. `Clone` is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ProxyNetworkConfigSnapshot {
+pub struct FeedSnapshot {
     /// The protobuf-encoded items, keyed by a path such as `service/<namespace>/<name>`.
     pub by_key: OrdMap<Arc<str>, Bytes>,
     /// The XOR of the digests of all items, which identifies this version across masters.
     pub digest: u64,
 }
 
-impl ProxyNetworkConfigSnapshot {
+impl FeedSnapshot {
     fn set(&mut self, key: &str, item: Option<Item>) {
         let new = item.map(|item| Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec()));
         let old = self.by_key.get(key);
@@ -66,7 +66,7 @@ impl ProxyNetworkConfigSnapshot {
     }
 
     /// Returns the entries that turn the version `old` into this one. An entry without data is a deletion.
-    pub fn diff_from(&self, old: &ProxyNetworkConfigSnapshot) -> Vec<pb::FeedEntry> {
+    pub fn diff_from(&self, old: &FeedSnapshot) -> Vec<pb::FeedEntry> {
         let entries = old.by_key.diff(&self.by_key).map(|change| match change {
             DiffItem::Add(key, item) | DiffItem::Update { new: (key, item), .. } => (key, item.clone()),
             DiffItem::Remove(key, _) => (key, Bytes::new()),
@@ -77,7 +77,7 @@ impl ProxyNetworkConfigSnapshot {
 
 /// A Warning Event about an object that the network feed does not serve as written.
 #[derive(Debug)]
-pub struct NetworkObjectWarningEvent {
+pub struct FeedWarning {
     /// The object that the Event is about.
     pub key: Key,
     /// The Event's machine-readable `reason`.
@@ -88,26 +88,26 @@ pub struct NetworkObjectWarningEvent {
 
 /// The part of a Service's feed cost that does not depend on its endpoints.
 #[derive(Clone, Copy)]
-struct ServiceProxyConfigBaseCost {
-    item: ObjectProxyConfigSize,
+struct BaseCost {
+    item: FeedCost,
     rules: ServiceNftablesRuleCost,
 }
 
 /// Compiles Nodes, Services, EndpointSlices, NetworkPolicies and Ingresses into network feed items, and updates them
 /// incrementally.
 #[derive(Default)]
-pub struct ProxyNetworkConfigCompiler {
+pub struct FeedCompiler {
     /// The current items of the network feed.
-    pub items: ProxyNetworkConfigSnapshot,
+    pub items: FeedSnapshot,
     /// The store revision that the items reflect.
     pub revision: Revision,
     /// Warnings that the caller has not taken yet, by namespace.
-    pub warnings: BTreeMap<String, Vec<NetworkObjectWarningEvent>>,
+    pub warnings: BTreeMap<String, Vec<FeedWarning>>,
     settings: Arc<Services>,
-    budget: ProxyConfigNamespaceBudget,
+    budget: FeedBudget,
     policies: NetworkPolicyIndex,
-    hosts: IngressHostConflictResolver,
-    services: BTreeMap<Key, ServiceProxyConfigBaseCost>,
+    hosts: HostClaims,
+    services: BTreeMap<Key, BaseCost>,
     /// The Service of each EndpointSlice, and its number of endpoints.
     slices: BTreeMap<Key, (Key, usize)>,
     /// The number of endpoints of each Service that has some.
@@ -134,8 +134,8 @@ fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usi
     (old == 0) != (new == 0)
 }
 
-fn byte_charge(current: &Record, bytes: usize) -> ObjectProxyConfigSize {
-    ObjectProxyConfigSize { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
+fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
+    FeedCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
 }
 
 /// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
@@ -160,7 +160,7 @@ pub fn depends_on(event: &ObjectChangeEvent) -> bool {
     }
 }
 
-impl ProxyNetworkConfigCompiler {
+impl FeedCompiler {
     /// Compiles the whole network feed from the given state.
     pub fn new(state: &State, settings: Arc<Services>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
@@ -214,12 +214,12 @@ impl ProxyNetworkConfigCompiler {
     fn warn(&mut self, key: &Key, reason: &'static str, message: String) {
         let warnings = self.warnings.entry(key.namespace.clone()).or_default();
         if warnings.len() < MAX_NAMESPACE_WARNINGS {
-            warnings.push(NetworkObjectWarningEvent { key: key.clone(), reason, message });
+            warnings.push(FeedWarning { key: key.clone(), reason, message });
         }
     }
 
     /// Charges an object to its namespace. Returns whether it is admitted.
-    fn admit(&mut self, key: &Key, charge: Option<ObjectProxyConfigSize>) -> bool {
+    fn admit(&mut self, key: &Key, charge: Option<FeedCost>) -> bool {
         let is_admitted = self.budget.charge(key, charge);
         if !is_admitted {
             let resource = &key.resource;
@@ -295,10 +295,7 @@ impl ProxyNetworkConfigCompiler {
                 return None;
             }
             let cost = (item.encoded_len() + ITEM_OVERHEAD_BYTES) / BYTES_PER_ENTRY;
-            self.services.insert(
-                key.clone(),
-                ServiceProxyConfigBaseCost { item: ObjectProxyConfigSize { created: current.created, cost }, rules },
-            );
+            self.services.insert(key.clone(), BaseCost { item: FeedCost { created: current.created, cost }, rules });
             Some(Item::Service(item))
         });
         let is_admitted = self.charge_service(key);
@@ -315,13 +312,7 @@ impl ProxyNetworkConfigCompiler {
             );
             self.warn(key, "NetworkLimitExceeded", message);
         }
-        self.admit(
-            key,
-            size.map(|size| ObjectProxyConfigSize {
-                cost: size.item.cost + size.rules.entries(endpoints),
-                ..size.item
-            }),
-        )
+        self.admit(key, size.map(|size| FeedCost { cost: size.item.cost + size.rules.entries(endpoints), ..size.item }))
     }
 
     fn compile_slice(&mut self, key: &Key, current: Option<&Record>) {
@@ -378,9 +369,7 @@ impl ProxyNetworkConfigCompiler {
         let item = item.filter(|_| is_admitted);
         self.update_secret_references(state, key, item.as_ref());
         let claimant = match (current, object, item) {
-            (Some(current), Some(object), Some(item)) => {
-                Some(IngressWithHostClaims::new(&object, item, current.created))
-            }
+            (Some(current), Some(object), Some(item)) => Some(CompiledIngress::new(&object, item, current.created)),
             _ => {
                 self.items.set(&item_key("ingress", key), None);
                 None
@@ -459,7 +448,7 @@ mod tests {
     fn incremental_updates_and_diffs_match_a_full_compilation() {
         let mut state = State::default();
         let mut random = rand::rngs::StdRng::seed_from_u64(1);
-        let mut compiler = ProxyNetworkConfigCompiler::new(&state, Arc::default());
+        let mut compiler = FeedCompiler::new(&state, Arc::default());
         let mut kinds = BTreeSet::new();
         for index in 1..3000 {
             state.apply(
@@ -471,7 +460,7 @@ mod tests {
             }
             let mut previous = compiler.items.clone();
             compiler.update(&state);
-            assert_eq!(compiler.items, ProxyNetworkConfigCompiler::new(&state, Arc::default()).items, "at {index}");
+            assert_eq!(compiler.items, FeedCompiler::new(&state, Arc::default()).items, "at {index}");
             for entry in compiler.items.diff_from(&previous) {
                 previous.set(&entry.key, pb::FeedItem::decode(entry.item).expect("an item").item);
                 kinds.extend(entry.key.split('/').next().map(str::to_owned));

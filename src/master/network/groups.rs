@@ -28,7 +28,7 @@ const MAX_REQUIREMENTS: usize = 32;
 
 /// The reason why a NetworkPolicy allows nothing. The message completes a sentence in a Warning Event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NetworkPolicyLimitError {
+pub enum PolicyLimitError {
     /// The policy's own selector is too long.
     #[error("spec.podSelector has more than {MAX_REQUIREMENTS} requirements")]
     PodSelector,
@@ -51,7 +51,7 @@ pub enum NetworkPolicyLimitError {
 
 /// The set of pods that a NetworkPolicy peer or named port selects.
 #[derive(Clone)]
-pub struct NetworkPolicyPeerGroup {
+pub struct PeerGroup {
     /// The namespace of the selected pods. If it is empty, the `namespaces` selector chooses the namespaces.
     pub namespace: String,
     namespaces: LabelSelector,
@@ -61,7 +61,7 @@ pub struct NetworkPolicyPeerGroup {
 }
 
 /// NetworkPolicy peer groups, keyed by group ID.
-pub type PolicyPeerGroups = BTreeMap<u64, Arc<NetworkPolicyPeerGroup>>;
+pub type PeerGroups = BTreeMap<u64, Arc<PeerGroup>>;
 
 /// The port numbers of a pod, by name and protocol.
 pub type NamedPorts = BTreeMap<(String, pb::Protocol), u32>;
@@ -72,7 +72,7 @@ pub struct CompiledNetworkPolicy {
     /// The policy as it is sent to the proxies.
     pub item: pb::Policy,
     /// The peer groups that the policy's rules refer to.
-    pub groups: PolicyPeerGroups,
+    pub groups: PeerGroups,
     /// The size of the feed item and of the selectors of the policy's peers, in bytes.
     pub bytes: usize,
 }
@@ -81,7 +81,7 @@ fn selector(value: &Value) -> LabelSelector {
     if value.is_null() { LabelSelector::everything() } else { LabelSelector::from_stored(value) }
 }
 
-impl NetworkPolicyPeerGroup {
+impl PeerGroup {
     fn new(namespace: &str, peer: &Value) -> Self {
         let namespaces = &peer["namespaceSelector"];
         let namespace = if namespaces.is_null() { namespace.to_owned() } else { String::new() };
@@ -145,13 +145,13 @@ pub fn deny_all(policy: &Value) -> pb::Policy {
 ///
 /// # Errors
 /// Returns the limit that the policy exceeds.
-pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, NetworkPolicyLimitError> {
+pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, PolicyLimitError> {
     let namespace = meta::namespace(policy);
     let spec = &policy["spec"];
-    let own = NetworkPolicyPeerGroup::new(namespace, spec);
-    let anywhere = NetworkPolicyPeerGroup::new("", &Value::Null);
+    let own = PeerGroup::new(namespace, spec);
+    let anywhere = PeerGroup::new("", &Value::Null);
     if own.pods.requirements.len() > MAX_REQUIREMENTS {
-        return Err(NetworkPolicyLimitError::PodSelector);
+        return Err(PolicyLimitError::PodSelector);
     }
     let mut item = deny_all(policy);
     let mut compiled = CompiledNetworkPolicy::default();
@@ -170,18 +170,18 @@ pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPo
 }
 
 impl CompiledNetworkPolicy {
-    fn add_bytes(&mut self, bytes: usize) -> Result<(), NetworkPolicyLimitError> {
+    fn add_bytes(&mut self, bytes: usize) -> Result<(), PolicyLimitError> {
         self.bytes += bytes;
         if self.bytes > MAX_POLICY_BYTES {
-            return Err(NetworkPolicyLimitError::Bytes);
+            return Err(PolicyLimitError::Bytes);
         }
         Ok(())
     }
 
     /// Adds a peer group to the policy and returns its ID.
-    fn add_group(&mut self, group: NetworkPolicyPeerGroup) -> Result<u64, NetworkPolicyLimitError> {
+    fn add_group(&mut self, group: PeerGroup) -> Result<u64, PolicyLimitError> {
         if group.namespaces.requirements.len() + group.pods.requirements.len() > MAX_REQUIREMENTS {
-            return Err(NetworkPolicyLimitError::PeerSelector);
+            return Err(PolicyLimitError::PeerSelector);
         }
         let port = group.port.as_ref().map(|(name, protocol)| format!("{name}/{}", protocol.as_str_name()));
         let definition = format!("{}|{}|{}", group.namespaces, group.pods, port.unwrap_or_default());
@@ -189,23 +189,18 @@ impl CompiledNetworkPolicy {
         let id = super::items::digest(&group.namespace, definition.as_bytes());
         self.groups.insert(id, Arc::new(group));
         if self.groups.len() > MAX_POLICY_GROUPS {
-            return Err(NetworkPolicyLimitError::Groups);
+            return Err(PolicyLimitError::Groups);
         }
         Ok(id)
     }
 
-    fn peers(
-        &mut self,
-        state: &State,
-        namespace: &str,
-        peers: &[Value],
-    ) -> Result<pb::PolicyRule, NetworkPolicyLimitError> {
+    fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, PolicyLimitError> {
         let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
                 rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: strings(block, "except") });
             } else {
-                let group = NetworkPolicyPeerGroup::new(namespace, peer);
+                let group = PeerGroup::new(namespace, peer);
                 rule.ingress |= group.selects_ingress_proxies(state);
                 rule.groups.push(self.add_group(group)?);
             }
@@ -213,17 +208,12 @@ impl CompiledNetworkPolicy {
         Ok(rule)
     }
 
-    fn port(
-        &mut self,
-        port: &Value,
-        servers: &NetworkPolicyPeerGroup,
-    ) -> Result<pb::PolicyPort, NetworkPolicyLimitError> {
+    fn port(&mut self, port: &Value, servers: &PeerGroup) -> Result<pb::PolicyPort, PolicyLimitError> {
         let protocol = protocol(port);
         let first = number(port, "port");
         let last = if first == 0 { u16::MAX.into() } else { first.max(number(port, "endPort")) };
-        let named = |name: &str| {
-            self.add_group(NetworkPolicyPeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() })
-        };
+        let named =
+            |name: &str| self.add_group(PeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() });
         let group = port["port"].as_str().map(named).transpose()?;
         Ok(pb::PolicyPort { protocol: protocol.into(), first, last, group })
     }

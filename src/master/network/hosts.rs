@@ -16,7 +16,7 @@ use state::{Key, Revision};
 
 /// A compiled Ingress with the hosts and paths that it claims and the namespaces that it shares them with.
 #[derive(PartialEq)]
-pub struct IngressWithHostClaims {
+pub struct CompiledIngress {
     item: pb::Ingress,
     created: Revision,
     claims: IngressClaims,
@@ -35,8 +35,8 @@ pub struct ConflictResolvedIngress {
 
 /// Tracks the host claims of all Ingresses of hactl's class, and resolves conflicts between namespaces.
 #[derive(Default)]
-pub struct IngressHostConflictResolver {
-    claimants: BTreeMap<Key, IngressWithHostClaims>,
+pub struct HostClaims {
+    claimants: BTreeMap<Key, CompiledIngress>,
     /// The host and path names that each Ingress has lost to another namespace. No set is empty.
     lost: BTreeMap<Key, BTreeSet<String>>,
     changed: BTreeSet<Key>,
@@ -57,7 +57,7 @@ fn covering_names(name: &str) -> Vec<String> {
     names
 }
 
-impl IngressWithHostClaims {
+impl CompiledIngress {
     /// Reads the claims of an Ingress. `item` is its compiled form, and `created` the revision of its creation.
     pub fn new(ingress: &Ingress, item: pb::Ingress, created: Revision) -> Self {
         let namespaces =
@@ -96,9 +96,9 @@ impl IngressWithHostClaims {
     }
 }
 
-impl IngressHostConflictResolver {
+impl HostClaims {
     /// Replaces or removes an Ingress. [`Self::resolve`] returns its item.
-    pub fn set(&mut self, key: &Key, claimant: Option<IngressWithHostClaims>) {
+    pub fn set(&mut self, key: &Key, claimant: Option<CompiledIngress>) {
         if self.claimants.get(key) == claimant.as_ref() {
             return;
         }

@@ -37,8 +37,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
 use crate::grpc::require_node;
-use crate::sessions::{NodeSessionManager, NodeWriteRateLimitClass, StoreSizeQuotaTier};
-use compile::{NetworkObjectWarningEvent, ProxyNetworkConfigCompiler, ProxyNetworkConfigSnapshot};
+use crate::sessions::{QuotaTier, SessionManager, WriteClass};
+use compile::{FeedCompiler, FeedSnapshot, FeedWarning};
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
 const MAX_QUEUED_WARNINGS: usize = 1024;
@@ -48,43 +48,43 @@ const MAX_VERSIONS: usize = 64;
 const MAX_EVENT_TEXT_BYTES: usize = 1024;
 
 #[derive(Default)]
-struct ProxyNetworkConfigHistory {
+struct FeedHistory {
     revision: Revision,
     /// The recent versions of the feed, newest first.
-    versions: VecDeque<ProxyNetworkConfigSnapshot>,
+    versions: VecDeque<FeedSnapshot>,
 }
 
 /// Compiles the network feed on this master and streams it to the connected proxies.
-pub struct ProxyNetworkConfigPublisher {
+pub struct FeedPublisher {
     config: Arc<Config>,
     replica: ReplicatedStoreHandle,
-    sessions: NodeSessionManager,
+    sessions: SessionManager,
     settings: Arc<Services>,
     tasks: Supervisor,
     compiler_started: Once,
     /// The compiled feed versions. Watchers are notified only when items change.
-    compiled: watch::Sender<ProxyNetworkConfigHistory>,
+    compiled: watch::Sender<FeedHistory>,
     /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
     progress: watch::Sender<Revision>,
 }
 
 /// The gRPC service through which node proxies follow the network feed and run health checks.
-pub struct ProxyConfigGrpcService {
-    feed: Arc<ProxyNetworkConfigPublisher>,
+pub struct FeedService {
+    feed: Arc<FeedPublisher>,
     checker: checks::Checker,
 }
 
-impl ProxyConfigGrpcService {
+impl FeedService {
     /// Creates the network service. The feed is compiled only once the first proxy connects.
     pub fn new(
         config: Arc<Config>,
         replica: ReplicatedStoreHandle,
-        sessions: NodeSessionManager,
+        sessions: SessionManager,
         settings: Arc<Services>,
         tasks: Supervisor,
         checker: checks::Checker,
     ) -> Self {
-        let feed = Arc::new(ProxyNetworkConfigPublisher {
+        let feed = Arc::new(FeedPublisher {
             config,
             replica,
             sessions,
@@ -99,7 +99,7 @@ impl ProxyConfigGrpcService {
 }
 
 #[tonic::async_trait]
-impl pb::network_server::Network for ProxyConfigGrpcService {
+impl pb::network_server::Network for FeedService {
     type FollowStream = ReceiverStream<Result<pb::FeedUpdate, Status>>;
 
     async fn follow(
@@ -138,7 +138,7 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
     }
 }
 
-impl ProxyNetworkConfigPublisher {
+impl FeedPublisher {
     fn start_compiler(self: &Arc<Self>) {
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         let feed = self.clone();
@@ -150,10 +150,10 @@ impl ProxyNetworkConfigPublisher {
         self.tasks.restarting("network-events", move || feed.clone().write_events(queued.clone()));
     }
 
-    async fn compile(self: Arc<Self>, warnings: mpsc::Sender<NetworkObjectWarningEvent>) {
+    async fn compile(self: Arc<Self>, warnings: mpsc::Sender<FeedWarning>) {
         let mut applied = self.replica.applied_rate_limited();
         let settings = self.settings.clone();
-        let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
+        let mut cached_compiler: Option<FeedCompiler> = None;
         loop {
             let state = self.replica.local_state();
             let settings = settings.clone();
@@ -162,8 +162,7 @@ impl ProxyNetworkConfigPublisher {
                 Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
                 _ => {
                     let work = task::blocking(move || {
-                        let mut compiler =
-                            cached_compiler.unwrap_or_else(|| ProxyNetworkConfigCompiler::new(&state, settings));
+                        let mut compiler = cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings));
                         compiler.update(&state);
                         compiler
                     });
@@ -188,9 +187,9 @@ impl ProxyNetworkConfigPublisher {
     }
 
     /// Writes the compiler's warnings. Equal warnings of several masters become one Event.
-    async fn write_events(self: Arc<Self>, warnings: Arc<Mutex<mpsc::Receiver<NetworkObjectWarningEvent>>>) {
+    async fn write_events(self: Arc<Self>, warnings: Arc<Mutex<mpsc::Receiver<FeedWarning>>>) {
         let mut warnings = warnings.lock().await;
-        while let Some(NetworkObjectWarningEvent { key, reason, message }) = warnings.recv().await {
+        while let Some(FeedWarning { key, reason, message }) = warnings.recv().await {
             let state = self.replica.local_state();
             let mut cx = self.sessions.context();
             let event = task::blocking(move || {
@@ -198,15 +197,15 @@ impl ProxyNetworkConfigPublisher {
                 event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
             });
             if let Ok(Some(event)) = task::catch_panic("network", "event", event).await
-                && let Err(error) = self.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
+                && let Err(error) = self.sessions.write_for_node(event, QuotaTier::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
         }
     }
 
-    fn publish(&self, compiler: &ProxyNetworkConfigCompiler) {
-        self.compiled.send_if_modified(|ProxyNetworkConfigHistory { revision, versions }| {
+    fn publish(&self, compiler: &FeedCompiler) {
+        self.compiled.send_if_modified(|FeedHistory { revision, versions }| {
             *revision = compiler.revision;
             let changed = versions.front().is_none_or(|newest| newest.digest != compiler.items.digest);
             if changed {
@@ -283,21 +282,17 @@ impl ProxyNetworkConfigPublisher {
             if let Some(event) =
                 report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
                 && let namespace = namespace_of(&event)
-                && sessions.try_charge(
-                    node,
-                    NodeWriteRateLimitClass::Event { namespace: &namespace },
-                    event.bytes() as usize,
-                )
+                && sessions.try_charge(node, WriteClass::Event { namespace: &namespace }, event.bytes() as usize)
             {
                 // Ignore errors: the proxy reports the problem again for as long as it lasts.
-                let _ = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await;
+                let _ = sessions.write_for_node(event, QuotaTier::Normal).await;
             }
             if !report.wireguard_key.is_empty() {
                 wireguard_key = report.wireguard_key;
             }
             if let Some(update) = sessions.record_wireguard_key(node, &wireguard_key) {
                 sessions
-                    .write_for_node(update, StoreSizeQuotaTier::Normal)
+                    .write_for_node(update, QuotaTier::Normal)
                     .await
                     .ok()
                     .filter(|outcome| outcome.rejection.is_none())?;

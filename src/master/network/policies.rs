@@ -12,9 +12,7 @@ use rpc::pb;
 use state::{Key, Record, Revision, State};
 
 use super::budget::ITEM_OVERHEAD_BYTES;
-use super::groups::{
-    self, CompiledNetworkPolicy, NamedPorts, NetworkPolicyLimitError, NetworkPolicyPeerGroup, PolicyPeerGroups,
-};
+use super::groups::{self, CompiledNetworkPolicy, NamedPorts, PeerGroup, PeerGroups, PolicyLimitError};
 use crate::leader::catch_panic;
 
 /// Maximum compiled size of all NetworkPolicies of one namespace, in bytes.
@@ -31,27 +29,27 @@ pub const MAX_POD_GROUPS: usize = 256;
 const MAX_SEARCHED_GROUPS: usize = 8;
 
 #[derive(Clone, PartialEq)]
-enum NetworkPolicyBudgetDecision {
+enum BudgetDecision {
     Admitted,
     /// The policy isolates its pods and allows nothing, for the given reason.
-    DenyAll(NetworkPolicyLimitError),
+    DenyAll(PolicyLimitError),
     /// Not even the policy's selector fits the budget, so all pods of the namespace are isolated instead.
     Omitted,
 }
 
 struct TrackedNetworkPolicy {
     created: Revision,
-    compiled: Result<CompiledNetworkPolicy, NetworkPolicyLimitError>,
+    compiled: Result<CompiledNetworkPolicy, PolicyLimitError>,
     deny_all: pb::Policy,
     /// The budget decision for this policy, or `None` until the budgets are next applied.
-    decision: Option<NetworkPolicyBudgetDecision>,
+    decision: Option<BudgetDecision>,
 }
 
 #[derive(Default)]
 struct NamespaceNetworkPolicies {
     policies: BTreeMap<Key, TrackedNetworkPolicy>,
     /// The peer groups of the namespace's admitted policies.
-    groups: PolicyPeerGroups,
+    groups: PeerGroups,
 }
 
 /// The feed items, Events and affected pods that result from changed NetworkPolicies.
@@ -73,22 +71,22 @@ pub struct NetworkPolicyIndex {
     changed: BTreeSet<String>,
     /// All peer groups in use, keyed by their namespace (empty for cluster-wide groups) and ID, with the number of
     /// namespaces that use each.
-    groups: BTreeMap<(String, u64), (Arc<NetworkPolicyPeerGroup>, usize)>,
+    groups: BTreeMap<(String, u64), (Arc<PeerGroup>, usize)>,
     /// Cache of the pods' named ports, so that a policy change does not parse any pod again.
     ports: BTreeMap<Key, (Revision, NamedPorts)>,
 }
 
 /// The part of a namespace's budget that older policies have used.
 #[derive(Default)]
-struct NetworkPolicyBudgetUsage {
+struct BudgetUsage {
     bytes: usize,
-    groups: PolicyPeerGroups,
+    groups: PeerGroups,
     cluster_wide: usize,
 }
 
-impl NetworkPolicyBudgetUsage {
-    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), NetworkPolicyLimitError> {
-        let exceeds = |limit, unit| Err(NetworkPolicyLimitError::Namespace { limit, unit });
+impl BudgetUsage {
+    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), PolicyLimitError> {
+        let exceeds = |limit, unit| Err(PolicyLimitError::Namespace { limit, unit });
         let bytes = self.bytes + policy.bytes + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
             return exceeds(MAX_NAMESPACE_BYTES, "bytes");
@@ -106,28 +104,28 @@ impl NetworkPolicyBudgetUsage {
         Ok(())
     }
 
-    fn decide(&mut self, entry: &TrackedNetworkPolicy) -> NetworkPolicyBudgetDecision {
+    fn decide(&mut self, entry: &TrackedNetworkPolicy) -> BudgetDecision {
         let admitted = entry.compiled.as_ref().map_err(|error| *error).and_then(|policy| self.admit(policy));
-        let Err(reason) = admitted else { return NetworkPolicyBudgetDecision::Admitted };
+        let Err(reason) = admitted else { return BudgetDecision::Admitted };
         let bytes = self.bytes + entry.deny_all.encoded_len() + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
-            return NetworkPolicyBudgetDecision::Omitted;
+            return BudgetDecision::Omitted;
         }
         self.bytes = bytes;
-        NetworkPolicyBudgetDecision::DenyAll(reason)
+        BudgetDecision::DenyAll(reason)
     }
 }
 
 impl NamespaceNetworkPolicies {
     /// Re-evaluates all policies of the namespace against its budget, and returns the groups that were in use before.
-    fn apply_budget(&mut self, name: &str, changes: &mut NetworkPolicyChanges) -> PolicyPeerGroups {
-        let mut usage = NetworkPolicyBudgetUsage::default();
+    fn apply_budget(&mut self, name: &str, changes: &mut NetworkPolicyChanges) -> PeerGroups {
+        let mut usage = BudgetUsage::default();
         let mut substitute = None::<pb::Policy>;
         let mut entries = Vec::from_iter(&mut self.policies);
         entries.sort_by_key(|(_, entry)| entry.created);
         for (key, entry) in entries {
             let decision = usage.decide(entry);
-            if decision == NetworkPolicyBudgetDecision::Omitted {
+            if decision == BudgetDecision::Omitted {
                 let all = substitute.get_or_insert_default();
                 all.ingress = all.ingress.take().or_else(|| entry.deny_all.ingress.clone());
                 all.egress = all.egress.take().or_else(|| entry.deny_all.egress.clone());
@@ -136,14 +134,12 @@ impl NamespaceNetworkPolicies {
                 continue;
             }
             let (item, warning) = match &decision {
-                NetworkPolicyBudgetDecision::Admitted => {
-                    (entry.compiled.as_ref().ok().map(|policy| policy.item.clone()), None)
-                }
-                NetworkPolicyBudgetDecision::DenyAll(reason) => {
+                BudgetDecision::Admitted => (entry.compiled.as_ref().ok().map(|policy| policy.item.clone()), None),
+                BudgetDecision::DenyAll(reason) => {
                     let warning = format!("the policy isolates its pods and allows nothing, because {reason}");
                     (Some(entry.deny_all.clone()), Some(warning))
                 }
-                NetworkPolicyBudgetDecision::Omitted => {
+                BudgetDecision::Omitted => {
                     let warning = format!(
                         "the policy isolates all pods of its namespace and allows nothing, because the policies there \
                          exceed {MAX_NAMESPACE_BYTES} bytes"
@@ -175,7 +171,7 @@ impl NetworkPolicyIndex {
             serde_json::json!({"metadata": {"namespace": key.namespace}, "spec": spec})
         });
         let compiled = catch_panic("network", key, || groups::compile_policy(state, &policy));
-        let compiled = compiled.unwrap_or(Err(NetworkPolicyLimitError::Panicked));
+        let compiled = compiled.unwrap_or(Err(PolicyLimitError::Panicked));
         let entry = TrackedNetworkPolicy {
             created: current.created,
             compiled,
@@ -189,7 +185,7 @@ impl NetworkPolicyIndex {
     pub fn apply_budgets(&mut self, state: &State) -> NetworkPolicyChanges {
         let mut changes = NetworkPolicyChanges::default();
         // The groups that were added or removed, by their namespace.
-        let mut toggled = BTreeMap::<String, Vec<Arc<NetworkPolicyPeerGroup>>>::new();
+        let mut toggled = BTreeMap::<String, Vec<Arc<PeerGroup>>>::new();
         for name in std::mem::take(&mut self.changed) {
             let Some(namespace) = self.namespaces.get_mut(&name) else { continue };
             let before = namespace.apply_budget(&name, &mut changes);

@@ -12,9 +12,9 @@ use super::*;
 use crate::leader::catch_panic;
 
 /// A cluster state with a network feed compiler that follows it.
-struct ProxyConfigCompilerFixture {
+struct Fixture {
     root: State,
-    compiler: ProxyNetworkConfigCompiler,
+    compiler: FeedCompiler,
 }
 
 fn named(name: &str, mut object: Value) -> Value {
@@ -30,10 +30,10 @@ fn rules(routes: &[(&str, &str)]) -> Value {
     json!({"spec": {"ingressClassName": "hactl", "rules": Value::from_iter(routes.iter().copied().map(rule))}})
 }
 
-impl ProxyConfigCompilerFixture {
+impl Fixture {
     fn new() -> Self {
         let state = State::default();
-        let mut cluster = Self { compiler: ProxyNetworkConfigCompiler::new(&state, Arc::default()), root: state };
+        let mut cluster = Self { compiler: FeedCompiler::new(&state, Arc::default()), root: state };
         for namespace in ["a", "b", "c", "default"] {
             cluster.store("", "namespaces", named(namespace, json!({})));
         }
@@ -98,10 +98,7 @@ impl ProxyConfigCompilerFixture {
 
     /// Takes the warnings, and checks that a master that starts now would compile the same items.
     fn warnings(&mut self) -> Vec<String> {
-        assert_eq!(
-            self.compiler.items.digest,
-            ProxyNetworkConfigCompiler::new(&self.root, Arc::default()).items.digest
-        );
+        assert_eq!(self.compiler.items.digest, FeedCompiler::new(&self.root, Arc::default()).items.digest);
         let all = std::mem::take(&mut self.compiler.warnings).into_values().flatten();
         let mut all = Vec::from_iter(all.map(|one| format!("{}/{} {}", one.key.namespace, one.key.name, one.reason)));
         all.dedup();
@@ -112,7 +109,7 @@ impl ProxyConfigCompilerFixture {
 #[test]
 fn a_host_stays_with_the_namespace_that_claimed_it_first() {
     for route in [("shop.example", "/"), ("shop.example", "/login"), ("x.wild.example", "/"), ("", "/app/login")] {
-        let mut cluster = ProxyConfigCompilerFixture::new();
+        let mut cluster = Fixture::new();
         cluster.admit("a/old", rules(&[("own.example", "/")]));
         cluster.admit("b/shop", rules(&[("shop.example", "/"), ("*.wild.example", "/"), ("", "/app")]));
         let mut takeover = rules(&[("own.example", "/"), ("", "/other"), route]);
@@ -127,7 +124,7 @@ fn a_host_stays_with_the_namespace_that_claimed_it_first() {
 
 #[test]
 fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     let shop = rules(&[("shop.example", "/")]);
     let mut other_class = shop.clone();
     other_class["spec"]["ingressClassName"] = "nginx".into();
@@ -135,7 +132,7 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
     for name in ["b/first", "a/shop", "c/shop", "b/second"] {
         cluster.admit(name, shop.clone());
     }
-    let served = |cluster: &ProxyConfigCompilerFixture| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
+    let served = |cluster: &Fixture| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
     cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "first")));
     assert_eq!((served(&cluster), cluster.routes("b/second").len()), ([0, 0], 1));
     let mut shared = shop;
@@ -149,7 +146,7 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
 
 #[test]
 fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     let mut forged = rules(&[("own.example", "/")]);
     forged["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"shop.example":0}"#});
     cluster.store(GROUP, "ingresses", named("c/old", forged));
@@ -163,7 +160,7 @@ fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing(
 
 #[test]
 fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     for namespace in ["a", "b"] {
         let mut ingress = rules(&[(&format!("{namespace}.example"), "/")]);
         ingress["spec"]["tls"] = json!([{"hosts": ["*.example"], "secretName": "s"}]);
@@ -180,7 +177,7 @@ fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts()
 
 #[test]
 fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     let env = Value::from_iter((0..10_000).map(|index| json!({"name": format!("V{index}"), "value": "x"})));
     let container = json!({"env": env, "ports": [{"name": "p7", "containerPort": 80}]});
     let pod = json!({"spec": {"containers": [container]}, "status": {"podIP": "10.0.0.1"}});
@@ -213,7 +210,7 @@ fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
 
 #[test]
 fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     let ports = Value::from_iter((1..=60).map(|port| json!({"port": port})));
     let affinity = json!({"clientIP": {"timeoutSeconds": 1}});
     let spec = json!({"clusterIPs": ["10.96.0.5"], "ports": ports, "sessionAffinityConfig": affinity});
@@ -225,8 +222,7 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
         let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
         cluster.store("discovery.k8s.io", "endpointslices", slice);
     }
-    let served =
-        |cluster: &ProxyConfigCompilerFixture| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
+    let served = |cluster: &Fixture| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
     assert_eq!(served(&cluster), [true, true, true, true, false, true]);
     assert_eq!(cluster.warnings(), ["a/s1 NetworkLimitExceeded"]);
     cluster.apply(StoreTransactionOp::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
@@ -250,7 +246,7 @@ fn a_panic_fails_one_object() {
 fn extreme_objects_compile_to_bounded_items_and_rules() {
     let resources = ["nodes", "pods", "services", "endpointslices", "networkpolicies", "ingresses", "secrets"];
     for seed in objects::extreme::seeds(0..4) {
-        let mut cluster = ProxyConfigCompilerFixture::new();
+        let mut cluster = Fixture::new();
         for extreme in objects::extreme::scene_of(seed, &resources) {
             let mut object = extreme.object.clone();
             if extreme.kind.plural == "ingresses" {
@@ -266,7 +262,7 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
             assert!(bytes <= 4 << 20, "{bytes} bytes for {extreme}");
         }
         assert!(!cluster.warnings().iter().any(|warning| warning.ends_with("InternalError")), "seed {seed}");
-        let entries = cluster.compiler.items.diff_from(&ProxyNetworkConfigSnapshot::default());
+        let entries = cluster.compiler.items.diff_from(&FeedSnapshot::default());
         let script = proxy::bench::rules_for(pb::FeedUpdate { entries, full: true, ..Default::default() }, "default");
         assert!(script.expect("no rule panics").len() <= 32 << 20, "seed {seed}");
     }
@@ -274,7 +270,7 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
 
 #[test]
 fn a_quarantined_policy_isolates_its_whole_namespace() {
-    let mut cluster = ProxyConfigCompilerFixture::new();
+    let mut cluster = Fixture::new();
     objects::quarantine::load(&"networkpolicies/a/fatal  a\n".repeat(2));
     let spec = json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"], "ingress": [{}]});
     cluster.store(GROUP, "networkpolicies", named("a/fatal", json!({"spec": spec})));

@@ -19,7 +19,7 @@ use super::{ConfiguredIssuer, read_file};
 
 /// The client with which the console signs users in.
 #[derive(Clone, Debug)]
-pub struct ConsoleOidcClientConfig {
+pub struct ConsoleClient {
     /// The URL of the issuer; `None` means the only issuer of the authentication configuration.
     pub issuer: Option<String>,
     /// The client ID, which must be one of the issuer's audiences.
@@ -37,7 +37,7 @@ pub(super) enum TokenGrant<'a> {
     RefreshToken(&'a str),
 }
 
-impl ConsoleOidcClientConfig {
+impl ConsoleClient {
     /// Returns the URL at which a browser starts to sign in.
     pub(super) fn authorization_url(
         &self,

@@ -23,7 +23,7 @@ use base::health::Registry;
 use base::task;
 use control::auth::oidc::{AuthenticationConfigError, JwtAuthenticator, parse_authentication_config};
 use control::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
-pub use login::ConsoleOidcClientConfig;
+pub use login::ConsoleClient;
 use login::TokenGrant;
 use objects::{FieldError, FieldErrorType};
 use provider::OidcProvider;
@@ -48,7 +48,7 @@ pub struct OidcConfig {
     /// The file with the `AuthenticationConfiguration`, like kube-apiserver's `--authentication-config`.
     pub path: PathBuf,
     /// The client with which the console signs users in; `None` if it has no single sign-on.
-    pub console: Option<ConsoleOidcClientConfig>,
+    pub console: Option<ConsoleClient>,
 }
 
 /// An entry of `jwt` in the configuration file, with the provider of its keys.
@@ -108,14 +108,14 @@ enum ConsoleClientError {
 }
 
 /// Authenticates the tokens of the configured providers, and signs the console's users in.
-pub struct MasterOidcAuthenticator {
+pub struct Authenticator {
     config: OidcConfig,
     loaded: ArcSwap<LoadedConfiguration>,
     health: Registry<Problem>,
     token_requests: Semaphore,
 }
 
-impl MasterOidcAuthenticator {
+impl Authenticator {
     /// Reads the configuration. Blocks, but contacts no provider; [`Self::run`] does that.
     ///
     /// A file that another user can change is not used. The master starts without it, so that an upgrade does not stop
@@ -238,7 +238,7 @@ impl MasterOidcAuthenticator {
     }
 
     /// A mismatch does not make the file invalid, so that removing an issuer always takes effect.
-    fn console_issuer(&self, client: &ConsoleOidcClientConfig) -> Result<Arc<ConfiguredIssuer>, ConsoleClientError> {
+    fn console_issuer(&self, client: &ConsoleClient) -> Result<Arc<ConfiguredIssuer>, ConsoleClientError> {
         let issuer = match (&client.issuer, self.loaded.load().issuers.as_slice()) {
             (Some(url), _) => self.issuer(url).ok_or(ConsoleClientError::UnknownIssuer)?,
             (None, [only]) => only.clone(),
@@ -248,7 +248,7 @@ impl MasterOidcAuthenticator {
         if is_audience { Ok(issuer) } else { Err(ConsoleClientError::NotAnAudience) }
     }
 
-    fn console(&self) -> Result<(&ConsoleOidcClientConfig, Arc<ConfiguredIssuer>), OidcLoginError> {
+    fn console(&self) -> Result<(&ConsoleClient, Arc<ConfiguredIssuer>), OidcLoginError> {
         let client = self.config.console.as_ref().ok_or(OidcLoginError::NotConfigured)?;
         // `problems` reports the reason.
         Ok((client, self.console_issuer(client).map_err(|_| OidcLoginError::NotConfigured)?))
@@ -264,7 +264,7 @@ impl MasterOidcAuthenticator {
 }
 
 #[async_trait::async_trait]
-impl OidcAuthenticator for MasterOidcAuthenticator {
+impl OidcAuthenticator for Authenticator {
     async fn authenticate(&self, token: &str) -> Option<Result<TokenAuthenticationResult, InvalidTokenError>> {
         let issuer = self.issuer(&jwt::unverified_issuer(token)?)?;
         Some(issuer.authenticate(token).await.map(|(result, _)| result))

@@ -19,7 +19,7 @@ use ring::signature::{self, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConsoleOidcClientConfig, MasterOidcAuthenticator, OidcConfig, jwt};
+use super::{Authenticator, ConsoleClient, OidcConfig, jwt};
 
 const EXAMPLE_ISSUER: &str = "https://id.example.com";
 
@@ -135,7 +135,7 @@ struct FakeProviderState {
 struct FakeProvider {
     url: String,
     state: Arc<Mutex<FakeProviderState>>,
-    oidc: Arc<MasterOidcAuthenticator>,
+    oidc: Arc<Authenticator>,
     server: AbortOnDropHandle<()>,
     _dir: tempfile::TempDir,
 }
@@ -196,14 +196,14 @@ impl FakeProvider {
         for private in [dir.path(), &path, &secret] {
             chmod(private, 0o700);
         }
-        let console = ConsoleOidcClientConfig {
+        let console = ConsoleClient {
             issuer: None,
             client_id: "hactl".to_owned(),
             client_secret_file: Some(secret),
             scopes: vec!["email".to_owned(), "openid".to_owned()],
         };
-        let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: Some(console) }, Registry::default())
-            .expect("valid");
+        let oidc =
+            Authenticator::load(OidcConfig { path, console: Some(console) }, Registry::default()).expect("valid");
         Self { url, state, oidc: Arc::new(oidc), server, _dir: dir }
     }
 
@@ -270,10 +270,8 @@ async fn an_invalid_file_or_provider_is_reported() {
         provider.edit_file(from, to);
         provider.assert_problem(field);
         assert!(provider.user(&key).await.is_some(), "the previous file stays in use");
-        let error = MasterOidcAuthenticator::load(provider.oidc.config.clone(), Registry::default())
-            .err()
-            .expect(field)
-            .to_string();
+        let error =
+            Authenticator::load(provider.oidc.config.clone(), Registry::default()).err().expect(field).to_string();
         assert!(error.starts_with("authentication-config /") && error.contains(field), "{error}");
         std::fs::write(&provider.oidc.config.path, &provider.oidc.loaded.load().text).expect("written");
         provider.oidc.reload();
@@ -351,8 +349,7 @@ fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_correc
     chmod(&path, 0o600);
     chmod(dir.path(), 0o777);
 
-    let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: None }, Registry::default())
-        .expect("the master starts");
+    let oidc = Authenticator::load(OidcConfig { path, console: None }, Registry::default()).expect("the master starts");
     oidc.reload();
     assert!(oidc.issuer("https://issuer.example").is_none());
     assert!(all_problems(&oidc).concat().contains("other than root"));
@@ -364,7 +361,7 @@ fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_correc
 }
 
 /// Returns what the status shows about `oidc`.
-fn all_problems(oidc: &MasterOidcAuthenticator) -> Vec<String> {
+fn all_problems(oidc: &Authenticator) -> Vec<String> {
     let raised = oidc.health.current();
     raised.iter().map(|(_, condition)| condition.message.clone()).chain(oidc.problems()).collect()
 }

@@ -29,9 +29,9 @@ use tonic::{Request, Status};
 
 use crate::config::Config;
 use crate::membership::members::Members;
-use crate::pki::rotation_state::{KeyRotationLock, KeyRotationProgressReporter};
-use crate::pki::trust::{CaRotationKeySet, MasterCertificateManager};
-use crate::sessions::NodeSessionManager;
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
+use crate::pki::trust::{CaKeySet, CertificateManager};
+use crate::sessions::SessionManager;
 use crate::status::{self, Reporter};
 use crate::storage::records;
 
@@ -50,7 +50,7 @@ fn internal(error: &PkiError) -> Status {
 /// The CAs at one stage of a rotation, with the hashes by which masters and nodes report that they have reached it.
 #[derive(Clone)]
 struct CaRotationStage {
-    generations: CaRotationKeySet,
+    generations: CaKeySet,
     trust: String,
     signs_with: String,
     /// The fingerprint of the CA that signs node certificates.
@@ -58,7 +58,7 @@ struct CaRotationStage {
 }
 
 impl CaRotationStage {
-    fn new(generations: CaRotationKeySet) -> Result<Self, PkiError> {
+    fn new(generations: CaKeySet) -> Result<Self, PkiError> {
         let issuers = CertificateAuthorities::from_parts(&generations.bundles, &generations.keys)?;
         let node = inspect::certificates(&issuers.signing_certificates().node, "the node issuer")?;
         Ok(Self {
@@ -70,9 +70,9 @@ impl CaRotationStage {
     }
 
     /// Returns the rotation stage that this master's files represent.
-    fn local(trust: &MasterCertificateManager) -> Result<Self, PkiError> {
+    fn local(trust: &CertificateManager) -> Result<Self, PkiError> {
         let issuers = trust.signing_cas();
-        Self::new(CaRotationKeySet {
+        Self::new(CaKeySet {
             bundles: issuers.bundles(),
             // Next keys that are already the signing keys were left behind by a crash.
             next: trust.other_keys(NextOrPreviousCa::Next)?.filter(|next| *next != issuers.keys_pem()),
@@ -83,7 +83,7 @@ impl CaRotationStage {
 
     fn request(&self) -> Result<pb::InstallIssuersRequest, Status> {
         let json = |keys: &[String; 3]| serde_json::to_vec(keys).map_err(|error| Status::internal(error.to_string()));
-        let CaRotationKeySet { bundles, keys, next, previous } = &self.generations;
+        let CaKeySet { bundles, keys, next, previous } = &self.generations;
         Ok(pb::InstallIssuersRequest {
             peer_issuer_pem: bundles.peer.clone(),
             node_issuer_pem: bundles.node.clone(),
@@ -106,8 +106,8 @@ pub struct Authorities {
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
     pub reporter: Arc<Reporter>,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
     pub rotation_lock: KeyRotationLock,
 }
 
@@ -131,7 +131,7 @@ impl Authorities {
     /// # Errors
     /// Fails if a master or node does not complete a step or this member loses leadership. Calling it again resumes the
     /// rotation.
-    pub async fn rotate(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+    pub async fn rotate(&self, progress: &ProgressReporter) -> Result<(), Status> {
         let current = self.trust.signing_cas();
         let mut stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
@@ -142,17 +142,16 @@ impl Authorities {
                 .map_err(|e| internal(&e))?;
             let bundles = current.bundles().union(&created.bundles()).map_err(|error| internal(&error))?;
             let next = Some(created.keys_pem());
-            stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: current.keys_pem(), next, previous: None })
+            stage = CaRotationStage::new(CaKeySet { bundles, keys: current.keys_pem(), next, previous: None })
                 .map_err(|error| internal(&error))?;
             progress.report("created new CAs".to_owned()).await;
         }
         if let Some(next) = stage.generations.next.clone() {
             self.roll_out(progress, &stage).await?;
             progress.report("all masters and nodes trust the new CAs".to_owned()).await;
-            let CaRotationKeySet { bundles, keys: previous, .. } = stage.generations;
-            stage =
-                CaRotationStage::new(CaRotationKeySet { bundles, keys: next, next: None, previous: Some(previous) })
-                    .map_err(|error| internal(&error))?;
+            let CaKeySet { bundles, keys: previous, .. } = stage.generations;
+            stage = CaRotationStage::new(CaKeySet { bundles, keys: next, next: None, previous: Some(previous) })
+                .map_err(|error| internal(&error))?;
         }
         self.roll_out(progress, &stage).await?;
         progress.report("the new CAs sign; masters and nodes have new certificates".to_owned()).await;
@@ -163,7 +162,7 @@ impl Authorities {
     ///
     /// # Errors
     /// Fails in the same cases as `rotate`, and if no rotation is ready to be completed.
-    pub async fn finish(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+    pub async fn finish(&self, progress: &ProgressReporter) -> Result<(), Status> {
         let current = self.trust.signing_cas();
         let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         if stage.generations.next.is_some() {
@@ -179,12 +178,8 @@ impl Authorities {
         if current.are_rotating() {
             self.roll_out(progress, &stage).await?;
         }
-        let final_stage = CaRotationKeySet {
-            bundles: current.signing_certificates(),
-            keys: current.keys_pem(),
-            next: None,
-            previous: None,
-        };
+        let final_stage =
+            CaKeySet { bundles: current.signing_certificates(), keys: current.keys_pem(), next: None, previous: None };
         let final_stage = CaRotationStage::new(final_stage).map_err(|error| internal(&error))?;
         self.roll_out(progress, &final_stage).await?;
         progress.report("dropped the previous CAs".to_owned()).await;
@@ -204,7 +199,7 @@ impl Authorities {
     }
 
     /// Installs a rotation stage on all masters, and waits until all masters and nodes report it.
-    async fn roll_out(&self, progress: &KeyRotationProgressReporter, stage: &CaRotationStage) -> Result<(), Status> {
+    async fn roll_out(&self, progress: &ProgressReporter, stage: &CaRotationStage) -> Result<(), Status> {
         let since = Instant::now();
         let mut last_reported = String::new();
         records::set_active_cas(&self.replica, &stage.trust, &stage.signs_with, Timestamp::now()).await?;
@@ -288,7 +283,7 @@ impl Authorities {
             client: request.client_issuer_pem,
         };
         let other = |json: &[u8]| if json.is_empty() { Ok(None) } else { keys(json).map(Some) };
-        let generations = CaRotationKeySet {
+        let generations = CaKeySet {
             bundles,
             keys: keys(&request.master_secrets)?,
             next: other(&request.next_secrets)?,
@@ -296,7 +291,7 @@ impl Authorities {
         };
         let own = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
         let requested = CaRotationStage::new(generations).map_err(|error| internal(&error))?;
-        let same = |a: &CaRotationKeySet, b: &CaRotationKeySet| a.next == b.next && a.previous == b.previous;
+        let same = |a: &CaKeySet, b: &CaKeySet| a.next == b.next && a.previous == b.previous;
         if own.trust == requested.trust
             && own.signs_with == requested.signs_with
             && same(&own.generations, &requested.generations)
@@ -402,7 +397,7 @@ mod tests {
                      signs: &CertificateAuthorities,
                      next: Option<&CertificateAuthorities>,
                      previous: Option<&CertificateAuthorities>| {
-            CaRotationStage::new(CaRotationKeySet {
+            CaRotationStage::new(CaKeySet {
                 bundles: bundles.clone(),
                 keys: signs.keys_pem(),
                 next: next.map(CertificateAuthorities::keys_pem),

@@ -6,12 +6,12 @@ use control::auth::csr::{ClientCertificateParams, ClientCertificateSigner, CsrSu
 use jiff::Timestamp;
 use rpc::pki::request::{self, CertificateKeyUsages};
 
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 
 /// Minimum lifetime of a signed user certificate, as for `spec.expirationSeconds` in Kubernetes.
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(600);
 
-impl ClientCertificateSigner for MasterCertificateManager {
+impl ClientCertificateSigner for CertificateManager {
     fn subject(&self, request: &str) -> Result<CsrSubject, SignerError> {
         let subject = request::subject(request)?;
         Ok(CsrSubject { user: subject.name, groups: subject.organizations })

@@ -23,7 +23,7 @@ use tonic::{Request, Status};
 use crate::config::Config;
 use crate::membership::members::Members;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::rotation_state::{KeyRotationLock, KeyRotationProgressReporter};
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
 use crate::pki::token_signing::{self, SigningKeys};
 use crate::storage::records;
 
@@ -63,7 +63,7 @@ impl EncryptionKeys {
     /// # Errors
     /// Fails if a member does not accept the key, in which case the old key stays active, or if this member loses
     /// leadership.
-    pub async fn rotate(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+    pub async fn rotate(&self, progress: &ProgressReporter) -> Result<(), Status> {
         let fresh = self.keys.generate_key().await?;
         progress.report(format!("created key {fresh}")).await;
         for member in self.members.cached() {

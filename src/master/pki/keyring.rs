@@ -18,15 +18,15 @@ use crate::storage::records;
 pub struct EncryptionKeyring {
     dir: PkiDir,
     keys: ArcSwap<DataEncryptionKeys>,
-    store: OnceLock<KeyringClusterStoreHandle>,
+    store: OnceLock<KeyringStore>,
     writing: Mutex<()>,
 }
 
-struct KeyringClusterStoreHandle(ReplicatedStoreHandle);
+struct KeyringStore(ReplicatedStoreHandle);
 
-impl std::fmt::Debug for KeyringClusterStoreHandle {
+impl std::fmt::Debug for KeyringStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KeyringClusterStoreHandle")
+        f.write_str("KeyringStore")
     }
 }
 
@@ -42,7 +42,7 @@ impl EncryptionKeyring {
 
     /// Attaches the replica whose state names the active encryption key from now on.
     pub fn attach_replica(&self, replica: ReplicatedStoreHandle) {
-        let _ = self.store.set(KeyringClusterStoreHandle(replica));
+        let _ = self.store.set(KeyringStore(replica));
     }
 
     /// Returns the IDs of all encryption keys that this master holds.

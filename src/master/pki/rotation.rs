@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::membership::members::Members;
 use crate::pki::ca_rotation::Authorities;
 use crate::pki::encryption_keys::EncryptionKeys;
-use crate::pki::rotation_state::{KeyRotationLock, KeyRotationProgressReporter};
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
 use crate::pki::token_signing::SigningKeys;
 
 /// The stream of progress messages of a key or CA rotation.
@@ -67,7 +67,7 @@ impl Rotations {
         let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
         let rotations = self.clone();
         self.runtime.spawn(async move {
-            let progress = KeyRotationProgressReporter(sender.clone());
+            let progress = ProgressReporter(sender.clone());
             let result = match what {
                 What::DataKey => rotations.encryption_keys.rotate(&progress).await,
                 What::Issuers => rotations.authorities.rotate(&progress).await,

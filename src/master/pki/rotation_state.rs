@@ -18,15 +18,15 @@ impl KeyRotationLock {
     }
 
     /// Takes the lock, or returns `None` if a rotation is running.
-    pub(super) fn try_lock(&self) -> Option<KeyRotationLockGuard> {
-        (!self.0.swap(true, Ordering::AcqRel)).then(|| KeyRotationLockGuard(self.0.clone()))
+    pub(super) fn try_lock(&self) -> Option<RotationGuard> {
+        (!self.0.swap(true, Ordering::AcqRel)).then(|| RotationGuard(self.0.clone()))
     }
 }
 
 /// Sends the progress of a rotation to the client that requested it.
-pub struct KeyRotationProgressReporter(pub(super) mpsc::Sender<Result<pb::Progress, Status>>);
+pub struct ProgressReporter(pub(super) mpsc::Sender<Result<pb::Progress, Status>>);
 
-impl KeyRotationProgressReporter {
+impl ProgressReporter {
     /// Logs a rotation step and sends it to the client.
     pub async fn report(&self, step: String) {
         tracing::info!(step, "rotation");
@@ -36,9 +36,9 @@ impl KeyRotationProgressReporter {
 }
 
 /// Releases the `KeyRotationLock` on drop, however the rotation ends.
-pub(super) struct KeyRotationLockGuard(Arc<AtomicBool>);
+pub(super) struct RotationGuard(Arc<AtomicBool>);
 
-impl Drop for KeyRotationLockGuard {
+impl Drop for RotationGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }

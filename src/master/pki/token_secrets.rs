@@ -23,9 +23,9 @@ use state::{Command, Key, Record, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::token_signing::MasterServiceAccountSigner;
-use crate::pki::trust::MasterCertificateManager;
-use crate::sessions::NodeSessionManager;
+use crate::pki::token_signing::ServiceAccountSigner;
+use crate::pki::trust::CertificateManager;
+use crate::sessions::SessionManager;
 
 /// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,10 +35,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Controller {
     pub replica: ReplicatedStoreHandle,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
-    pub signer: Arc<MasterServiceAccountSigner>,
+    pub signer: Arc<ServiceAccountSigner>,
 }
 
 impl Controller {

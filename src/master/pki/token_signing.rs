@@ -29,7 +29,7 @@ use state::{Command, Key, Precondition, Record, State, StateMachineRejection, St
 use tonic::Status;
 
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::rotation_state::KeyRotationProgressReporter;
+use crate::pki::rotation_state::ProgressReporter;
 use crate::pki::signature_cache::VerifiedSignatureCache;
 use crate::storage::records::{self, GROUP};
 
@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The reason why a token signing key cannot be stored or used.
 #[derive(Debug, thiserror::Error)]
-enum TokenSigningKeyError {
+enum KeyError {
     #[error("the leader has not created a token signing key yet")]
     NotCreated,
     #[error("the token signing keys keep changing")]
@@ -61,15 +61,15 @@ enum TokenSigningKeyError {
     Encryption(#[from] EncryptionError),
 }
 
-impl From<TokenSigningKeyError> for Status {
-    fn from(error: TokenSigningKeyError) -> Self {
+impl From<KeyError> for Status {
+    fn from(error: KeyError) -> Self {
         Status::internal(error.to_string())
     }
 }
 
 /// A ServiceAccount token signing key as stored in the state. Keys are numbered, and the highest one signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct TokenSigningKeyRecord {
+struct KeyRecord {
     /// The public key: the elliptic curve point in Base64.
     public: String,
     /// The private key in Base64, encrypted unless the cluster has no encryption key.
@@ -81,13 +81,13 @@ struct TokenSigningKeyRecord {
 }
 
 /// A token signing key together with its storage key and revision.
-struct StoredTokenSigningKey {
+struct StoredKey {
     key: Key,
     revision: u64,
-    stored: TokenSigningKeyRecord,
+    stored: KeyRecord,
 }
 
-impl StoredTokenSigningKey {
+impl StoredKey {
     fn from_record(key: &Key, record: &Record) -> Option<Self> {
         Some(Self { key: key.clone(), revision: record.revision, stored: records::spec(record)? })
     }
@@ -97,28 +97,23 @@ impl StoredTokenSigningKey {
     }
 
     /// Returns a command that replaces this key's record, provided that its revision is unchanged.
-    fn update_command(&self, stored: &TokenSigningKeyRecord, now: Timestamp) -> Command {
+    fn update_command(&self, stored: &KeyRecord, now: Timestamp) -> Command {
         let put = records::put(self.key.clone(), stored, false, now);
         records::command(vec![Precondition::revision(self.key.clone(), self.revision)], put, now)
     }
 }
 
-impl TokenSigningKeyRecord {
+impl KeyRecord {
     /// Encrypts a private key. The ciphertext is bound to its storage key and cannot be decrypted under another one.
-    fn encrypt(
-        pkcs8: &[u8],
-        storage_key: &Key,
-        until: i64,
-        encryptor: &dyn SecretEncryptor,
-    ) -> Result<Self, TokenSigningKeyError> {
+    fn encrypt(pkcs8: &[u8], storage_key: &Key, until: i64, encryptor: &dyn SecretEncryptor) -> Result<Self, KeyError> {
         let public = TokenSigningKey::parse(pkcs8)?.public().clone();
         let (sealed_with, private) =
             encryptor.encrypt(&storage_key.to_string(), pkcs8)?.unwrap_or_else(|| (String::new(), pkcs8.to_vec()));
         Ok(Self { public: BASE64.encode(public.point()), private: BASE64.encode(private), sealed_with, until })
     }
 
-    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, TokenSigningKeyError> {
-        let private = BASE64.decode(&self.private).map_err(|_| TokenSigningKeyError::Damaged(storage_key.clone()))?;
+    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, KeyError> {
+        let private = BASE64.decode(&self.private).map_err(|_| KeyError::Damaged(storage_key.clone()))?;
         if self.sealed_with.is_empty() {
             Ok(private)
         } else {
@@ -137,11 +132,8 @@ fn key(number: u64) -> Key {
 }
 
 /// Returns all token signing keys, oldest first. The last one signs.
-fn list_signing_keys(state: &State) -> Vec<StoredTokenSigningKey> {
-    state
-        .list(GROUP, RESOURCE, None)
-        .filter_map(|(key, record)| StoredTokenSigningKey::from_record(key, record))
-        .collect()
+fn list_signing_keys(state: &State) -> Vec<StoredKey> {
+    state.list(GROUP, RESOURCE, None).filter_map(|(key, record)| StoredKey::from_record(key, record)).collect()
 }
 
 fn public_keys(state: &State) -> Vec<TokenVerificationKey> {
@@ -154,7 +146,7 @@ pub fn uses_old_encryption_key(state: &State, active: &str) -> bool {
 }
 
 /// Signs and verifies ServiceAccount tokens for this master's API server.
-pub struct MasterServiceAccountSigner {
+pub struct ServiceAccountSigner {
     /// The replicated state, which stores the signing keys.
     pub replica: ReplicatedStoreHandle,
     /// The encryption keys that decrypt the private signing keys.
@@ -166,21 +158,20 @@ pub struct MasterServiceAccountSigner {
 }
 
 #[async_trait::async_trait]
-impl apiserver::TokenSigner for MasterServiceAccountSigner {
+impl apiserver::TokenSigner for ServiceAccountSigner {
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {
-            let entry = list_signing_keys(&state).pop().ok_or(TokenSigningKeyError::NotCreated)?;
+            let entry = list_signing_keys(&state).pop().ok_or(KeyError::NotCreated)?;
             if until <= entry.stored.until {
                 let key = TokenSigningKey::parse(&entry.stored.decrypt(&entry.key, &*self.keys)?);
                 return Ok(key?.sign(claims)?);
             }
-            let later =
-                TokenSigningKeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
+            let later = KeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
             self.replica.propose(entry.update_command(&later, (self.now)())).await?;
             state = self.replica.read().await?;
         }
-        Err(TokenSigningKeyError::Conflict.into())
+        Err(KeyError::Conflict.into())
     }
 
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
@@ -223,8 +214,7 @@ impl SigningKeys {
         let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
         let key = key(last + 1);
         let now = Timestamp::now();
-        let stored =
-            TokenSigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*self.keys)?;
+        let stored = KeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*self.keys)?;
         let put = records::put(key.clone(), &stored, false, now);
         match records::propose(&self.replica, records::command(vec![Precondition::absent(key)], put, now))
             .await?
@@ -236,11 +226,7 @@ impl SigningKeys {
     }
 
     /// Deletes the old signing keys for which `is_expired` returns true, and returns their number.
-    async fn delete_old_keys(
-        &self,
-        state: &State,
-        is_expired: impl Fn(&TokenSigningKeyRecord) -> bool,
-    ) -> Result<usize, Status> {
+    async fn delete_old_keys(&self, state: &State, is_expired: impl Fn(&KeyRecord) -> bool) -> Result<usize, Status> {
         let mut old_keys = list_signing_keys(state);
         old_keys.pop();
         old_keys.retain(|entry| is_expired(&entry.stored));
@@ -268,8 +254,8 @@ impl SigningKeys {
     ///
     /// # Errors
     /// Fails if the key cannot be stored, for example because there is no leader.
-    pub async fn rotate(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
-        let last = list_signing_keys(&self.replica.local_state()).last().map_or(0, StoredTokenSigningKey::number);
+    pub async fn rotate(&self, progress: &ProgressReporter) -> Result<(), Status> {
+        let last = list_signing_keys(&self.replica.local_state()).last().map_or(0, StoredKey::number);
         self.create_key(last).await?;
         progress
             .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
@@ -281,7 +267,7 @@ impl SigningKeys {
     ///
     /// # Errors
     /// Fails if there is no old key, or the deletion cannot be committed.
-    pub async fn finish(&self, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+    pub async fn finish(&self, progress: &ProgressReporter) -> Result<(), Status> {
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         match self.delete_old_keys(&state, |_| true).await? {
             0 => Err(Status::failed_precondition(
@@ -310,7 +296,7 @@ impl SigningKeys {
             let mut remaining = list_signing_keys(&self.replica.local_state()).into_iter();
             let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));
             let Some(entry) = remaining else { return Ok(count) };
-            let StoredTokenSigningKey { key, stored, .. } = &entry;
+            let StoredKey { key, stored, .. } = &entry;
             let pkcs8 = match stored.decrypt(key, &*self.keys) {
                 Ok(pkcs8) => pkcs8,
                 Err(reason) => {
@@ -319,7 +305,7 @@ impl SigningKeys {
                     continue;
                 }
             };
-            let fresh = TokenSigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*self.keys)?;
+            let fresh = KeyRecord::encrypt(&pkcs8, key, stored.until, &*self.keys)?;
             if fresh.sealed_with != active {
                 return Ok(count);
             }
@@ -338,7 +324,7 @@ impl SigningKeys {
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let newest = list_signing_keys(&state).pop();
         if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*self.keys).is_err()) {
-            self.create_key(newest.as_ref().map_or(0, StoredTokenSigningKey::number)).await?;
+            self.create_key(newest.as_ref().map_or(0, StoredKey::number)).await?;
             tracing::info!("created a ServiceAccount token signing key");
         }
         let now = unix_now();

@@ -36,7 +36,7 @@ const MASTER_CERTIFICATES: [&str; 2] = [files::PEER, files::API];
 
 /// The trusted CA certificates of a cluster, with the private keys of the current, next and previous CAs.
 #[derive(Clone)]
-pub struct CaRotationKeySet {
+pub struct CaKeySet {
     /// All trusted CA certificates.
     pub bundles: CaBundles,
     /// PEM private keys of the three CAs that currently sign.
@@ -48,7 +48,7 @@ pub struct CaRotationKeySet {
 }
 
 /// Holds this master's CAs, certificates and TLS configurations, and renews them while the master runs.
-pub struct MasterCertificateManager {
+pub struct CertificateManager {
     dir: PkiDir,
     config: Config,
     signing_cas: ArcSwap<CertificateAuthorities>,
@@ -68,13 +68,13 @@ pub struct MasterCertificateManager {
     update_lock: Mutex<()>,
 }
 
-impl std::fmt::Debug for MasterCertificateManager {
+impl std::fmt::Debug for CertificateManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("MasterCertificateManager(keys withheld)")
+        f.write_str("CertificateManager(keys withheld)")
     }
 }
 
-impl MasterCertificateManager {
+impl CertificateManager {
     /// Loads the CAs and certificates from disk, and renews those that are due or expired.
     ///
     /// # Errors
@@ -158,8 +158,8 @@ impl MasterCertificateManager {
     ///
     /// # Errors
     /// Fails if the CAs are invalid, in which case nothing changes, or if the files cannot be written.
-    pub fn install(&self, generations: &CaRotationKeySet, now: i64) -> Result<(), PkiError> {
-        let CaRotationKeySet { bundles, keys, next, previous } = generations;
+    pub fn install(&self, generations: &CaKeySet, now: i64) -> Result<(), PkiError> {
+        let CaKeySet { bundles, keys, next, previous } = generations;
         let signing_cas = CertificateAuthorities::from_parts(bundles, keys)?;
         for other in [next, previous].into_iter().flatten() {
             CertificateAuthorities::from_parts(bundles, other)?;
@@ -450,7 +450,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
 
 /// Identifies the stopped master, and optionally its node, whose certificates [`renew_offline`] renews.
 #[derive(Clone, Debug)]
-pub struct OfflineCertificateRenewalOptions {
+pub struct RenewalOptions {
     /// Configuration of the stopped master.
     pub config: Config,
     /// Name and UID of the Node on this machine, if it is also a node.
@@ -465,10 +465,7 @@ pub struct OfflineCertificateRenewalOptions {
 ///
 /// # Errors
 /// Fails if the data directory is not a master's, or the files cannot be written.
-pub fn renew_offline(
-    offline: &OfflineCertificateRenewalOptions,
-    kubeconfig: &PathBuf,
-) -> Result<Vec<pb::CertificateInfo>, crate::Error> {
+pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<Vec<pb::CertificateInfo>, crate::Error> {
     let config = &offline.config;
     let dir = PkiDir::new(&config.data_dir);
     let (issuers, serving_cas) = read_cas(&dir)?;

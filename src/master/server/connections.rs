@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::response_budget::UnsentResponseBytesBudget;
+use crate::server::response_budget::ResponseBudget;
 
 /// Maximum number of connections whose TLS handshake is not complete.
 const MAX_HANDSHAKING_CONNECTIONS: usize = 4096;
@@ -57,31 +57,31 @@ pub struct ConnectionTracker {
     /// each other and with the kubelet.
     seats_per_user: PermitPool,
     /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
-    stages: Mutex<[ConnectionsInAuthenticationStage; 3]>,
+    stages: Mutex<[StageConnections; 3]>,
 }
 
 /// The connections in one authentication stage, grouped by client.
 #[derive(Default)]
-struct ConnectionsInAuthenticationStage {
+struct StageConnections {
     max: usize,
     len: usize,
     last_id: u64,
-    clients: HashMap<String, ConnectionsOfOneClient>,
+    clients: HashMap<String, ClientConnections>,
     /// Clients in eviction order: the last one has the most connections and, among equals, the oldest connection.
-    ranking: BTreeSet<ClientConnectionEvictionRank>,
+    ranking: BTreeSet<EvictionRank>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ClientConnectionEvictionRank {
+struct EvictionRank {
     connections: usize,
     oldest: Reverse<u64>,
     client: String,
 }
 
 #[derive(Default)]
-struct ConnectionsOfOneClient {
+struct ClientConnections {
     connections: BTreeMap<u64, TrackedConnection>,
-    budget: Arc<UnsentResponseBytesBudget>,
+    budget: Arc<ResponseBudget>,
 }
 
 /// A tracked connection. It owns the connection's slots, so that an eviction frees them at once.
@@ -90,14 +90,14 @@ struct TrackedConnection {
     evicted: CancellationToken,
 }
 
-impl ConnectionsInAuthenticationStage {
-    fn rank(&self, client: &str) -> Option<ClientConnectionEvictionRank> {
+impl StageConnections {
+    fn rank(&self, client: &str) -> Option<EvictionRank> {
         let connections = &self.clients.get(client)?.connections;
         let oldest = Reverse(*connections.first_key_value()?.0);
-        Some(ClientConnectionEvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
+        Some(EvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
     }
 
-    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ConnectionsOfOneClient) -> T) -> T {
+    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ClientConnections) -> T) -> T {
         if let Some(rank) = self.rank(client) {
             self.len -= rank.connections;
             self.ranking.remove(&rank);
@@ -139,10 +139,7 @@ impl ConnectionTracker {
         Arc::new(Self {
             seats: PermitPool::new(total, per_address),
             seats_per_user: PermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
-            stages: Mutex::new(
-                limits
-                    .map(|max| ConnectionsInAuthenticationStage { max, ..ConnectionsInAuthenticationStage::default() }),
-            ),
+            stages: Mutex::new(limits.map(|max| StageConnections { max, ..StageConnections::default() })),
         })
     }
 
@@ -186,7 +183,7 @@ impl ConnectionTracker {
         stage: ConnectionAuthenticationStage,
         client: &str,
         entry: TrackedConnection,
-    ) -> (ConnectionTrackerSlot, Arc<UnsentResponseBytesBudget>) {
+    ) -> (ConnectionTrackerSlot, Arc<ResponseBudget>) {
         let mut stages = self.stages();
         let table = &mut stages[stage as usize];
         if table.len >= table.max {
@@ -207,7 +204,7 @@ impl ConnectionTracker {
         self.stages()[*stage as usize].update(client, |client| client.connections.remove(id))
     }
 
-    fn stages(&self) -> MutexGuard<'_, [ConnectionsInAuthenticationStage; 3]> {
+    fn stages(&self) -> MutexGuard<'_, [StageConnections; 3]> {
         self.stages.lock()
     }
 }
@@ -223,7 +220,7 @@ pub struct OpenConnectionGuard {
     address: String,
     position: Mutex<ConnectionTrackerSlot>,
     /// The response budget of the connection's user, set on authentication. An exempt connection has no budget.
-    user: OnceLock<Option<Arc<UnsentResponseBytesBudget>>>,
+    user: OnceLock<Option<Arc<ResponseBudget>>>,
     /// Cancelled when the connection must be closed.
     pub evicted: CancellationToken,
 }
@@ -271,7 +268,7 @@ impl OpenConnectionGuard {
     }
 
     /// Returns the budget that all connections of this connection's user share.
-    pub fn budget(&self) -> Option<&Arc<UnsentResponseBytesBudget>> {
+    pub fn budget(&self) -> Option<&Arc<ResponseBudget>> {
         self.user.get()?.as_ref()
     }
 
@@ -298,12 +295,12 @@ impl Drop for OpenConnectionGuard {
 }
 
 /// A stream whose reads fail after `MAX_HANDSHAKE_BYTES`, until the TLS handshake is complete.
-pub struct TlsHandshakeSizeLimitedStream<S> {
+pub struct HandshakeStream<S> {
     stream: S,
     bytes_left: Option<usize>,
 }
 
-impl<S> TlsHandshakeSizeLimitedStream<S> {
+impl<S> HandshakeStream<S> {
     /// Wraps a newly accepted stream with the handshake size limit in force.
     pub fn new(stream: S) -> Self {
         Self { stream, bytes_left: Some(MAX_HANDSHAKE_BYTES) }
@@ -315,7 +312,7 @@ impl<S> TlsHandshakeSizeLimitedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for TlsHandshakeSizeLimitedStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HandshakeStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.bytes_left == Some(0) {
             return Poll::Ready(Err(io::Error::other(format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes"))));
@@ -327,7 +324,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TlsHandshakeSizeLimitedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for TlsHandshakeSizeLimitedStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HandshakeStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -417,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_has_a_size_limit() {
-        let mut stream = TlsHandshakeSizeLimitedStream::new(tokio::io::repeat(0));
+        let mut stream = HandshakeStream::new(tokio::io::repeat(0));
         stream.read_exact(&mut [0; MAX_HANDSHAKE_BYTES]).await.expect("within the limit");
         assert!(stream.read_u8().await.is_err());
         stream.remove_limit();

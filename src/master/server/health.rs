@@ -11,7 +11,7 @@ use crate::config::Config;
 
 /// Provides the API server with this master's liveness and readiness checks.
 #[derive(Clone)]
-pub struct MasterLivezReadyzChecks {
+pub struct HealthChecks {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
@@ -20,7 +20,7 @@ pub struct MasterLivezReadyzChecks {
 
 const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
-impl MasterLivezReadyzChecks {
+impl HealthChecks {
     /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
     pub async fn publish(self) {
         loop {
@@ -30,7 +30,7 @@ impl MasterLivezReadyzChecks {
     }
 }
 
-impl HealthChecker for MasterLivezReadyzChecks {
+impl HealthChecker for HealthChecks {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }

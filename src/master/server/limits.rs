@@ -89,11 +89,11 @@ pub(crate) struct TlsHandshakeLimiter {
 pub(crate) struct TlsHandshakePermit {
     _address_permit: OwnedSemaphorePermit,
     _total_permit: OwnedSemaphorePermit,
-    waiter: TlsLimiterClientIpGuard,
+    waiter: ClientGuard,
 }
 
 /// Keeps a client address registered in the `TlsHandshakeLimiter` while one of its handshakes waits or runs.
-struct TlsLimiterClientIpGuard {
+struct ClientGuard {
     limiter: TlsHandshakeLimiter,
     from: IpAddr,
 }
@@ -121,7 +121,7 @@ impl TlsHandshakeLimiter {
             *waiting += 1;
             semaphore.clone()
         };
-        let waiter = TlsLimiterClientIpGuard { limiter: self.clone(), from };
+        let waiter = ClientGuard { limiter: self.clone(), from };
         let address_permit = semaphore.acquire_owned().await.expect("the semaphore is never closed");
         let total_permit = self.total.clone().acquire_owned().await.expect("the semaphore is never closed");
         self.add_to_usage_metric(1.0);
@@ -145,7 +145,7 @@ impl Drop for TlsHandshakePermit {
     }
 }
 
-impl Drop for TlsLimiterClientIpGuard {
+impl Drop for ClientGuard {
     fn drop(&mut self) {
         let mut addresses = self.limiter.addresses();
         if let Some((waiting, _)) = addresses.get_mut(&self.from) {

@@ -46,7 +46,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::Error;
-use crate::server::connections::{ConnectionTracker, OpenConnectionGuard, TlsHandshakeSizeLimitedStream};
+use crate::server::connections::{ConnectionTracker, HandshakeStream, OpenConnectionGuard};
 use crate::server::limits::{ConnectionIdleTracker, ListenerConnectionLimits, TlsHandshakeLimiter};
 use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
 
@@ -134,12 +134,12 @@ pub struct TlsListener {
     tls: ReloadableTlsConfig<ServerConfig>,
     identifier: CertificateAuthenticator,
     limits: ListenerConnectionLimits,
-    profile: ApiOrPeerPortProfile,
+    profile: PortProfile,
 }
 
 /// The fixed properties in which the API port and the peer port differ.
 #[derive(Clone, Copy)]
-pub struct ApiOrPeerPortProfile {
+pub struct PortProfile {
     /// Name of the port in error messages: `API` or `peer`.
     pub name: &'static str,
     /// The flag that sets the port's listen address, for error messages.
@@ -152,7 +152,7 @@ pub struct ApiOrPeerPortProfile {
     stream_window_bytes: u32,
 }
 
-impl ApiOrPeerPortProfile {
+impl PortProfile {
     /// Returns the setting name that labels a limit in `/metrics`, or an empty string if this port exports no limits.
     fn metric_label(self, setting: &'static str) -> &'static str {
         if self.exports_limits { setting } else { "" }
@@ -175,7 +175,7 @@ impl ApiOrPeerPortProfile {
 }
 
 /// The profile of the API port, which serves users and nodes.
-pub const API: ApiOrPeerPortProfile = ApiOrPeerPortProfile {
+pub const API: PortProfile = PortProfile {
     name: "API",
     setting: "--listen-api",
     exports_limits: true,
@@ -184,7 +184,7 @@ pub const API: ApiOrPeerPortProfile = ApiOrPeerPortProfile {
 };
 /// The profile of the peer port. Certificate expiry closes no connection there, because membership is checked on every
 /// call and the connections are always in use.
-pub const PEER: ApiOrPeerPortProfile = ApiOrPeerPortProfile {
+pub const PEER: PortProfile = PortProfile {
     name: "peer",
     setting: "--listen-peer",
     exports_limits: false,
@@ -199,7 +199,7 @@ impl TlsListener {
     /// Fails if the address is in use or does not belong to this machine. The error names the flag to change.
     pub async fn bind(
         transport: &Arc<dyn ByteStreamTransport>,
-        profile: ApiOrPeerPortProfile,
+        profile: PortProfile,
         address: &str,
         tls: ReloadableTlsConfig<ServerConfig>,
         identifier: CertificateAuthenticator,
@@ -296,11 +296,10 @@ async fn tls_handshake(
     from: IpAddr,
     tls: Arc<ServerConfig>,
     limiter: TlsHandshakeLimiter,
-) -> std::io::Result<(TlsStream<TlsHandshakeSizeLimitedStream<BoxedConnection>>, bool)> {
+) -> std::io::Result<(TlsStream<HandshakeStream<BoxedConnection>>, bool)> {
     // Acquire a permit only after the ClientHello, so that silent connections block nobody.
     let start_handshake =
-        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), TlsHandshakeSizeLimitedStream::new(stream))
-            .await?;
+        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeStream::new(stream)).await?;
     let is_bulk = rpc::tls::is_bulk(&start_handshake.client_hello());
     let permit = limiter.acquire(from).await;
     let mut handshake = start_handshake.into_stream(tls);
@@ -317,7 +316,7 @@ async fn tls_handshake(
 
 /// A connection whose TLS handshake is complete.
 struct AcceptedConnection {
-    stream: TlsStream<TlsHandshakeSizeLimitedStream<BoxedConnection>>,
+    stream: TlsStream<HandshakeStream<BoxedConnection>>,
     from: IpAddr,
     registration: Arc<OpenConnectionGuard>,
 }
@@ -423,7 +422,7 @@ async fn serve_connection(
     identifier: CertificateAuthenticator,
     handlers: ListenerRequestHandlers,
     limits: ListenerConnectionLimits,
-    profile: ApiOrPeerPortProfile,
+    profile: PortProfile,
     shutdown: CancellationToken,
 ) {
     let now = rpc::pki::unix_now();

@@ -14,12 +14,12 @@ use crate::config::Config;
 const LIVENESS_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Another voting master and the time since its last message.
-struct RaftVoterLastContact {
+struct VoterContact {
     name: String,
     last_contact: Option<Duration>,
 }
 
-impl RaftVoterLastContact {
+impl VoterContact {
     fn is_alive(&self) -> bool {
         self.last_contact.is_some_and(|ago| ago < LIVENESS_THRESHOLD)
     }
@@ -43,14 +43,12 @@ pub fn no_leader_message(
     }
     let voters = consensus.members().into_iter().filter(|known| known.voter);
     let others = voters.filter(|known| known.member.id != config.member_id);
-    let others = others.map(|known| RaftVoterLastContact {
-        last_contact: peers.since_last_contact(known.member.id),
-        name: known.member.name,
-    });
+    let others = others
+        .map(|known| VoterContact { last_contact: peers.since_last_contact(known.member.id), name: known.member.name });
     describe(&config.name, &others.collect::<Vec<_>>())
 }
 
-fn describe(own: &str, others: &[RaftVoterLastContact]) -> String {
+fn describe(own: &str, others: &[VoterContact]) -> String {
     let all = others.len() + 1;
     let needed = all / 2 + 1;
     let living = 1 + others.iter().filter(|other| other.is_alive()).count();
@@ -78,7 +76,7 @@ mod tests {
 
     #[test]
     fn the_message_names_the_last_contact_and_the_remedy() {
-        let other = |name: &str, received: Option<u64>| RaftVoterLastContact {
+        let other = |name: &str, received: Option<u64>| VoterContact {
             name: name.into(),
             last_contact: received.map(Duration::from_secs),
         };

@@ -32,21 +32,21 @@ const RESPONSE_OVERHEAD_BYTES: usize = 2 << 10;
 
 /// Counts and limits the unsent response bytes of one user, across all of the user's connections.
 #[derive(Default)]
-pub struct UnsentResponseBytesBudget {
+pub struct ResponseBudget {
     unsent_bytes: AtomicUsize,
     /// The number of responses that hold each large chunk, keyed by the chunk's memory address and length.
     large_chunks: Mutex<HashMap<(usize, usize), usize>>,
 }
 
-/// Bytes reserved from a `UnsentResponseBytesBudget`, which are returned on drop.
-struct UnsentResponseBytesReservation {
-    budget: Arc<UnsentResponseBytesBudget>,
+/// Bytes reserved from a `ResponseBudget`, which are returned on drop.
+struct Reservation {
+    budget: Arc<ResponseBudget>,
     bytes: usize,
     /// The memory address that identifies a large chunk; `None` for small ones.
     address: Option<usize>,
 }
 
-impl UnsentResponseBytesBudget {
+impl ResponseBudget {
     /// Charges a response, and each chunk of its body when it is produced.
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl UnsentResponseBytesBudget {
         Ok(response.map(|body| Body::new(MeteredResponseBody { body, overhead })))
     }
 
-    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>) -> io::Result<UnsentResponseBytesReservation> {
+    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>) -> io::Result<Reservation> {
         let is_new = address.is_none_or(|address| {
             let mut chunks = self.large_chunks();
             let holders = chunks.entry((address, bytes)).or_default();
@@ -64,7 +64,7 @@ impl UnsentResponseBytesBudget {
             *holders == 1
         });
         let before = if is_new { self.unsent_bytes.fetch_add(bytes, Ordering::Relaxed) } else { 0 };
-        let charge = UnsentResponseBytesReservation { budget: self.clone(), bytes, address };
+        let charge = Reservation { budget: self.clone(), bytes, address };
         let limit = if address.is_some() { MAX_UNSENT_BYTES } else { MAX_UNSENT_BYTES_HARD };
         if before >= limit {
             metrics::counter!("hactl_api_responses_aborted_total").increment(1);
@@ -78,7 +78,7 @@ impl UnsentResponseBytesBudget {
     }
 }
 
-impl Drop for UnsentResponseBytesReservation {
+impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(key) = self.address.map(|address| (address, self.bytes)) {
             let mut chunks = self.budget.large_chunks();
@@ -94,13 +94,13 @@ impl Drop for UnsentResponseBytesReservation {
 
 struct MeteredResponseBody {
     body: Body,
-    overhead: Arc<UnsentResponseBytesReservation>,
+    overhead: Arc<Reservation>,
 }
 
 struct MeteredResponseChunk {
     // Dropped before the data, whose address could otherwise be reused while it is still charged.
-    _charge: UnsentResponseBytesReservation,
-    _overhead: Arc<UnsentResponseBytesReservation>,
+    _charge: Reservation,
+    _overhead: Arc<Reservation>,
     data: Bytes,
 }
 
@@ -147,14 +147,14 @@ mod tests {
     use super::*;
 
     /// Returns the chunk of a response whose body is dropped, as HTTP/2 holds it for a client that does not read.
-    async fn unsent(budget: &Arc<UnsentResponseBytesBudget>, data: Bytes) -> Option<Bytes> {
+    async fn unsent(budget: &Arc<ResponseBudget>, data: Bytes) -> Option<Bytes> {
         let mut body = budget.meter(Response::new(Body::from(data))).ok()?.into_body();
         body.frame().await?.ok()?.into_data().ok()
     }
 
     #[tokio::test]
     async fn unsent_chunks_are_charged_until_they_are_released() {
-        let budget = Arc::new(UnsentResponseBytesBudget::default());
+        let budget = Arc::new(ResponseBudget::default());
         let memory = Bytes::from(vec![0; 2 << 20]);
         let chunk = |index: usize| memory.slice(index..index + (1 << 20));
         let mut held = Vec::new();

@@ -31,17 +31,17 @@ const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Tracks when the client of one connection last read from each of its large responses.
 #[derive(Clone, Default)]
-pub struct SlowClientDetector(Arc<SlowClientDetectorState>);
+pub struct SlowClientDetector(Arc<DetectorState>);
 
 #[derive(Default)]
-struct SlowClientDetectorState {
-    progress: Mutex<ResponseLastReadTimes>,
+struct DetectorState {
+    progress: Mutex<ReadTimes>,
     /// Notified when a response starts being tracked.
     response_added: Notify,
 }
 
 #[derive(Default)]
-struct ResponseLastReadTimes {
+struct ReadTimes {
     last_id: u64,
     last_read: BTreeMap<u64, Instant>,
 }
@@ -77,7 +77,7 @@ impl SlowClientDetector {
         }
     }
 
-    fn progress(&self) -> MutexGuard<'_, ResponseLastReadTimes> {
+    fn progress(&self) -> MutexGuard<'_, ReadTimes> {
         self.0.progress.lock()
     }
 }

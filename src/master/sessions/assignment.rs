@@ -20,7 +20,7 @@ use serde_json::json;
 use state::{CompactStringMap, Key, Record, Revision, State};
 use tokio::time::Instant;
 
-use super::budget::{self, ObjectsSelectedForNode, PodReferencedObjectsCache};
+use super::budget::{self, ReferenceCache, SelectedObjects};
 use super::{node_fit, volumes};
 
 /// Rate limit for the assignment updates of one namespace to one node.
@@ -37,9 +37,9 @@ const OVER_BUDGET: &str = "overbudgetpods";
 const VOLUME_SECRETS: &str = "volumesecrets";
 
 /// Tracks the objects that were sent to one node, and computes the updates to its assignment.
-pub struct NodeObjectSyncTracker {
+pub struct AssignmentTracker {
     /// The sent objects by namespace. The entry `""` holds the objects that belong to no pod's namespace.
-    namespaces: BTreeMap<String, NamespaceObjectsSentToNode>,
+    namespaces: BTreeMap<String, SentObjects>,
     rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
     volumes: volumes::CsiVolumeCache,
@@ -51,40 +51,40 @@ pub struct NodeObjectSyncTracker {
 }
 
 #[derive(Default)]
-struct NamespaceObjectsSentToNode {
-    sent: BTreeMap<Key, ObjectVersionSentToNode>,
-    cache: PodReferencedObjectsCache,
-    selection: ObjectsSelectedForNode,
+struct SentObjects {
+    sent: BTreeMap<Key, SentVersion>,
+    cache: ReferenceCache,
+    selection: SelectedObjects,
 }
 
-struct ObjectVersionSentToNode {
+struct SentVersion {
     name: pb::ObjectName,
     revision: Revision,
 }
 
-/// An assignment update whose objects are not serialized yet. `NodeObjectSyncTracker::next_part` turns it into
+/// An assignment update whose objects are not serialized yet. `AssignmentTracker::next_part` turns it into
 /// messages.
-pub struct PendingNodeAssignmentUpdate {
+pub struct PendingUpdate {
     /// The assignment message without its objects and removals.
     header: pb::Assignment,
     removed: VecDeque<pb::ObjectName>,
-    objects: VecDeque<(Key, ObjectPayloadForNode)>,
+    objects: VecDeque<(Key, Payload)>,
     node: (String, Option<Arc<Record>>),
 }
 
-enum ObjectPayloadForNode {
+enum Payload {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
-    OverBudget(Arc<Record>, budget::PodReferencedObjectsLimitError),
+    OverBudget(Arc<Record>, budget::ReferenceLimitError),
 }
 
-impl Default for NodeObjectSyncTracker {
+impl Default for AssignmentTracker {
     fn default() -> Self {
         Self::new(None)
     }
 }
 
-impl NodeObjectSyncTracker {
+impl AssignmentTracker {
     /// Creates a tracker to which nothing has been sent. `encryptor` decrypts Secrets.
     pub fn new(encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl NodeObjectSyncTracker {
     }
 
     /// Resets the tracker and returns the complete assignment of `node` in the given state.
-    pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingNodeAssignmentUpdate {
+    pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingUpdate {
         *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.encryptor.take()) };
         let mut update = self.diff(state, node, epoch);
         update.header.full = true;
@@ -110,7 +110,7 @@ impl NodeObjectSyncTracker {
     }
 
     /// Returns the changes to the node's assignment since the last call, or `None` if there are none.
-    pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingNodeAssignmentUpdate> {
+    pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingUpdate> {
         let cidr = self.pod_cidr.clone();
         let update = self.diff(state, node, epoch);
         (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidr != cidr).then_some(update)
@@ -143,11 +143,11 @@ impl NodeObjectSyncTracker {
         self.pod_count
     }
 
-    fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingNodeAssignmentUpdate {
+    fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingUpdate {
         self.pod_cidr = pod_cidr(state, node);
         let revision = state.revision();
         let pod_cidr = self.pod_cidr.clone();
-        let mut update = PendingNodeAssignmentUpdate {
+        let mut update = PendingUpdate {
             header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
             removed: VecDeque::new(),
             objects: VecDeque::new(),
@@ -169,7 +169,7 @@ impl NodeObjectSyncTracker {
             }
             namespace.selection = match pods.get(name.as_str()) {
                 Some(pods) => budget::select(state, name, pods, &mut namespace.cache),
-                None => ObjectsSelectedForNode::default(),
+                None => SelectedObjects::default(),
             };
             namespace.selection.objects.remove(&api_service);
             let bytes = namespace.compare(state, name, &mut update, |_, _| true);
@@ -177,7 +177,7 @@ impl NodeObjectSyncTracker {
         }
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
 
-        let mut selection = ObjectsSelectedForNode::default();
+        let mut selection = SelectedObjects::default();
         let mut claims = Vec::new();
         for key in self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced) {
             if key.resource == storage::CLAIMS {
@@ -209,7 +209,7 @@ impl NodeObjectSyncTracker {
     }
 
     /// Takes the next message out of `update`. The message ends with the object that brings it to `part_bytes`.
-    pub fn next_part(&mut self, update: &mut PendingNodeAssignmentUpdate, part_bytes: usize) -> pb::Assignment {
+    pub fn next_part(&mut self, update: &mut PendingUpdate, part_bytes: usize) -> pb::Assignment {
         let mut part = update.header.clone();
         let mut bytes = 0;
         while bytes < part_bytes {
@@ -241,15 +241,15 @@ impl NodeObjectSyncTracker {
     fn serialize(
         &self,
         key: &Key,
-        content: &ObjectPayloadForNode,
+        content: &Payload,
         (node_name, node): &(String, Option<Arc<Record>>),
     ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
-            ObjectPayloadForNode::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
-            ObjectPayloadForNode::Stored(claim) if key.resource == storage::CLAIMS => {
+            Payload::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
+            Payload::Stored(claim) if key.resource == storage::CLAIMS => {
                 (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
-            ObjectPayloadForNode::Stored(record) => {
+            Payload::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
                 (record, Record { managed_fields: Default::default(), ..decrypted }.json())
             }
@@ -266,7 +266,7 @@ impl NodeObjectSyncTracker {
     }
 }
 
-impl NamespaceObjectsSentToNode {
+impl SentObjects {
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
     ///
     /// A new or changed object for which `admit` returns false is left to a later comparison.
@@ -274,11 +274,10 @@ impl NamespaceObjectsSentToNode {
         &mut self,
         state: &State,
         namespace: &str,
-        update: &mut PendingNodeAssignmentUpdate,
+        update: &mut PendingUpdate,
         mut admit: impl FnMut(&Key, &Record) -> bool,
     ) -> usize {
-        let ObjectsSelectedForNode { objects, referenced, volume_secrets, over_budget, refresh_bytes, .. } =
-            &self.selection;
+        let SelectedObjects { objects, referenced, volume_secrets, over_budget, refresh_bytes, .. } = &self.selection;
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
         let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (state.get(key)?, None)))));
         let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
@@ -309,13 +308,13 @@ impl NamespaceObjectsSentToNode {
             if self.sent.get(key).is_some_and(|sent| sent.revision == revision) || !admit(key, record) {
                 continue;
             }
-            let sent = ObjectVersionSentToNode { name: name_of(key, record), revision };
+            let sent = SentVersion { name: name_of(key, record), revision };
             pods_changed |= self.sent.insert(key.clone(), sent).is_none() && key.resource == "pods";
             configuration_changed |= budget::is_config_map_or_secret(key);
             bytes += record.body.len();
             let content = match reason {
-                Some(reason) => ObjectPayloadForNode::OverBudget(record.clone(), *reason),
-                None => ObjectPayloadForNode::Stored(record.clone()),
+                Some(reason) => Payload::OverBudget(record.clone(), *reason),
+                None => Payload::Stored(record.clone()),
             };
             update.objects.push_back((key.clone(), content));
         }
@@ -383,12 +382,12 @@ mod tests {
         state
     }
 
-    fn full(assigned: &mut NodeObjectSyncTracker, state: &State, node: &str, epoch: u64) -> pb::Assignment {
+    fn full(assigned: &mut AssignmentTracker, state: &State, node: &str, epoch: u64) -> pb::Assignment {
         let mut update = assigned.full(state, node, epoch);
         assigned.next_part(&mut update, usize::MAX)
     }
 
-    fn changed(assigned: &mut NodeObjectSyncTracker, state: &State) -> Option<pb::Assignment> {
+    fn changed(assigned: &mut AssignmentTracker, state: &State) -> Option<pb::Assignment> {
         let mut update = assigned.changes(state, "n1", 3)?;
         Some(assigned.next_part(&mut update, usize::MAX))
     }
@@ -412,7 +411,7 @@ mod tests {
         put(&mut state, "configmaps", json!({"metadata": {"name": "other", "namespace": "default", "uid": "cm2"}}));
         put(&mut state, "pods", pod("a", "a", "n1"));
         put(&mut state, "pods", pod("b", "b", "n2"));
-        let mut assigned = NodeObjectSyncTracker::default();
+        let mut assigned = AssignmentTracker::default();
         let full = full(&mut assigned, &state, "n1", 3);
         assert_eq!(names(&full), (vec!["configmaps/settings".into(), "pods/a".into()], vec![]));
         assert_eq!(
@@ -471,9 +470,9 @@ mod tests {
             put(&mut state, "pods", pod);
         }
         let hello = json!({"metadata": {"labels": {"kubernetes.io/arch": "arm64"}}}).to_string();
-        let mut assigned = NodeObjectSyncTracker {
+        let mut assigned = AssignmentTracker {
             reported_labels: node_fit::reported_labels("n3", hello.as_bytes()),
-            ..NodeObjectSyncTracker::default()
+            ..AssignmentTracker::default()
         };
         let full = full(&mut assigned, &state, "n3", 1);
         let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
@@ -487,7 +486,7 @@ mod tests {
         let mut sealed = pod("a", "a", "n1");
         sealed["spec"]["runtimeClassName"] = "sealed".into();
         put(&mut state, "pods", sealed);
-        let full = full(&mut NodeObjectSyncTracker::default(), &state, "n1", 1);
+        let full = full(&mut AssignmentTracker::default(), &state, "n1", 1);
         assert_eq!(names(&full).0, ["pods/a", "runtimeclasses/sealed"]);
     }
 
@@ -495,7 +494,7 @@ mod tests {
     fn a_pod_replaced_under_its_name_is_removed_and_sent() {
         let mut state = base();
         put(&mut state, "pods", pod("a", "old", "n1"));
-        let mut assigned = NodeObjectSyncTracker::default();
+        let mut assigned = AssignmentTracker::default();
         assigned.full(&state, "n1", 1);
         let key = Key::new("", "pods", "default", "a");
         state.apply(

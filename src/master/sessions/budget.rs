@@ -33,7 +33,7 @@ const MIN_SERVICE_BYTES: usize = 512;
 
 /// The objects of one namespace that are selected to be sent to a node.
 #[derive(Default)]
-pub struct ObjectsSelectedForNode {
+pub struct SelectedObjects {
     /// The keys of the selected pods and Services.
     pub objects: BTreeSet<Key>,
     /// The objects that the pods refer to, whether they exist or not.
@@ -43,7 +43,7 @@ pub struct ObjectsSelectedForNode {
     /// Further objects whose changes can change the selection.
     pub watched: BTreeSet<Key>,
     /// The selected pods that lack some of their objects, each with the reason.
-    pub over_budget: BTreeMap<Key, PodReferencedObjectsLimitError>,
+    pub over_budget: BTreeMap<Key, ReferenceLimitError>,
     /// The pods that are not selected and have not finished.
     pub withheld_pods: Vec<Key>,
     /// The bytes that the kubelet reads when it refreshes the volumes of all these pods.
@@ -54,7 +54,7 @@ pub struct ObjectsSelectedForNode {
 
 /// Caches the objects that each selected pod refers to, with the revision of the pod that was parsed.
 #[derive(Default)]
-pub struct PodReferencedObjectsCache(BTreeMap<Key, (Revision, Vec<Key>)>);
+pub struct ReferenceCache(BTreeMap<Key, (Revision, Vec<Key>)>);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PodLifecycleStage {
@@ -79,13 +79,8 @@ fn stage(pod: &Record) -> PodLifecycleStage {
 }
 
 /// Selects among `pods`, which are those of `namespace` on one node, and among the objects that they need.
-pub fn select(
-    state: &State,
-    namespace: &str,
-    pods: &[&Key],
-    cache: &mut PodReferencedObjectsCache,
-) -> ObjectsSelectedForNode {
-    let mut selection = ObjectsSelectedForNode { lookups: pods.len(), ..ObjectsSelectedForNode::default() };
+pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut ReferenceCache) -> SelectedObjects {
+    let mut selection = SelectedObjects { lookups: pods.len(), ..SelectedObjects::default() };
     let pods = select_pods(state, pods, &mut selection);
     cache.0.retain(|key, _| selection.objects.contains(key));
     for (_, key, pod) in &pods {
@@ -94,7 +89,7 @@ pub fn select(
             cache.0.insert((*key).clone(), (pod.revision, found));
         }
     }
-    let mut budget = PodReferencedObjectsBudget { root: state, used_bytes: 0, selection };
+    let mut budget = ReferenceBudget { root: state, used_bytes: 0, selection };
     // Started pods that fit come first, so that a pod whose objects grew takes nothing from the others.
     let mut partial = Vec::new();
     for group in pods.chunk_by(|one, other| one.0 == other.0) {
@@ -102,7 +97,7 @@ pub fn select(
             let Some((_, references)) = cache.0.get(*key) else { continue };
             let is_quarantined = |reference: &Key| quarantine::check(state, reference).is_err();
             if quarantine::contains(pod) || references.iter().any(is_quarantined) {
-                budget.selection.over_budget.insert((*key).clone(), PodReferencedObjectsLimitError::Quarantined);
+                budget.selection.over_budget.insert((*key).clone(), ReferenceLimitError::Quarantined);
             }
             let Err(reason) = budget.add_all(references) else { continue };
             if *stage != PodLifecycleStage::Finished {
@@ -134,7 +129,7 @@ pub fn select(
 fn select_pods<'a>(
     state: &'a State,
     pods: &[&'a Key],
-    selection: &mut ObjectsSelectedForNode,
+    selection: &mut SelectedObjects,
 ) -> Vec<(PodLifecycleStage, &'a Key, &'a Arc<Record>)> {
     let mut pods = Vec::from_iter(pods.iter().filter_map(|key| state.get(key).map(|pod| (stage(pod), *key, pod))));
     // Among finished pods, the logs of the newest are the most useful.
@@ -158,7 +153,7 @@ fn select_pods<'a>(
 
 /// The reason why some of a pod's ConfigMaps and Secrets are not sent to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PodReferencedObjectsLimitError {
+pub enum ReferenceLimitError {
     /// The pod itself refers to too much data.
     #[error(
         "the ConfigMaps and Secrets of this pod exceed the limit of {} MiB per pod",
@@ -176,20 +171,20 @@ pub enum PodReferencedObjectsLimitError {
     Quarantined,
 }
 
-struct PodReferencedObjectsBudget<'a> {
+struct ReferenceBudget<'a> {
     root: &'a State,
     used_bytes: usize,
-    selection: ObjectsSelectedForNode,
+    selection: SelectedObjects,
 }
 
-impl PodReferencedObjectsBudget<'_> {
+impl ReferenceBudget<'_> {
     fn bytes(&self, key: &Key) -> usize {
         let stored = self.root.get(key).filter(|_| is_config_map_or_secret(key));
         stored.map_or(0, |record| record.body.len()).max(MIN_REFERENCE_BYTES)
     }
 
     /// Selects all references of a pod, or none.
-    fn add_all(&mut self, references: &[Key]) -> Result<(), PodReferencedObjectsLimitError> {
+    fn add_all(&mut self, references: &[Key]) -> Result<(), ReferenceLimitError> {
         self.selection.lookups += references.len();
         let mut all_bytes = 0;
         let mut new_bytes = 0;
@@ -199,10 +194,10 @@ impl PodReferencedObjectsBudget<'_> {
             new_bytes += if self.selection.referenced.contains(key) { 0 } else { bytes };
         }
         if all_bytes > MAX_POD_REFERENCED_BYTES {
-            return Err(PodReferencedObjectsLimitError::Pod);
+            return Err(ReferenceLimitError::Pod);
         }
         if new_bytes > 0 && self.used_bytes + new_bytes > MAX_NAMESPACE_REFERENCED_BYTES {
-            return Err(PodReferencedObjectsLimitError::Namespace);
+            return Err(ReferenceLimitError::Namespace);
         }
         self.used_bytes += new_bytes;
         self.selection.refresh_bytes += all_bytes;

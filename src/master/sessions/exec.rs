@@ -13,7 +13,7 @@ use rpc::streams::{DATA, RESIZE, STATUS, STDERR, STDIN};
 use tokio_util::sync::PollSender;
 use tonic::Status;
 
-use super::streams::{EstablishedKubeletStream, node_error, transport_error};
+use super::streams::{EstablishedStream, node_error, transport_error};
 
 /// Builds the request that opens an exec, attach, port-forward or node proxy stream.
 pub fn open_request(user: &UserIdentity, pod: PodRef, session: PodStreamRequest) -> pb::StreamOpen {
@@ -53,8 +53,8 @@ fn streams(RemoteCommandStdio { stdin, stdout, stderr, tty }: RemoteCommandStdio
 }
 
 /// Waits until the node confirms that the stream has started, and wraps it for the API server.
-pub async fn connect(stream: EstablishedKubeletStream) -> Result<PodStream, StreamError> {
-    let EstablishedKubeletStream { mut up, down } = stream;
+pub async fn connect(stream: EstablishedStream) -> Result<PodStream, StreamError> {
+    let EstablishedStream { mut up, down } = stream;
     match up.next().await.transpose().map_err(transport_error)? {
         Some(pb::StreamFrame { error: Some(error), .. }) => return Err(node_error(error)),
         Some(frame) if frame.started => {}
@@ -72,10 +72,10 @@ pub async fn connect(stream: EstablishedKubeletStream) -> Result<PodStream, Stre
         loop {
             return match up.next().await.map(decode_frame) {
                 None => None,
-                Some(Ok(DecodedPodStreamFrame::More(output))) => Some((Ok(output), Some(up))),
-                Some(Ok(DecodedPodStreamFrame::Last(None))) => None,
-                Some(Ok(DecodedPodStreamFrame::Last(Some(exit)))) => Some((Ok(exit), None)),
-                Some(Ok(DecodedPodStreamFrame::Ignored)) => continue,
+                Some(Ok(DecodedFrame::More(output))) => Some((Ok(output), Some(up))),
+                Some(Ok(DecodedFrame::Last(None))) => None,
+                Some(Ok(DecodedFrame::Last(Some(exit)))) => Some((Ok(exit), None)),
+                Some(Ok(DecodedFrame::Ignored)) => continue,
                 Some(Err(error)) => Some((Err(error), None)),
             };
         }
@@ -94,25 +94,25 @@ fn input_frame(input: PodStreamInput) -> pb::StreamFrame {
     }
 }
 
-enum DecodedPodStreamFrame {
+enum DecodedFrame {
     More(PodStreamOutput),
     /// The final frame, with the command's exit code if there is one.
     Last(Option<PodStreamOutput>),
     Ignored,
 }
 
-fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedPodStreamFrame, StreamError> {
+fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedFrame, StreamError> {
     let frame = frame.map_err(transport_error)?;
     if let Some(error) = frame.error {
         return Err(node_error(error));
     }
     Ok(match (frame.channel, frame.eof) {
-        (STATUS, true) => DecodedPodStreamFrame::Last(frame.exit_code.map(PodStreamOutput::Exit)),
-        (DATA, true) => DecodedPodStreamFrame::More(PodStreamOutput::End),
-        (DATA, false) => DecodedPodStreamFrame::More(PodStreamOutput::Data(frame.data)),
-        (STDERR, false) => DecodedPodStreamFrame::More(PodStreamOutput::Stderr(frame.data)),
+        (STATUS, true) => DecodedFrame::Last(frame.exit_code.map(PodStreamOutput::Exit)),
+        (DATA, true) => DecodedFrame::More(PodStreamOutput::End),
+        (DATA, false) => DecodedFrame::More(PodStreamOutput::Data(frame.data)),
+        (STDERR, false) => DecodedFrame::More(PodStreamOutput::Stderr(frame.data)),
         // A frame type that a newer node added.
-        _ => DecodedPodStreamFrame::Ignored,
+        _ => DecodedFrame::Ignored,
     })
 }
 
@@ -123,11 +123,9 @@ mod tests {
 
     use super::*;
 
-    fn stream_of(
-        frames: Vec<pb::StreamFrame>,
-    ) -> (EstablishedKubeletStream, mpsc::Receiver<Result<pb::StreamFrame, Status>>) {
+    fn stream_of(frames: Vec<pb::StreamFrame>) -> (EstablishedStream, mpsc::Receiver<Result<pb::StreamFrame, Status>>) {
         let (down, sent) = mpsc::channel(4);
-        (EstablishedKubeletStream { up: futures::stream::iter(frames.into_iter().map(Ok)).boxed(), down }, sent)
+        (EstablishedStream { up: futures::stream::iter(frames.into_iter().map(Ok)).boxed(), down }, sent)
     }
 
     fn frame(channel: u32, data: &'static [u8], eof: bool) -> pb::StreamFrame {

@@ -17,9 +17,9 @@ use state::{Key, Revision, State};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use super::assignment::{NodeObjectSyncTracker, PendingNodeAssignmentUpdate};
-use super::writes::StoreSizeQuotaTier;
-use super::{NodeSessionManager, budget, change_signals, sleep_until_some, yield_to_heartbeats};
+use super::assignment::{AssignmentTracker, PendingUpdate};
+use super::writes::QuotaTier;
+use super::{SessionManager, budget, change_signals, sleep_until_some, yield_to_heartbeats};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
 const PART_BYTES: usize = 256 << 10;
@@ -33,25 +33,25 @@ const MAX_EVENTS_PER_RECHECK: usize = 16;
 const PODS_PER_PAUSE_MS: usize = 250;
 
 /// The task that keeps one node's pod assignment up to date.
-pub(super) struct NodePodAssignmentFeed {
+pub(super) struct AssignmentFeed {
     /// The session manager, which provides the replica and the epoch.
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     /// Name of the node that receives the assignment.
     pub node: String,
     /// The objects that were already sent to the node.
-    pub tracker: NodeObjectSyncTracker,
+    pub tracker: AssignmentTracker,
     /// Whether the kubelet accepts an assignment that is split into several messages (`Hello.accepts_parts`).
     pub accepts_parts: bool,
     /// The queue of assignment messages to the node.
     pub down: mpsc::Sender<pb::Assignment>,
 }
 
-impl NodePodAssignmentFeed {
+impl AssignmentFeed {
     /// Sends assignments until the node stops reading them. `state` must be confirmed by a read index.
     pub async fn run(mut self, state: Arc<State>) -> Option<()> {
         let replica = self.sessions.replica().clone();
         let epoch = self.sessions.0.deps.epoch;
-        let mut watches = NodePodAssignmentWatches::new(&replica, &self.node, state.revision());
+        let mut watches = Watches::new(&replica, &self.node, state.revision());
         wait_for_turn(&self.sessions.0.full_assignment_turns).await;
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
@@ -85,7 +85,7 @@ impl NodePodAssignmentFeed {
         }
     }
 
-    async fn send(&mut self, mut update: PendingNodeAssignmentUpdate) -> Option<()> {
+    async fn send(&mut self, mut update: PendingUpdate) -> Option<()> {
         let part_bytes = if self.accepts_parts { PART_BYTES } else { usize::MAX };
         loop {
             let permit = tokio::time::timeout(SEND_TIMEOUT, self.down.reserve()).await.ok()?.ok()?;
@@ -118,7 +118,7 @@ impl NodePodAssignmentFeed {
         for event in events {
             let sessions = self.sessions.clone();
             base::task::spawn("withheld-pod-event", async move {
-                if let Err(error) = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await {
+                if let Err(error) = sessions.write_for_node(event, QuotaTier::Normal).await {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }
             });
@@ -134,12 +134,12 @@ async fn wait_for_turn(turns: &Semaphore) {
 }
 
 /// The watches on a node's pods, on its Node, and on each object that the pods refer to.
-struct NodePodAssignmentWatches {
+struct Watches {
     signals: SelectAll<BoxStream<'static, ()>>,
     referenced: BTreeMap<Key, AbortHandle>,
 }
 
-impl NodePodAssignmentWatches {
+impl Watches {
     fn new(replica: &ReplicatedStoreHandle, node: &str, after: Revision) -> Self {
         let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));

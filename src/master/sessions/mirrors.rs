@@ -14,7 +14,7 @@ use rpc::pb;
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use super::writes::{KubeletWriteRejection, NodeWriteDecision, invalid, parse_object};
+use super::writes::{NodeWriteDecision, WriteRejection, invalid, parse_object};
 
 /// Maximum number of mirror pods of one node. Further static pods run without a mirror pod.
 const MAX_MIRRORS_PER_NODE: usize = 256;
@@ -33,7 +33,7 @@ pub fn reconcile_mirror_pod(
     let static_pod_hash = meta::annotation(&desired, MIRROR);
     match state.get(&key) {
         Some(current) if !PodHeader::new(current).is_mirror() || current.header.node != node => {
-            return Err(KubeletWriteRejection(409, format!("{key} exists and is not a mirror pod of node {node}")));
+            return Err(WriteRejection(409, format!("{key} exists and is not a mirror pod of node {node}")));
         }
         Some(current)
             if PodHeader::new(current).uid_on_node() == static_pod_hash && current.header.deletion_ms == 0 =>
@@ -43,10 +43,7 @@ pub fn reconcile_mirror_pod(
         Some(current) => return Ok(Some(write::remove(&key, current))),
         None if static_pod_hash.is_empty() => return Ok(None),
         None if !requested.name.ends_with(&format!("-{node}")) => {
-            return Err(KubeletWriteRejection(
-                403,
-                format!("{key}: the name of a mirror pod ends with that of its node"),
-            ));
+            return Err(WriteRejection(403, format!("{key}: the name of a mirror pod ends with that of its node")));
         }
         None => {}
     }
@@ -55,7 +52,7 @@ pub fn reconcile_mirror_pod(
     let bytes = sizes.iter().sum::<usize>() + requested.pod_json.len();
     if sizes.len() >= MAX_MIRRORS_PER_NODE || bytes > MAX_MIRROR_BYTES_PER_NODE {
         let limit = format!("{MAX_MIRRORS_PER_NODE} mirror pods of together {} MiB", MAX_MIRROR_BYTES_PER_NODE >> 20);
-        return Err(KubeletWriteRejection(403, format!("{key}: a node may have at most {limit}")));
+        return Err(WriteRejection(403, format!("{key}: a node may have at most {limit}")));
     }
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": uid, "controller": true});
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod",

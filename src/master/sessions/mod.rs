@@ -57,18 +57,16 @@ use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
 use crate::leader::overload::OverloadMonitor;
-use crate::membership::epoch_proof::RecoveryEpochProofSigner;
-use ownership::NodeSessionAdmitDecision;
+use crate::membership::epoch_proof::EpochSigner;
+use ownership::Decision;
 use session::Session;
 
 pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
-pub(crate) use rate_limits::NodeWriteRateLimitClass;
-pub use streams::{
-    CrossMasterStreamRelay, EstablishedKubeletStream, FramesFromNode, LocalOrRelayedStreamDialer, forward_to_master,
-};
+pub(crate) use rate_limits::WriteClass;
+pub use streams::{EstablishedStream, FramesFromNode, StreamDialer, StreamRelay, forward_to_master};
 pub use writes::new_node;
-pub(crate) use writes::{KubeletWriteRejection, StoreSizeQuotaTier, new_node_intent};
+pub(crate) use writes::{QuotaTier, WriteRejection, new_node_intent};
 
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is
 /// larger instead.
@@ -86,7 +84,7 @@ const MAX_INSTANCE_BYTES: usize = 64;
 pub type MasterMessageStream = BoxStream<'static, Result<pb::MasterMessage, Status>>;
 
 /// The dependencies of the node sessions on one master.
-pub struct NodeSessionDependencies {
+pub struct SessionDependencies {
     /// The replicated state from which assignments are read and to which node writes are proposed.
     pub replica: ReplicatedStoreHandle,
     /// The record of node heartbeats, which the sessions update.
@@ -108,7 +106,7 @@ pub struct NodeSessionDependencies {
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
-    pub epochs: Option<RecoveryEpochProofSigner>,
+    pub epochs: Option<EpochSigner>,
     /// Access to the other masters, for detecting duplicate nodes. `None` in a simulation, whose nodes report no
     /// machine identity.
     pub other_masters: Option<OtherMasterClients>,
@@ -118,18 +116,18 @@ pub struct NodeSessionDependencies {
 
 /// The sessions of all nodes connected to this master. Cheap to clone.
 #[derive(Clone)]
-pub struct NodeSessionManager(Arc<NodeSessionManagerState>);
+pub struct SessionManager(Arc<ManagerState>);
 
-struct NodeSessionManagerState {
-    deps: NodeSessionDependencies,
-    connected: Mutex<BTreeMap<String, NodeSessionHandle>>,
-    pending_streams: streams::PendingKubeletStreams,
+struct ManagerState {
+    deps: SessionDependencies,
+    connected: Mutex<BTreeMap<String, SessionHandle>>,
+    pending_streams: streams::PendingStreams,
     pings: pings::PendingNodePings,
     claims: ownership::PendingNodeTakeovers,
     /// The round-trip time between the masters.
     master_round_trip: Mutex<Duration>,
-    usages: usage::NodeUsageReportCache,
-    traffic: usage::NodeUsageReportCache,
+    usages: usage::ReportCache,
+    traffic: usage::ReportCache,
     disconnect: Mutex<CancellationToken>,
     next_serial: AtomicU64,
     write_permits: tokio::sync::Semaphore,
@@ -143,12 +141,12 @@ struct NodeSessionManagerState {
     namespace_webhook_waits: apiserver::PermitPool,
     /// The same writes, by namespace.
     total_webhook_waits: crate::fair_share::FairShare,
-    rates: rate_limits::NodeWriteRateLimiters,
+    rates: rate_limits::WriteLimiters,
 }
 
 /// The handle through which other tasks on this master reach one node's session.
 #[derive(Clone)]
-struct NodeSessionHandle {
+struct SessionHandle {
     serial: u64,
     down: mpsc::Sender<Result<pb::MasterMessage, Status>>,
     /// Ends the session when the node opens a newer one.
@@ -162,19 +160,19 @@ struct NodeSessionHandle {
     extra_interval_seconds: u32,
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Creates a session manager with no connected nodes.
-    pub fn new(deps: NodeSessionDependencies) -> Self {
-        Self(Arc::new(NodeSessionManagerState {
+    pub fn new(deps: SessionDependencies) -> Self {
+        Self(Arc::new(ManagerState {
             disconnect: Mutex::new(deps.shutdown.child_token()),
             deps,
-            traffic: usage::NodeUsageReportCache::default(),
+            traffic: usage::ReportCache::default(),
             connected: Mutex::default(),
-            pending_streams: streams::PendingKubeletStreams::default(),
+            pending_streams: streams::PendingStreams::default(),
             pings: pings::PendingNodePings::default(),
             claims: ownership::PendingNodeTakeovers::default(),
             master_round_trip: Mutex::default(),
-            usages: usage::NodeUsageReportCache::default(),
+            usages: usage::ReportCache::default(),
             next_serial: AtomicU64::new(1),
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
             turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
@@ -185,7 +183,7 @@ impl NodeSessionManager {
                 ("", writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
             ),
             total_webhook_waits: crate::fair_share::FairShare::new(writes::MAX_WEBHOOK_WAITS),
-            rates: rate_limits::NodeWriteRateLimiters::default(),
+            rates: rate_limits::WriteLimiters::default(),
         }))
     }
 
@@ -210,7 +208,7 @@ impl NodeSessionManager {
         self.0.disconnect.lock().child_token()
     }
 
-    fn connected(&self) -> MutexGuard<'_, BTreeMap<String, NodeSessionHandle>> {
+    fn connected(&self) -> MutexGuard<'_, BTreeMap<String, SessionHandle>> {
         self.0.connected.lock()
     }
 
@@ -276,18 +274,18 @@ impl NodeSessionManager {
 
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
-        if !self.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
+        if !self.try_charge(&name, WriteClass::Session, 0) {
             return Err(Status::resource_exhausted(format!("node {name} opens sessions too often")));
         }
 
         let (down, stream) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let admission = match &hello.machine {
             Some(claim) => self.admit(&state, &name, claim, &hello).await?,
-            None => NodeSessionAdmitDecision::Admitted(None),
+            None => Decision::Admitted(None),
         };
         let machine = match admission {
-            NodeSessionAdmitDecision::Admitted(machine) => machine,
-            NodeSessionAdmitDecision::Rejected(rejection) => {
+            Decision::Admitted(machine) => machine,
+            Decision::Rejected(rejection) => {
                 let message = pb::MasterMessage { message: Some(Down::Rejection(rejection)) };
                 down.try_send(Ok(message)).map_err(|error| Status::internal(error.to_string()))?;
                 return Ok(ReceiverStream::new(stream).boxed());
@@ -306,7 +304,7 @@ impl NodeSessionManager {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
             pod_cidr: assignment::pod_cidr(&state, &name),
-            epoch_proof: deps.epochs.as_ref().map(RecoveryEpochProofSigner::proof).unwrap_or_default().into(),
+            epoch_proof: deps.epochs.as_ref().map(EpochSigner::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };
@@ -314,7 +312,7 @@ impl NodeSessionManager {
         let welcome = pb::MasterMessage { message: Some(Down::Welcome(welcome)) };
         down.try_send(Ok(welcome)).map_err(|error| Status::internal(error.to_string()))?;
 
-        let connected = NodeSessionHandle {
+        let connected = SessionHandle {
             serial: self.0.next_serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
             ended: self.disconnect_token(),

@@ -28,10 +28,10 @@ use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::writes::StoreSizeQuotaTier;
-use super::{NodeSessionHandle, NodeSessionManager};
+use super::writes::QuotaTier;
+use super::{SessionHandle, SessionManager};
 use crate::leader::overload::extra_interval_seconds;
-use crate::membership::addresses::MasterAddressList;
+use crate::membership::addresses::MasterAddresses;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
 const MACHINE: &str = "hactl.io/machine";
@@ -64,7 +64,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct OtherMasterClients {
     pub(crate) own_id: u64,
     pub(crate) clients: RaftPeerClientPool,
-    pub(crate) addresses: MasterAddressList,
+    pub(crate) addresses: MasterAddresses,
 }
 
 /// A machine's pending request to take over a Node that another machine owns.
@@ -131,7 +131,7 @@ impl PendingNodeTakeovers {
 }
 
 /// The decision whether a machine may open a session for a Node.
-pub(super) enum NodeSessionAdmitDecision {
+pub(super) enum Decision {
     /// The session may begin. It lasts for as long as the Node's annotation has this value, if there is one.
     Admitted(Option<String>),
     Rejected(pb::Rejection),
@@ -139,7 +139,7 @@ pub(super) enum NodeSessionAdmitDecision {
 
 /// The observed state of the machine that owns a Node, at the time of another machine's claim.
 #[derive(Clone, Copy, Debug, Default)]
-struct NodeOwnerMachineLiveness {
+struct OwnerLiveness {
     /// The time since the owner's last heartbeat, or `None` if no master that responded has a session with it.
     heartbeat_age: Option<Duration>,
     /// By how much the owner's heartbeat interval is longer than usual.
@@ -157,7 +157,7 @@ struct NodeOwnerMachineLiveness {
 }
 
 /// Returns why `claim` does not get the Node from the machine `(id, address)`, or `None` if it does.
-fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerMachineLiveness) -> Option<Kind> {
+fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: OwnerLiveness) -> Option<Kind> {
     let missed_after = MISSED_HEARTBEAT + holder.extra_interval;
     let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < missed_after);
     if claim.duplicate
@@ -208,7 +208,7 @@ pub(super) fn is_holder(state: &State, name: &str, machine: Option<&str>) -> boo
     machine.is_none() || state.get(&Key::node(name)).is_some_and(|node| is_recorded(node))
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Decides whether `claim` may open a session for the Node, and records it on the Node if it is new there. `state`
     /// must be confirmed by a read index.
     ///
@@ -221,7 +221,7 @@ impl NodeSessionManager {
         name: &str,
         claim: &pb::Machine,
         hello: &pb::Hello,
-    ) -> Result<NodeSessionAdmitDecision, Status> {
+    ) -> Result<Decision, Status> {
         if [&claim.id, &claim.address].iter().any(|field| field.len() > MAX_FIELD_BYTES || field.contains('@')) {
             return Err(Status::invalid_argument("machine: the id or the address is malformed"));
         }
@@ -233,7 +233,7 @@ impl NodeSessionManager {
         let holder = json::entry(&node, ANNOTATIONS, MACHINE).map(str::to_owned);
         if holder.as_ref() == Some(&machine) {
             self.0.claims.remove(name, &machine);
-            return Ok(NodeSessionAdmitDecision::Admitted(Some(machine)));
+            return Ok(Decision::Admitted(Some(machine)));
         }
         if holder.is_none() && (claim.contested || claim.duplicate) {
             // `kubectl replace` drops the annotation by accident. The Node's machine gets the time to record itself
@@ -241,10 +241,7 @@ impl NodeSessionManager {
             let vacant = format!("{machine}@vacant");
             let (waited, _) = self.0.claims.record(name, (vacant.as_str(), claim.sessions), current)?;
             if waited < 2 * RECONNECT_TIME {
-                return Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
-                    kind: Kind::Checking.into(),
-                    ..Default::default()
-                }));
+                return Ok(Decision::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }));
             }
         }
         if let Some((id, address)) = holder.as_deref().and_then(|holder| holder.split_once('@')) {
@@ -264,7 +261,7 @@ impl NodeSessionManager {
                 // With a longer interval, the owner takes longer to notice that its master has failed.
                 None => extra_interval_seconds(state.list("", "nodes", None).count()),
             };
-            let observed = NodeOwnerMachineLiveness {
+            let observed = OwnerLiveness {
                 heartbeat_age: silence.silent_ms.map(Duration::from_millis),
                 extra_interval: Duration::from_secs(extra_seconds.into()),
                 all_masters_responded,
@@ -283,31 +280,25 @@ impl NodeSessionManager {
                 if let Some(problem) = problem.filter(|_| kind == Kind::Duplicate) {
                     self.record_duplicate_event(state, &node, &problem).await;
                 }
-                return Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
-                    kind: kind.into(),
-                    holder_address: address.to_owned(),
-                }));
+                return Ok(Decision::Rejected(pb::Rejection { kind: kind.into(), holder_address: address.to_owned() }));
             }
             tracing::info!(node = name, from = address, to = claim.address, "the node's machine or address changed");
         }
         json::set_entry(&mut node, ANNOTATIONS, MACHINE, machine.as_str().into());
         let intent = write::update(&key, current, &node, &self.context())
             .ok_or_else(|| Status::internal("the Node cannot be written"))?;
-        match self.write_for_node(intent, StoreSizeQuotaTier::Reserve).await.map(|done| done.rejection) {
+        match self.write_for_node(intent, QuotaTier::Reserve).await.map(|done| done.rejection) {
             Ok(None) => {
                 self.0.claims.remove(name, &machine);
-                Ok(NodeSessionAdmitDecision::Admitted(Some(machine)))
+                Ok(Decision::Admitted(Some(machine)))
             }
             Ok(Some(state::StateMachineRejection::Conflict(_))) => {
-                Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
-                    kind: Kind::Checking.into(),
-                    ..Default::default()
-                }))
+                Ok(Decision::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }))
             }
             // A full store or disk must not lock out a node that no other machine claims. Its next session retries.
             failure if holder.is_none() => {
                 tracing::warn!(node = name, ?failure, "failed to record the node's machine");
-                Ok(NodeSessionAdmitDecision::Admitted(None))
+                Ok(Decision::Admitted(None))
             }
             failure => Err(Status::unavailable(format!("failed to record the node's new machine: {failure:?}"))),
         }
@@ -321,14 +312,14 @@ impl NodeSessionManager {
             return;
         };
         tracing::warn!("this master {problem}");
-        if let Err(error) = self.write_for_node(event, StoreSizeQuotaTier::Normal).await {
+        if let Err(error) = self.write_for_node(event, QuotaTier::Normal).await {
             tracing::warn!(%error, "failed to write the Event about a duplicate node; retrying at its next attempt");
         }
     }
 
     /// Returns the time since the last heartbeat of the node's session with this master, if it has one.
     pub fn session_silence(&self, node: &str) -> pb::SessionSilenceResponse {
-        let silence = |session: &NodeSessionHandle| pb::SessionSilenceResponse {
+        let silence = |session: &SessionHandle| pb::SessionSilenceResponse {
             silent_ms: Some(u64::try_from(session.last_heartbeat.borrow().elapsed().as_millis()).unwrap_or(u64::MAX)),
             extra_interval_seconds: session.extra_interval_seconds,
         };
@@ -396,23 +387,23 @@ mod tests {
     fn a_node_goes_to_another_machine_only_when_its_own_is_gone() {
         let machine =
             |id: &str, address: &str| pb::Machine { id: id.into(), address: address.into(), ..Default::default() };
-        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwnerMachineLiveness {
+        let observed = |silence_ms: Option<u64>, waited_ms| OwnerLiveness {
             heartbeat_age: silence_ms.map(Duration::from_millis),
             all_masters_responded: true,
             waited: Duration::from_millis(waited_ms),
-            ..NodeOwnerMachineLiveness::default()
+            ..OwnerLiveness::default()
         };
-        let failed = NodeOwnerMachineLiveness { has_failed: true, ..observed(None, 0) };
-        let rebooting = NodeOwnerMachineLiveness { may_be_rebooting: true, ..failed };
-        let restarting = NodeOwnerMachineLiveness { is_restarting: true, ..observed(None, 9000) };
-        let partial = NodeOwnerMachineLiveness { all_masters_responded: false, ..observed(None, 0) };
+        let failed = OwnerLiveness { has_failed: true, ..observed(None, 0) };
+        let rebooting = OwnerLiveness { may_be_rebooting: true, ..failed };
+        let restarting = OwnerLiveness { is_restarting: true, ..observed(None, 9000) };
+        let partial = OwnerLiveness { all_masters_responded: false, ..observed(None, 0) };
         let rebooted = machine("id", "new");
         let moved_dir = machine("other", "old");
         let clone = machine("other", "new");
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };
         let duplicate = pb::Machine { duplicate: true, ..clone.clone() };
-        let infrequent = |silence_ms, waited_ms| NodeOwnerMachineLiveness {
+        let infrequent = |silence_ms, waited_ms| OwnerLiveness {
             extra_interval: Duration::from_secs(4),
             ..observed(Some(silence_ms), waited_ms)
         };

@@ -11,7 +11,7 @@ use rpc::pb;
 use state::Key;
 use tokio::sync::oneshot;
 
-use super::{Down, NodeSessionHandle, NodeSessionManager};
+use super::{Down, SessionHandle, SessionManager};
 
 /// Minimum time between two exchanges of ping targets and results with the leader.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ impl PendingNodePings {
     }
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Runs ping rounds until the future is dropped. `exchange` passes results to the leader and returns its next
     /// targets, or none without a leader.
     pub async fn run_pings<F>(&self, exchange: impl Fn(Vec<pb::PingResult>) -> F)
@@ -71,7 +71,7 @@ impl NodeSessionManager {
             state.get(&Key::node(name)).is_some_and(|node| NodeHeader::new(node).is_ready())
                 && targets.binary_search_by(|target| target.node.as_str().cmp(name)).is_err()
         };
-        let nodes: Vec<NodeSessionHandle> = {
+        let nodes: Vec<SessionHandle> = {
             let connected = self.connected();
             // The Raft thread takes this lock too, so only a few of a large master's nodes are looked up.
             let first = if connected.len() > MAX_PINGING_NODES { *next_node % connected.len() } else { 0 };
@@ -90,7 +90,7 @@ impl NodeSessionManager {
     }
 
     /// Asks one node to ping the targets. Returns no results if the node is busy or times out.
-    async fn request_ping(&self, node: &NodeSessionHandle, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+    async fn request_ping(&self, node: &SessionHandle, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         let id = self.0.next_serial.fetch_add(1, Ordering::Relaxed);
         let (responder, response) = oneshot::channel();
         self.0.pings.lock().insert((node.serial, id), responder);

@@ -9,7 +9,7 @@ use apiserver::filters::rate_limit::{
 };
 use rpc::pb::write::Write;
 
-use super::NodeSessionManager;
+use super::SessionManager;
 
 /// Write rate limit for one namespace's pods on one node, and for the Node object itself.
 const SHARE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 512 << 10, burst_bytes: 16 << 20 };
@@ -28,7 +28,7 @@ const MAX_NAMESPACE_BYTES: usize = 63;
 
 /// The category of a node's write, which determines the rate limits that it is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeWriteRateLimitClass<'a> {
+pub enum WriteClass<'a> {
     /// A write to the Node object or the node's volumes.
     Node,
     /// A write about a pod in the given namespace.
@@ -56,7 +56,7 @@ fn truncated(namespace: &str) -> &str {
     &namespace[..namespace.floor_char_boundary(MAX_NAMESPACE_BYTES)]
 }
 
-impl<'a> NodeWriteRateLimitClass<'a> {
+impl<'a> WriteClass<'a> {
     pub(super) fn for_write(write: &'a Write) -> Self {
         let namespace = match write {
             Write::NodeStatus(_) | Write::VolumeGone(_) | Write::CsiDrivers(_) | Write::VolumesInUse(_) => {
@@ -93,7 +93,7 @@ impl<'a> NodeWriteRateLimitClass<'a> {
     }
 }
 
-pub(super) struct NodeWriteRateLimiters {
+pub(super) struct WriteLimiters {
     pods: KeyedRateLimiter<String>,
     /// Rate limits keyed by `<node>/<namespace>` for pods, and by `<node>` for the Node object.
     shares: KeyedRateLimiter<String>,
@@ -103,7 +103,7 @@ pub(super) struct NodeWriteRateLimiters {
     sessions: KeyedRateLimiter<String>,
 }
 
-impl Default for NodeWriteRateLimiters {
+impl Default for WriteLimiters {
     fn default() -> Self {
         let [pods, shares, events, sessions] =
             [NODE_WRITE_RATE, SHARE_RATE, NODE_EVENT_RATE, SESSION_RATE].map(KeyedRateLimiter::new);
@@ -111,26 +111,26 @@ impl Default for NodeWriteRateLimiters {
     }
 }
 
-impl NodeWriteRateLimiters {
-    fn buckets(&self, node: &str, class: NodeWriteRateLimitClass<'_>) -> Vec<(&KeyedRateLimiter<String>, String)> {
+impl WriteLimiters {
+    fn buckets(&self, node: &str, class: WriteClass<'_>) -> Vec<(&KeyedRateLimiter<String>, String)> {
         let own = node.to_owned();
         match class {
-            NodeWriteRateLimitClass::Node => vec![(&self.shares, own)],
-            NodeWriteRateLimitClass::Pod { namespace } => {
+            WriteClass::Node => vec![(&self.shares, own)],
+            WriteClass::Pod { namespace } => {
                 vec![(&self.shares, format!("{node}/{namespace}")), (&self.pods, own)]
             }
-            NodeWriteRateLimitClass::Event { namespace } => {
+            WriteClass::Event { namespace } => {
                 vec![(&self.event_shares, format!("{node}/{namespace}")), (&self.events, own)]
             }
-            NodeWriteRateLimitClass::Session => vec![(&self.sessions, own)],
+            WriteClass::Session => vec![(&self.sessions, own)],
         }
     }
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Charges a write of `bytes` to `node`. Returns false, and charges nothing, if the node has exceeded a rate of
     /// `class`.
-    pub(crate) fn try_charge(&self, node: &str, class: NodeWriteRateLimitClass<'_>, bytes: usize) -> bool {
+    pub(crate) fn try_charge(&self, node: &str, class: WriteClass<'_>, bytes: usize) -> bool {
         let buckets = self.0.rates.buckets(node, class);
         if buckets.iter().any(|(limiter, key)| limiter.blocked_until(key).is_some()) {
             return false;
@@ -140,13 +140,7 @@ impl NodeSessionManager {
     }
 
     /// Charges the rest for a write that was charged as `charged_bytes` and turned out to have `actual_bytes`.
-    pub(super) fn charge_excess(
-        &self,
-        node: &str,
-        class: NodeWriteRateLimitClass<'_>,
-        charged_bytes: usize,
-        actual_bytes: usize,
-    ) {
+    pub(super) fn charge_excess(&self, node: &str, class: WriteClass<'_>, charged_bytes: usize, actual_bytes: usize) {
         let Some(excess) = actual_bytes.checked_sub(class.cost(charged_bytes)) else { return };
         self.0.rates.buckets(node, class).into_iter().for_each(|(limiter, key)| limiter.charge(key, excess));
     }

@@ -26,12 +26,12 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::assignment::NodeObjectSyncTracker;
-use super::feed::NodePodAssignmentFeed;
-use super::writes::StoreSizeQuotaTier;
+use super::assignment::AssignmentTracker;
+use super::feed::AssignmentFeed;
+use super::writes::QuotaTier;
 use super::{
-    HEARTBEAT_TIMEOUT, NodeSessionHandle, NodeSessionManager, change_signals, check_node, is_unknown, node_fit,
-    ownership, sleep_until_some,
+    HEARTBEAT_TIMEOUT, SessionHandle, SessionManager, change_signals, check_node, is_unknown, node_fit, ownership,
+    sleep_until_some,
 };
 use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, extra_interval_seconds};
 
@@ -81,7 +81,7 @@ enum CloseReason {
 /// The part of a session that its message loop shares with the writes and lease renewals in flight.
 pub(super) struct Session {
     /// The manager in whose table the session is.
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     /// The name of the Node.
     pub name: String,
     /// The UID of the Node.
@@ -91,7 +91,7 @@ pub(super) struct Session {
     /// The value of the Node's machine annotation that this session depends on.
     pub machine: Option<String>,
     /// A copy of the session's entry in the manager's table.
-    pub handle: NodeSessionHandle,
+    pub handle: SessionHandle,
     /// Held during each update of the Node's status.
     pub node_status_order: tokio::sync::Mutex<()>,
 }
@@ -192,7 +192,7 @@ impl Session {
 
     /// Writes the result of [`Self::restart_intent`]. After an error or a conflict, the next heartbeat retries.
     async fn write_restart(&self, intent: control::WriteBatch) {
-        if let Err(error) = self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve).await {
+        if let Err(error) = self.sessions.write_for_node(intent, QuotaTier::Reserve).await {
             tracing::debug!(node = self.name, %error, "failed to update the node's restart annotation");
         }
     }
@@ -278,9 +278,9 @@ impl<'a> MessageLoop<'a> {
         session.send(masters_message(&mut masters)).await?;
         session.send(trust_message(&mut trust)).await?;
 
-        let mut tracker = NodeObjectSyncTracker::new(Some(deps.encryptor.clone()));
+        let mut tracker = AssignmentTracker::new(Some(deps.encryptor.clone()));
         tracker.reported_labels = node_fit::reported_labels(&session.name, &hello.node_json);
-        let feed = NodePodAssignmentFeed {
+        let feed = AssignmentFeed {
             sessions: session.sessions.clone(),
             node: session.name.clone(),
             tracker,

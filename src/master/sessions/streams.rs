@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{NodeSessionManager, exec};
+use super::{SessionManager, exec};
 
 /// Timeout for a node to connect back for a requested stream.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub type FramesFromNode = BoxStream<'static, Result<pb::StreamFrame, Status>>;
 pub type FramesToNode = mpsc::Sender<Result<pb::StreamFrame, Status>>;
 
 /// Both directions of an open log, exec or port-forward stream to a node. It ends when `down` is dropped.
-pub struct EstablishedKubeletStream {
+pub struct EstablishedStream {
     /// The frames that the node sends.
     pub up: FramesFromNode,
     /// The sender for frames to the node.
@@ -58,15 +58,15 @@ pub struct EstablishedKubeletStream {
 
 /// The streams that were requested from nodes and not yet opened by them, keyed by stream ID.
 #[derive(Default)]
-pub(super) struct PendingKubeletStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<EstablishedKubeletStream>)>>);
+pub(super) struct PendingStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<EstablishedStream>)>>);
 
 /// Removes a stream from the pending streams when it is opened or abandoned.
-struct PendingKubeletStreamGuard<'a> {
-    pending: &'a PendingKubeletStreams,
+struct PendingStreamGuard<'a> {
+    pending: &'a PendingStreams,
     id: &'a str,
 }
 
-impl Drop for PendingKubeletStreamGuard<'_> {
+impl Drop for PendingStreamGuard<'_> {
     fn drop(&mut self) {
         self.pending.0.lock().remove(self.id);
     }
@@ -74,14 +74,14 @@ impl Drop for PendingKubeletStreamGuard<'_> {
 
 /// Opens streams to nodes whose session another master holds.
 #[async_trait::async_trait]
-pub trait CrossMasterStreamRelay: Send + Sync + 'static {
+pub trait StreamRelay: Send + Sync + 'static {
     /// Opens the stream through whichever other master holds the node's session. Returns `None` if no master does.
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError>;
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedStream>, StreamError>;
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Opens a stream to a node through its session on this master. Returns `None` if it has no session here.
-    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<EstablishedKubeletStream, Status>> {
+    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<EstablishedStream, Status>> {
         let connected = self.connected().get(&open.node).cloned()?;
         if let Some(heartbeat_age) =
             self.0.deps.heartbeats.age(&open.node).filter(|heartbeat_age| *heartbeat_age > MAX_HEARTBEAT_AGE)
@@ -95,7 +95,7 @@ impl NodeSessionManager {
         let id = self.uid();
         let (sender, stream) = oneshot::channel();
         // The caller may cancel the request at any time.
-        let _forgotten = PendingKubeletStreamGuard { pending: &self.0.pending_streams, id: &id };
+        let _forgotten = PendingStreamGuard { pending: &self.0.pending_streams, id: &id };
         {
             let mut pending = self.0.pending_streams.0.lock();
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
@@ -146,22 +146,22 @@ impl NodeSessionManager {
         let (_, sender) = sender.ok_or_else(|| Status::not_found("no request is waiting for this stream"))?;
         let (down, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
         sender
-            .send(EstablishedKubeletStream { up, down })
+            .send(EstablishedStream { up, down })
             .map_err(|_| Status::not_found("the request for this stream was cancelled"))?;
         Ok(ReceiverStream::new(stream))
     }
 }
 
 /// Opens log, exec and port-forward streams for the API server, through the local session or the master that holds it.
-pub struct LocalOrRelayedStreamDialer {
+pub struct StreamDialer {
     /// The sessions of the nodes connected to this master.
-    pub sessions: NodeSessionManager,
+    pub sessions: SessionManager,
     /// The route to nodes that are connected to other masters.
-    pub relay: Arc<dyn CrossMasterStreamRelay>,
+    pub relay: Arc<dyn StreamRelay>,
 }
 
 #[async_trait::async_trait]
-impl StreamOpener for LocalOrRelayedStreamDialer {
+impl StreamOpener for StreamDialer {
     async fn logs(
         &self,
         user: &UserIdentity,
@@ -182,8 +182,8 @@ impl StreamOpener for LocalOrRelayedStreamDialer {
     }
 }
 
-impl LocalOrRelayedStreamDialer {
-    async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedKubeletStream, StreamError> {
+impl StreamDialer {
+    async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedStream, StreamError> {
         let since = Instant::now();
         loop {
             if let Some(opened) = self.sessions.open_stream(open.clone()).await {
@@ -237,7 +237,7 @@ fn open_logs(user: &UserIdentity, pod: PodRef, options: PodLogOptions) -> pb::St
 }
 
 /// Waits for the first frame, so that a failure becomes a proper HTTP response, and then streams the log bytes.
-async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream, StreamError> {
+async fn log_stream(mut stream: EstablishedStream) -> Result<PodLogStream, StreamError> {
     let first = match stream.up.next().await {
         None => return Ok(futures::stream::empty().boxed()),
         Some(frame) => frame_data(frame)?,
@@ -250,7 +250,7 @@ async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream
     Ok(first.chain(until_end(stream)).boxed())
 }
 
-fn until_end(stream: EstablishedKubeletStream) -> impl Stream<Item = Result<Bytes, StreamError>> + Send {
+fn until_end(stream: EstablishedStream) -> impl Stream<Item = Result<Bytes, StreamError>> + Send {
     futures::stream::unfold(Some(stream), |stream| async move {
         let mut stream = stream?;
         match stream.up.next().await.map(frame_data) {
@@ -288,11 +288,11 @@ pub(super) fn node_error(error: pb::StreamError) -> StreamError {
 
 /// Serves another master's `Relay` call by forwarding frames in both directions between it and the node.
 pub fn forward_to_master(
-    dialled: EstablishedKubeletStream,
+    dialled: EstablishedStream,
     from: FramesFromNode,
 ) -> ReceiverStream<Result<pb::StreamFrame, Status>> {
     let (response, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
-    let EstablishedKubeletStream { up, down } = dialled;
+    let EstablishedStream { up, down } = dialled;
     let downwards = async move {
         if forward_frames(from, &down).await.is_err() {
             // The node no longer reads, but frames that it has sent may still be in flight.
@@ -328,23 +328,23 @@ mod tests {
     use state::{Command, RaftEntryId, State, StoreTransactionOp};
     use tokio_util::sync::CancellationToken;
 
-    use super::super::NodeSessionHandle;
+    use super::super::SessionHandle;
     use super::*;
 
     /// A relay that finds no session on any other master, and counts its calls.
     #[derive(Default)]
-    struct FakeCrossMasterStreamRelay(AtomicUsize);
+    struct FakeRelay(AtomicUsize);
 
     #[async_trait::async_trait]
-    impl CrossMasterStreamRelay for FakeCrossMasterStreamRelay {
-        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, StreamError> {
+    impl StreamRelay for FakeRelay {
+        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedStream>, StreamError> {
             self.0.fetch_add(1, Relaxed);
             Ok(None)
         }
     }
 
     /// Returns a session manager whose state has the Ready node `well` and the Unknown node `dead`.
-    fn sessions() -> NodeSessionManager {
+    fn sessions() -> SessionManager {
         let mut state = State::default();
         for (name, ready) in [("well", "True"), ("dead", "Unknown")] {
             let node = json!({"metadata": {"name": name, "uid": name},
@@ -360,8 +360,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_without_a_session_is_waited_for_only_while_it_may_come_back() {
         for (node, again) in [("well", true), ("dead", false), ("none", false)] {
-            let relay = Arc::new(FakeCrossMasterStreamRelay::default());
-            let streams = LocalOrRelayedStreamDialer { sessions: sessions(), relay: relay.clone() };
+            let relay = Arc::new(FakeRelay::default());
+            let streams = StreamDialer { sessions: sessions(), relay: relay.clone() };
             let response = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
             let Err(StreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
             assert!(
@@ -373,11 +373,11 @@ mod tests {
     }
 
     /// Gives the node `well` a session, and returns the messages to it.
-    fn connect_node(sessions: &NodeSessionManager) -> mpsc::Receiver<Result<pb::MasterMessage, Status>> {
+    fn connect_node(sessions: &SessionManager) -> mpsc::Receiver<Result<pb::MasterMessage, Status>> {
         let (down, requested) = tokio::sync::mpsc::channel(1);
         let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
         let ended = CancellationToken::new();
-        let connected = NodeSessionHandle {
+        let connected = SessionHandle {
             serial: 1,
             down,
             ended,
@@ -392,8 +392,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_pending_streams_of_users_leave_capacity_for_webhooks() {
-        let streams =
-            LocalOrRelayedStreamDialer { sessions: sessions(), relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
+        let streams = StreamDialer { sessions: sessions(), relay: Arc::new(FakeRelay::default()) };
         let _requested = connect_node(&streams.sessions);
         let is_overloaded = async |user: &str| {
             let open = pb::StreamOpen { node: "well".into(), user: user.into(), ..Default::default() };
@@ -412,7 +411,7 @@ mod tests {
         let sessions = sessions();
         let mut requested = connect_node(&sessions);
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
-        let streams = LocalOrRelayedStreamDialer { sessions, relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
+        let streams = StreamDialer { sessions, relay: Arc::new(FakeRelay::default()) };
         let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
         let Err(StreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
         assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
@@ -420,9 +419,9 @@ mod tests {
     }
 
     /// Sets a flag when it is dropped, to show that a stream has ended.
-    struct SetFlagOnDrop(Arc<AtomicBool>);
+    struct DropFlag(Arc<AtomicBool>);
 
-    impl Drop for SetFlagOnDrop {
+    impl Drop for DropFlag {
         fn drop(&mut self) {
             self.0.store(true, Relaxed);
         }
@@ -431,12 +430,12 @@ mod tests {
     #[tokio::test]
     async fn a_relayed_stream_that_is_quiet_ends_with_its_reader() {
         let ended = Arc::new(AtomicBool::new(false));
-        let quiet = SetFlagOnDrop(ended.clone());
+        let quiet = DropFlag(ended.clone());
         let frames = futures::stream::once(async move {
             let _quiet = quiet;
             std::future::pending().await
         });
-        let stream = EstablishedKubeletStream { up: frames.boxed(), down: mpsc::channel(1).0 };
+        let stream = EstablishedStream { up: frames.boxed(), down: mpsc::channel(1).0 };
         drop(forward_to_master(stream, futures::stream::pending().boxed()));
         while !ended.load(Relaxed) {
             tokio::task::yield_now().await;
@@ -445,9 +444,9 @@ mod tests {
 
     #[test]
     fn an_abandoned_stream_request_is_removed() {
-        let pending = PendingKubeletStreams::default();
+        let pending = PendingStreams::default();
         pending.0.lock().insert("1".into(), ("n1".into(), oneshot::channel().0));
-        drop(PendingKubeletStreamGuard { pending: &pending, id: "1" });
+        drop(PendingStreamGuard { pending: &pending, id: "1" });
         assert!(pending.0.lock().is_empty());
     }
 }

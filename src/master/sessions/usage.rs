@@ -11,7 +11,7 @@ use prost::Message;
 use rpc::pb;
 use tokio::time::Instant;
 
-use super::NodeSessionManager;
+use super::SessionManager;
 
 /// Age after which a node's usage report is no longer served. A node reports every 15 s.
 const MAX_USAGE_AGE: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
 
 /// The latest usage or traffic report of each node.
 #[derive(Default)]
-pub(super) struct NodeUsageReportCache {
+pub(super) struct ReportCache {
     /// Each node's report, with the time at which it arrived.
     reports: Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>,
     /// The time at which expired reports were last removed.
@@ -53,7 +53,7 @@ pub(super) struct NodeUsageReportCache {
     bytes_read_at: Mutex<Option<Instant>>,
 }
 
-impl NodeUsageReportCache {
+impl ReportCache {
     /// Stores a node's usage report, replacing the previous one.
     pub fn insert_usage(&self, node: &str, uid: &str, usage: pb::NodeUsage) {
         self.put(pb::HeldUsage { node: node.into(), uid: uid.into(), usage: Some(usage), ..Default::default() });
@@ -102,7 +102,7 @@ impl NodeUsageReportCache {
     }
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Returns the recent usage or traffic reports of the nodes that are, or recently were, connected to this master.
     pub fn usages(&self, query: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         if query.traffic { &self.0.traffic } else { &self.0.usages }.query(query)
@@ -167,7 +167,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_are_read_until_their_last_reader_times_out() {
-        let cache = NodeUsageReportCache::default();
+        let cache = ReportCache::default();
         for ignores_bytes in [true, false] {
             cache.query(&pb::UsagesRequest { traffic: true, ignores_bytes, ..Default::default() });
             assert_eq!(cache.are_bytes_read(), !ignores_bytes);
@@ -178,7 +178,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_latest_report_is_served_until_it_expires() {
-        let cache = NodeUsageReportCache::default();
+        let cache = ReportCache::default();
         let query =
             |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), ..Default::default() };
         let names = |query: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {

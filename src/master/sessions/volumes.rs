@@ -18,8 +18,8 @@ use rpc::pb::claim_expansion::Phase;
 use serde_json::{Map, Value, json};
 use state::{Key, Record, Revision, State};
 
-use super::budget::ObjectsSelectedForNode;
-use super::writes::{KubeletWriteRejection, NodeWriteDecision, invalid};
+use super::budget::SelectedObjects;
+use super::writes::{NodeWriteDecision, WriteRejection, invalid};
 
 /// Maximum JSON size of the Secrets of one namespace's volumes on one node, in bytes. A tenant may own these Secrets.
 const MAX_NAMESPACE_SECRET_BYTES: usize = 4 << 20;
@@ -39,7 +39,7 @@ pub(super) struct CsiVolumeCache(BTreeMap<Key, (Revision, Option<CsiVolume>)>);
 
 impl CsiVolumeCache {
     /// Adds to `selection` the PersistentVolumes of these claims, and the objects that the CSI volumes among them need.
-    pub fn select(&mut self, state: &State, node: &str, claims: &[&Key], selection: &mut ObjectsSelectedForNode) {
+    pub fn select(&mut self, state: &State, node: &str, claims: &[&Key], selection: &mut SelectedObjects) {
         let mut known = std::mem::take(&mut self.0);
         let mut secret_bytes = BTreeMap::<&str, usize>::new();
         let mut attached = Vec::new();
@@ -107,17 +107,13 @@ pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
 }
 
 /// Returns a Node if it has the UID of the session's certificate.
-fn own_node<'a>(state: &'a State, (name, uid): (&str, &str)) -> Result<&'a Record, KubeletWriteRejection> {
+fn own_node<'a>(state: &'a State, (name, uid): (&str, &str)) -> Result<&'a Record, WriteRejection> {
     let current = state.get(&Key::node(name)).filter(|node| node.header.uid == uid);
-    current.map(|node| &**node).ok_or_else(|| KubeletWriteRejection(404, format!("node {name} was deleted")))
+    current.map(|node| &**node).ok_or_else(|| WriteRejection(404, format!("node {name} was deleted")))
 }
 
-fn check_count(what: &str, count: usize, limit: usize) -> Result<(), KubeletWriteRejection> {
-    if count <= limit {
-        Ok(())
-    } else {
-        Err(KubeletWriteRejection(422, format!("a node may have at most {limit} {what}")))
-    }
+fn check_count(what: &str, count: usize, limit: usize) -> Result<(), WriteRejection> {
+    if count <= limit { Ok(()) } else { Err(WriteRejection(422, format!("a node may have at most {limit} {what}"))) }
 }
 
 /// Checks that a driver may set a topology label on the node with this record.
@@ -232,16 +228,16 @@ pub(super) fn claim_expansion(
     const RESIZE_STATUS: &str = "status.allocatedResourceStatuses";
     let key = storage::claim_key(&reported.namespace, &reported.name);
     let current = state.get(&key).filter(|claim| claim.header.uid == reported.uid);
-    let current = current.ok_or_else(|| KubeletWriteRejection(404, format!("{key} not found")))?;
+    let current = current.ok_or_else(|| WriteRejection(404, format!("{key} not found")))?;
     let mut pods = state.on_node(node).filter(|pod| pod.namespace == key.namespace).filter_map(|pod| state.get(pod));
     if !pods.any(|pod| PodHeader::new(pod).claim_names().any(|name| name == key.name)) {
-        return Err(KubeletWriteRejection(403, format!("no pod on node {node} uses {key}")));
+        return Err(WriteRejection(403, format!("no pod on node {node} uses {key}")));
     }
     let volume = storage::volume_of(current).and_then(|volume| state.get(&volume));
     let volume = volume.map_or(Ok(Value::Null), |volume| record::parse(volume))?;
     let size = json::text(&volume, "spec.capacity.storage");
     if reported.size_bytes > quantity::value(size) {
-        return Err(KubeletWriteRejection(409, format!("the volume of {key} is smaller than the reported size")));
+        return Err(WriteRejection(409, format!("the volume of {key} is smaller than the reported size")));
     }
     let mut claim = record::parse(current)?;
     let has_size = reported.size_bytes <= quantity::value(json::text(&claim, "status.capacity.storage"));

@@ -32,7 +32,7 @@ use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::conditions::{MAX_CONDITIONS, is_kubelet_condition, kept_conditions};
-use super::{NodeSessionManager, NodeWriteRateLimitClass, volumes};
+use super::{SessionManager, WriteClass, volumes};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
 const MAX_ATTEMPTS: usize = 8;
@@ -69,9 +69,9 @@ const INTERNAL_IP: &str = "InternalIP";
 
 /// The rejection of a node's write, as an HTTP status code and a message.
 #[derive(Debug, PartialEq, Eq)]
-pub struct KubeletWriteRejection(pub u32, pub String);
+pub struct WriteRejection(pub u32, pub String);
 
-impl From<WriteAdmissionError> for KubeletWriteRejection {
+impl From<WriteAdmissionError> for WriteRejection {
     fn from(error: WriteAdmissionError) -> Self {
         match &error {
             WriteAdmissionError::Invalid(errors) => {
@@ -87,7 +87,7 @@ impl From<WriteAdmissionError> for KubeletWriteRejection {
     }
 }
 
-impl From<objects::typed::DecodeError> for KubeletWriteRejection {
+impl From<objects::typed::DecodeError> for WriteRejection {
     /// Rejects a write that needs an unreadable record. Repeating the write does not help.
     fn from(error: objects::typed::DecodeError) -> Self {
         Self(422, format!("a stored object {error}"))
@@ -95,11 +95,11 @@ impl From<objects::typed::DecodeError> for KubeletWriteRejection {
 }
 
 /// The intent for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to be written.
-pub type NodeWriteDecision = Result<Option<WriteBatch>, KubeletWriteRejection>;
+pub type NodeWriteDecision = Result<Option<WriteBatch>, WriteRejection>;
 
 /// The part of the store's quota that a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoreSizeQuotaTier {
+pub(crate) enum QuotaTier {
     /// The write is rejected when the store is full.
     Normal,
     /// The write may use the headroom that is reserved for the system.
@@ -108,7 +108,7 @@ pub(crate) enum StoreSizeQuotaTier {
 
 /// The reason why a write that a master makes for a node has no outcome.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum WriteOnBehalfOfNodeError {
+pub(crate) enum NodeWriteError {
     /// Admission rejected the write.
     #[error(transparent)]
     Rejected(#[from] WriteAdmissionRejection),
@@ -117,7 +117,7 @@ pub(crate) enum WriteOnBehalfOfNodeError {
     Proposal(#[from] replica::Error),
 }
 
-impl NodeSessionManager {
+impl SessionManager {
     /// Like [`Self::write`], for the task of a session. The write gets a task of its own, so that the session goes on
     /// reading heartbeats. One that a policy or webhook may match can compute for a long time, and also gets a thread.
     pub(super) async fn write_off_session(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
@@ -132,8 +132,8 @@ impl NodeSessionManager {
         });
 
         AbortOnDropHandle::new(writing).await.unwrap_or_else(|error| {
-            let KubeletWriteRejection(code, message) =
-                if error.is_panic() { panicked() } else { KubeletWriteRejection(503, "shutting down".into()) };
+            let WriteRejection(code, message) =
+                if error.is_panic() { panicked() } else { WriteRejection(503, "shutting down".into()) };
             pb::WriteResult { id, code, message }
         })
     }
@@ -169,7 +169,7 @@ impl NodeSessionManager {
         let Some(request) = write.write else {
             return respond(400, "write: empty".into());
         };
-        let class = NodeWriteRateLimitClass::for_write(&request);
+        let class = WriteClass::for_write(&request);
         let is_busy = class.is_event()
             && (self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2 || self.overload().is_delayed());
         // An Event is dropped, so that the kubelet does not repeat it.
@@ -207,7 +207,7 @@ impl NodeSessionManager {
             let decision = self.await_admission((node, class), &mut permit, decided).await;
 
             // The kubelet does not repeat a write after a final response, so that must not come from a stale state.
-            let is_final = !matches!(decision, Ok(Some(_)) | Err(KubeletWriteRejection(429 | 503, _)));
+            let is_final = !matches!(decision, Ok(Some(_)) | Err(WriteRejection(429 | 503, _)));
             if is_final && !reached_leader {
                 let current = match self.replica().read().await {
                     Ok(current) => current,
@@ -226,10 +226,10 @@ impl NodeSessionManager {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
                 // An Event is not worth repeating.
-                Err(KubeletWriteRejection(429 | 503, message)) if class.is_event() => {
+                Err(WriteRejection(429 | 503, message)) if class.is_event() => {
                     return respond(403, message);
                 }
-                Err(KubeletWriteRejection(code, message)) => return respond(code, message),
+                Err(WriteRejection(code, message)) => return respond(code, message),
             };
             // A short status can rewrite a large pod.
             self.charge_excess(node, class, request.encoded_len(), command.encoded_len());
@@ -262,7 +262,7 @@ impl NodeSessionManager {
     }
 
     /// Waits for a write's permit and for its turn. Returns `None` after [`MAX_WRITE_WAIT`].
-    async fn wait_to_write(&self, class: NodeWriteRateLimitClass<'_>) -> Option<Option<SemaphorePermit<'_>>> {
+    async fn wait_to_write(&self, class: WriteClass<'_>) -> Option<Option<SemaphorePermit<'_>>> {
         let started = tokio::time::Instant::now();
         let waiting = async {
             let permit = self.write_permit(class).await;
@@ -275,8 +275,8 @@ impl NodeSessionManager {
     }
 
     /// Waits for one of the permits that the writes of all nodes share. A Node's status needs none.
-    async fn write_permit(&self, class: NodeWriteRateLimitClass<'_>) -> Option<SemaphorePermit<'_>> {
-        if class == NodeWriteRateLimitClass::Node { None } else { self.0.write_permits.acquire().await.ok() }
+    async fn write_permit(&self, class: WriteClass<'_>) -> Option<SemaphorePermit<'_>> {
+        if class == WriteClass::Node { None } else { self.0.write_permits.acquire().await.ok() }
     }
 
     /// Returns the permits that a write holds while it waits for webhooks, or `None` if a limit is reached.
@@ -291,25 +291,25 @@ impl NodeSessionManager {
     /// and counts towards separate limits, so that it delays no write that the webhook does not match.
     async fn await_admission<'a>(
         &'a self,
-        (node, class): (&str, NodeWriteRateLimitClass<'_>),
+        (node, class): (&str, WriteClass<'_>),
         permit: &mut Option<SemaphorePermit<'a>>,
-        admitting: impl Future<Output = Result<Option<Command>, KubeletWriteRejection>>,
-    ) -> Result<Option<Command>, KubeletWriteRejection> {
+        admitting: impl Future<Output = Result<Option<Command>, WriteRejection>>,
+    ) -> Result<Option<Command>, WriteRejection> {
         let mut admitting = std::pin::pin!(admitting);
         let decision = match admission::poll_once(&mut admitting) {
-            Some(decision) if !matches!(decision, Err(KubeletWriteRejection(503, _))) => return decision,
+            Some(decision) if !matches!(decision, Err(WriteRejection(503, _))) => return decision,
             rejected_or_waiting => rejected_or_waiting,
         };
         *permit = None;
         let wait = self.try_wait_for_webhooks(node, class.namespace());
-        if wait.is_none() && class != NodeWriteRateLimitClass::Node {
-            return Err(KubeletWriteRejection(429, "too many writes are waiting for admission webhooks".into()));
+        if wait.is_none() && class != WriteClass::Node {
+            return Err(WriteRejection(429, "too many writes are waiting for admission webhooks".into()));
         }
         let decision = match decision {
             Some(rejected) => rejected,
             None => tokio::time::timeout(WEBHOOK_WAIT_TIMEOUT, admitting)
                 .await
-                .unwrap_or_else(|_| Err(KubeletWriteRejection(503, "timed out waiting for admission webhooks".into()))),
+                .unwrap_or_else(|_| Err(WriteRejection(503, "timed out waiting for admission webhooks".into()))),
         };
         match &decision {
             Ok(_) => *permit = self.write_permit(class).await,
@@ -324,14 +324,14 @@ impl NodeSessionManager {
     pub(crate) async fn write_for_node(
         &self,
         intent: WriteBatch,
-        quota: StoreSizeQuotaTier,
-    ) -> Result<StateMachineCommandOutcome, WriteOnBehalfOfNodeError> {
+        quota: QuotaTier,
+    ) -> Result<StateMachineCommandOutcome, NodeWriteError> {
         let state = self.state();
         let mut cx = self.context();
         cx.settings = cx.settings.without_dynamic_admission().into();
         let command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx).await?;
         drop(state);
-        let system = quota == StoreSizeQuotaTier::Reserve;
+        let system = quota == QuotaTier::Reserve;
         Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
     }
 
@@ -343,7 +343,7 @@ impl NodeSessionManager {
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
         let mut object = record::parse(current).ok()?;
         if meta::annotation(&object, node_restriction::WIREGUARD_KEY) == public_key
-            || !self.try_charge(node, NodeWriteRateLimitClass::Node, current.body.len())
+            || !self.try_charge(node, WriteClass::Node, current.body.len())
         {
             return None;
         }
@@ -373,7 +373,7 @@ async fn admit_request(
     request: &NodeWrite,
     cx: &mut ReconcileContext,
     rejected_part: &mut Option<String>,
-) -> Result<Option<Command>, KubeletWriteRejection> {
+) -> Result<Option<Command>, WriteRejection> {
     let intent = match request {
         NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_part)?,
         NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
@@ -393,7 +393,7 @@ async fn admit_request(
     match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
-            Err(KubeletWriteRejection(403, error.to_string()))
+            Err(WriteRejection(403, error.to_string()))
         }
         Err(error) => Err(error.into()),
     }
@@ -404,7 +404,7 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
     let mut event = parse_object(json)?;
     let kind = &*builtin::EVENT;
     let about = Option::<ObjectReference>::deserialize(&event["involvedObject"])
-        .map_err(|error| KubeletWriteRejection(422, format!("involvedObject: {error}")))?
+        .map_err(|error| WriteRejection(422, format!("involvedObject: {error}")))?
         .unwrap_or_default();
     let namespace = typed::text(&about.namespace);
     let key = record::key(kind, if namespace.is_empty() { "default" } else { namespace }, meta::name(&event));
@@ -444,9 +444,9 @@ fn decode(kind: &Kind, status: Value) -> Result<Value, objects::FieldError> {
 }
 
 /// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
-fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, KubeletWriteRejection> {
+fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, WriteRejection> {
     if meta::list(reported, &["status", "conditions"]).len() > MAX_CONDITIONS {
-        return Err(KubeletWriteRejection(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
+        return Err(WriteRejection(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
     }
 
     let mut status = decode(kind, reported["status"].clone()).map_err(invalid)?;
@@ -480,12 +480,7 @@ pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Ti
 ///
 /// # Errors
 /// Fails if the name is not a valid Node name.
-pub fn new_node(
-    name: &str,
-    uid: &str,
-    taint: Option<&str>,
-    now: jiff::Timestamp,
-) -> Result<Command, KubeletWriteRejection> {
+pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, WriteRejection> {
     let state = State::default();
     let cx = ReconcileContext::new(&state, now, 0, Default::default());
     Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx)?)
@@ -503,9 +498,9 @@ fn node_status(
     let reported = parse_object(json)?;
     let kind = &*builtin::NODE;
     let key = Key::node(name);
-    let current = state.get(&key).ok_or_else(|| KubeletWriteRejection(404, format!("node {name} was deleted")))?;
+    let current = state.get(&key).ok_or_else(|| WriteRejection(404, format!("node {name} was deleted")))?;
     if current.header.uid != uid {
-        return Err(KubeletWriteRejection(
+        return Err(WriteRejection(
             403,
             format!("node {name} has another uid: this machine's certificate is of a deleted node"),
         ));
@@ -578,7 +573,7 @@ fn unknown_host_address(
     node: &str,
     pod: &Record,
     status: &Value,
-) -> Result<Option<String>, KubeletWriteRejection> {
+) -> Result<Option<String>, WriteRejection> {
     let pod = PodHeader::new(pod);
     if !pod.uses_host_network() {
         return Ok(None);
@@ -592,14 +587,14 @@ fn unknown_host_address(
 }
 
 /// Rejects a decoded status that changes the phase of a finished pod.
-fn check_phase(key: &Key, pod: &Record, status: &Value) -> Result<(), KubeletWriteRejection> {
+fn check_phase(key: &Key, pod: &Record, status: &Value) -> Result<(), WriteRejection> {
     let phase = match PodHeader::new(pod).phase() {
         Some(PodPhase::Succeeded) => "Succeeded",
         Some(PodPhase::Failed) => "Failed",
         Some(PodPhase::Pending | PodPhase::Running | PodPhase::Unknown) | None => return Ok(()),
     };
     if PodStatus::from_json(status).map_err(malformed)?.phase.as_deref() != Some(phase) {
-        return Err(KubeletWriteRejection(409, format!("pod {}/{} has ended as {phase}", key.namespace, key.name)));
+        return Err(WriteRejection(409, format!("pod {}/{} has ended as {phase}", key.namespace, key.name)));
     }
     Ok(())
 }
@@ -642,11 +637,11 @@ fn pod_gone(state: &State, node: &str, gone: &pb::PodGone, cx: &ReconcileContext
     let (key, current) = match found {
         Ok(found) => found,
         // The pod is already deleted, as requested.
-        Err(KubeletWriteRejection(404, _)) => return Ok(None),
+        Err(WriteRejection(404, _)) => return Ok(None),
         Err(rejected) => return Err(rejected),
     };
     if current.header.deletion_ms == 0 {
-        return Err(KubeletWriteRejection(409, format!("{key} is not being deleted")));
+        return Err(WriteRejection(409, format!("{key} is not being deleted")));
     }
     if !current.header.finalizers.is_empty() {
         if quarantine::contains(current) {
@@ -666,41 +661,41 @@ pub fn pod_on_node<'a>(
     namespace: &str,
     name: &str,
     uid: &str,
-) -> Result<(Key, &'a Record), KubeletWriteRejection> {
+) -> Result<(Key, &'a Record), WriteRejection> {
     let key = Key::new("", "pods", namespace, name);
-    let current = state.get(&key).ok_or_else(|| KubeletWriteRejection(404, format!("{key} not found")))?;
+    let current = state.get(&key).ok_or_else(|| WriteRejection(404, format!("{key} not found")))?;
     if PodHeader::new(current).uid_on_node() != uid {
-        return Err(KubeletWriteRejection(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
+        return Err(WriteRejection(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
     }
     if current.header.node != node {
-        return Err(KubeletWriteRejection(403, format!("{key} is not bound to node {node}")));
+        return Err(WriteRejection(403, format!("{key} is not bound to node {node}")));
     }
     Ok((key, current))
 }
 
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
-pub fn parse_object(json: &[u8]) -> Result<Value, KubeletWriteRejection> {
+pub fn parse_object(json: &[u8]) -> Result<Value, WriteRejection> {
     if json.len() > record::MAX_OBJECT_BYTES {
         return Err(WriteAdmissionError::TooLarge.into());
     }
     let value: Value =
-        serde_json::from_slice(json).map_err(|error| KubeletWriteRejection(400, format!("not JSON: {error}")))?;
-    if value.is_object() { Ok(value) } else { Err(KubeletWriteRejection(400, "not a JSON object".into())) }
+        serde_json::from_slice(json).map_err(|error| WriteRejection(400, format!("not JSON: {error}")))?;
+    if value.is_object() { Ok(value) } else { Err(WriteRejection(400, "not a JSON object".into())) }
 }
 
 /// Returns the rejection of a write that panicked. A kubelet would repeat it for ever after a code of 500 or above.
-fn panicked() -> KubeletWriteRejection {
-    KubeletWriteRejection(422, "internal error; see the master's log".into())
+fn panicked() -> WriteRejection {
+    WriteRejection(422, "internal error; see the master's log".into())
 }
 
 /// Returns the rejection of a report that does not fit its struct.
-fn malformed(error: DecodeError) -> KubeletWriteRejection {
-    KubeletWriteRejection(422, format!("the report {error}"))
+fn malformed(error: DecodeError) -> WriteRejection {
+    WriteRejection(422, format!("the report {error}"))
 }
 
 /// Converts a validation error into a rejection with status 422.
-pub fn invalid(error: objects::FieldError) -> KubeletWriteRejection {
-    KubeletWriteRejection(422, format!("{}: {}", error.field, error.message))
+pub fn invalid(error: objects::FieldError) -> WriteRejection {
+    WriteRejection(422, format!("{}: {}", error.field, error.message))
 }
 
 #[cfg(test)]
@@ -755,7 +750,7 @@ mod tests {
         }
     }
 
-    type Admitted = Result<Option<Command>, KubeletWriteRejection>;
+    type Admitted = Result<Option<Command>, WriteRejection>;
 
     fn admit(state: &State, node: (&str, &str), request: &NodeWrite) -> Admitted {
         let mut cx = ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
@@ -784,7 +779,7 @@ mod tests {
         let of = |bytes: usize| json!({"phase": "Running", "message": "x".repeat(bytes)});
         assert_eq!(code(pod_status(&state, "n1", &status("mine", "p1", of(1000)))), 200);
         let large = pod_status(&state, "n1", &status("mine", "p1", of(record::MAX_OBJECT_BYTES)));
-        let Err(KubeletWriteRejection(code, message)) = large else { panic!("{large:?}") };
+        let Err(WriteRejection(code, message)) = large else { panic!("{large:?}") };
         assert_eq!((code, message.as_str()), (413, "Request entity too large: limit is 1572864"));
         let node = json!({"status": {"images": [{"names": ["x".repeat(record::MAX_OBJECT_BYTES)]}]}}).to_string();
         assert_eq!(node_status(&state, "n1", "u1", node.as_bytes()).map_err(|rejected| rejected.0), Err(413));

@@ -52,7 +52,7 @@ pub(crate) struct Saver {
 impl Saver {
     /// Saves automatic snapshots in `term`. A leader task.
     pub(crate) async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
-        let _clear_failure = ClearSnapshotFailureOnDrop(&self.health);
+        let _clear_failure = FailureGuard(&self.health);
         self.wait_for_recovery_key().await;
         loop {
             let last = records::automatic_snapshot(&self.replica.local_state());
@@ -160,9 +160,9 @@ pub(crate) async fn export_metrics(replica: ReplicatedStoreHandle, interval: Dur
 }
 
 /// Clears the last snapshot failure when the term ends, because only the current leader reports one.
-struct ClearSnapshotFailureOnDrop<'a>(&'a Registry<Problem>);
+struct FailureGuard<'a>(&'a Registry<Problem>);
 
-impl Drop for ClearSnapshotFailureOnDrop<'_> {
+impl Drop for FailureGuard<'_> {
     fn drop(&mut self) {
         self.0.clear(Problem::Snapshots);
     }

@@ -11,7 +11,7 @@ use super::source::{SNAPSHOT_SEMAPHORE, SnapshotFileInputs};
 use super::{SnapshotManifest, content};
 use crate::config::Config;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::storage::records;
 
 /// Maximum wait for the snapshot that is being saved, which may be an automatic one that the caller knows nothing of.
@@ -22,7 +22,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Capturer {
     pub config: Arc<Config>,
     pub replica: ReplicatedStoreHandle,
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
 }
 

@@ -61,12 +61,12 @@ pub struct SnapshotManifest {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SnapshotFileItem {
-    #[prost(oneof = "SnapshotFileItemKind", tags = "1, 2, 3")]
-    kind: Option<SnapshotFileItemKind>,
+    #[prost(oneof = "ItemKind", tags = "1, 2, 3")]
+    kind: Option<ItemKind>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-enum SnapshotFileItemKind {
+enum ItemKind {
     #[prost(message, tag = "1")]
     Manifest(SnapshotManifest),
     #[prost(message, tag = "2")]
@@ -123,7 +123,7 @@ pub fn write<W: Write>(
         .map_err(io::Error::other)?;
     let mut out = encryptor.wrap_output(SnapshotFileWriter::begin(out, header)?)?;
     let manifest = SnapshotManifest { header_sha256: header.digest(), ..manifest };
-    write_item(&mut out, SnapshotFileItemKind::Manifest(manifest))?;
+    write_item(&mut out, ItemKind::Manifest(manifest))?;
     let mut rows = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
@@ -132,16 +132,16 @@ pub fn write<W: Write>(
         count += 1;
         rows.push(SnapshotRow { key: key.into(), value: value.into() });
         if bytes >= ROW_BATCH_BYTES {
-            write_item(&mut out, SnapshotFileItemKind::Rows(SnapshotRowBatch { rows: std::mem::take(&mut rows) }))?;
+            write_item(&mut out, ItemKind::Rows(SnapshotRowBatch { rows: std::mem::take(&mut rows) }))?;
             bytes = 0;
         }
     }
-    write_item(&mut out, SnapshotFileItemKind::Rows(SnapshotRowBatch { rows }))?;
-    write_item(&mut out, SnapshotFileItemKind::End(count))?;
+    write_item(&mut out, ItemKind::Rows(SnapshotRowBatch { rows }))?;
+    write_item(&mut out, ItemKind::End(count))?;
     out.finish()?.finish()
 }
 
-fn write_item(out: &mut impl Write, kind: SnapshotFileItemKind) -> io::Result<()> {
+fn write_item(out: &mut impl Write, kind: ItemKind) -> io::Result<()> {
     let bytes = SnapshotFileItem { kind: Some(kind) }.encode_to_vec();
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
@@ -209,7 +209,7 @@ pub fn open(
     let mut plain = BufReader::with_capacity(128 << 10, plain);
     let damaged = |error: io::Error| invalid(format!("its content is damaged: {error}"));
 
-    let Some(SnapshotFileItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
+    let Some(ItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
         return Err(invalid("its content does not begin with a manifest".into()));
     };
     if manifest.header_sha256 != header_digest.as_ref() {
@@ -221,15 +221,15 @@ pub fn open(
     let mut count = 0;
     loop {
         match read_item(&mut plain).map_err(damaged)? {
-            Some(SnapshotFileItemKind::Rows(rows)) => {
+            Some(ItemKind::Rows(rows)) => {
                 for row in rows.rows {
                     restore.add_row(&row.key, &row.value).map_err(|error| invalid(error.to_string()))?;
                     count += 1;
                 }
             }
-            Some(SnapshotFileItemKind::End(rows)) if rows == count => break,
-            Some(SnapshotFileItemKind::End(rows)) => return Err(invalid(format!("it holds {count} rows of {rows}"))),
-            Some(SnapshotFileItemKind::Manifest(_)) | None => {
+            Some(ItemKind::End(rows)) if rows == count => break,
+            Some(ItemKind::End(rows)) => return Err(invalid(format!("it holds {count} rows of {rows}"))),
+            Some(ItemKind::Manifest(_)) | None => {
                 return Err(invalid("this version cannot read its content".into()));
             }
         }
@@ -279,7 +279,7 @@ fn authenticate(
     }
 }
 
-fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> {
+fn read_item(plain: &mut impl Read) -> io::Result<Option<ItemKind>> {
     let mut length = [0; 4];
     plain.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);

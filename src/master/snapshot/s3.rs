@@ -41,7 +41,7 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
     if environment.first(&["AWS_ACCESS_KEY_ID", "AWS_METADATA_ENDPOINT", "AWS_IMDSV1_FALLBACK"]).is_none() {
         let region = environment.aws_region().unwrap_or("us-east-1");
         let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
-        settings = settings.with_credentials(std::sync::Arc::new(AwsSdkCredentialProvider(cache)));
+        settings = settings.with_credentials(std::sync::Arc::new(SdkCredentials(cache)));
     }
     build_bucket(
         settings,
@@ -53,11 +53,11 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
 /// Adapts the SDK's credential chain, which unlike object_store's own knows profiles, SSO and `AWS_EC2_METADATA_*`.
 #[cfg(feature = "aws")]
 #[derive(Debug)]
-struct AwsSdkCredentialProvider(cloud::AwsCredentialCache);
+struct SdkCredentials(cloud::AwsCredentialCache);
 
 #[cfg(feature = "aws")]
 #[async_trait::async_trait]
-impl object_store::CredentialProvider for AwsSdkCredentialProvider {
+impl object_store::CredentialProvider for SdkCredentials {
     type Credential = object_store::aws::AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<std::sync::Arc<Self::Credential>> {

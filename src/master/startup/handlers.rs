@@ -18,15 +18,15 @@ use super::services::{Extensions, Services};
 use super::store::Store;
 use crate::config::Config;
 use crate::grpc::bench::BenchGrpcService;
-use crate::grpc::cluster::ClusterAdminGrpcService;
+use crate::grpc::cluster::ClusterService;
 use crate::grpc::join::Registrar;
 use crate::grpc::node::NodeGrpcService;
-use crate::grpc::peer::MasterPeerGrpcService;
+use crate::grpc::peer::PeerService;
 use crate::grpc::{audit_layer, authorization};
-use crate::network::{ProxyConfigGrpcService, checks};
+use crate::network::{FeedService, checks};
 use crate::server::listeners::ListenerRequestHandlers;
 use crate::server::revocation::{identity_check, revocation_watch};
-use crate::upgrade::ClusterUpgradeGrpcService;
+use crate::upgrade::UpgradeService;
 
 /// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
 /// Secrets.
@@ -83,7 +83,7 @@ pub fn grpc_api(
         keys: identity.keys.clone(),
         instance_verifier: config.settings.cloud.as_ref().and_then(InstanceIdentityVerifier::for_provider),
     };
-    let cluster = ClusterAdminGrpcService {
+    let cluster = ClusterService {
         config: config.clone(),
         replica: store.replica.clone(),
         consensus: store.consensus.clone(),
@@ -96,7 +96,7 @@ pub fn grpc_api(
         rotations: operations.rotations.clone(),
         authorities: operations.rotations.authorities.clone(),
     };
-    let upgrade = ClusterUpgradeGrpcService::new(operations.upgrade_target.clone());
+    let upgrade = UpgradeService::new(operations.upgrade_target.clone());
     let bench = BenchGrpcService { replica: store.replica.clone(), data_dir: config.data_dir.clone() };
 
     let node = NodeGrpcService {
@@ -114,7 +114,7 @@ pub fn grpc_api(
         sessions: services.sessions.clone(),
         relay: services.relay.clone(),
     };
-    let network = ProxyConfigGrpcService::new(
+    let network = FeedService::new(
         config.clone(),
         store.replica.clone(),
         services.sessions.clone(),
@@ -156,7 +156,7 @@ pub fn peer_port(
     services: &Services,
     operations: &Operations,
 ) -> ListenerRequestHandlers {
-    let peer = MasterPeerGrpcService {
+    let peer = PeerService {
         config: config.clone(),
         consensus: store.consensus.clone(),
         replica: store.replica.clone(),

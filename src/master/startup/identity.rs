@@ -8,17 +8,17 @@ use rpc::pki::{CaBundles, PkiDir, RaftPeerCertSubject, files, inspect, unix_now}
 use rpc::transport::TcpTransport;
 
 use crate::Error;
-use crate::config::{Config, MasterBootstrapFile};
+use crate::config::{BootstrapFile, Config};
 use crate::membership::fence;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 
 /// The credentials of this master.
 pub struct Identity {
     /// The contents of `master.json`.
-    pub file: MasterBootstrapFile,
+    pub file: BootstrapFile,
     /// The CAs, certificates and TLS configurations.
-    pub trust: Arc<MasterCertificateManager>,
+    pub trust: Arc<CertificateManager>,
     /// The keys that encrypt Secrets at rest.
     pub keys: Arc<EncryptionKeyring>,
     /// A random ID, which distinguishes this process from one that runs on a copy of its data directory.
@@ -31,13 +31,13 @@ impl Identity {
     /// # Errors
     /// Fails if a file is missing, damaged or another member's, or if a later epoch has superseded this member.
     pub fn load(config: &Config) -> Result<Self, Error> {
-        let file = MasterBootstrapFile::load(&config.data_dir)?;
+        let file = BootstrapFile::load(&config.data_dir)?;
         let dir = PkiDir::new(&config.data_dir);
         check_owner(config, &file, &dir, &dir.bundles()?)?;
         fence::check_not_superseded(config)?;
 
         let keys = EncryptionKeyring::load(dir.clone())?;
-        let trust = MasterCertificateManager::load(dir, config.clone(), unix_now())?;
+        let trust = CertificateManager::load(dir, config.clone(), unix_now())?;
         Ok(Self { file, trust, keys, incarnation: rand::random() })
     }
 
@@ -54,7 +54,7 @@ impl Identity {
 
 /// Checks that the data directory, its peer certificate and the configuration all belong to the same member and
 /// cluster.
-fn check_owner(config: &Config, file: &MasterBootstrapFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
+fn check_owner(config: &Config, file: &BootstrapFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
     let theirs = |what: &str, cluster: &str, member: u64| {
         Error::Invalid(format!(
             "{what} in {} is of member {member} of cluster {cluster}, this machine is configured as member {} of {}: \

@@ -6,7 +6,7 @@ use rpc::transport::{ByteStreamTransport, TcpTransport};
 
 use crate::Error;
 use crate::config::Config;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::server::limits::ListenerConnectionLimits;
 use crate::server::listeners::{API, PEER, TlsListener};
 
@@ -31,7 +31,7 @@ impl Listeners {
     ///
     /// # Errors
     /// Fails if an address is in use or does not belong to this machine.
-    pub async fn bind(config: &Config, trust: &MasterCertificateManager) -> Result<Self, Error> {
+    pub async fn bind(config: &Config, trust: &CertificateManager) -> Result<Self, Error> {
         let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
 
         let tls = trust.api_server.clone();

@@ -16,8 +16,8 @@ use crate::pki::rotation::Rotations;
 use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::token_signing::SigningKeys;
 use crate::problem::Problem;
-use crate::server::health::MasterLivezReadyzChecks;
-use crate::sessions::NodeSessionManager;
+use crate::server::health::HealthChecks;
+use crate::sessions::SessionManager;
 use crate::snapshot::capture::Capturer;
 use crate::status::Reporter;
 use crate::status::cluster_api::{LocalView, MasterClusterApi};
@@ -26,7 +26,7 @@ use crate::upgrade::LiveCluster;
 /// The components that both a request handler and a background task use.
 pub struct Operations {
     pub reporter: Arc<Reporter>,
-    pub checks: MasterLivezReadyzChecks,
+    pub checks: HealthChecks,
     pub cluster_api: Arc<MasterClusterApi>,
     pub machines: Machines,
     pub upgrade_target: Arc<LiveCluster>,
@@ -60,7 +60,7 @@ impl Operations {
             oidc: extensions.oidc.clone(),
             health: health.clone(),
         });
-        let checks = MasterLivezReadyzChecks {
+        let checks = HealthChecks {
             config: config.clone(),
             consensus: consensus.clone(),
             replica: replica.clone(),
@@ -102,7 +102,7 @@ fn rotations(
     config: &Arc<Config>,
     identity: &Identity,
     store: &Store,
-    sessions: &NodeSessionManager,
+    sessions: &SessionManager,
     reporter: &Arc<Reporter>,
 ) -> Rotations {
     let rotation_lock = KeyRotationLock::default();

@@ -14,23 +14,23 @@ use super::store::Store;
 use crate::Error;
 use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
 use crate::config::Config;
-use crate::grpc::stream_relay::GrpcCrossMasterStreamRelay;
-use crate::grpc::usage::ClusterResourceUsageCollector;
+use crate::grpc::stream_relay::GrpcStreamRelay;
+use crate::grpc::usage::UsageCollector;
 use crate::leader::NodeHeartbeats;
-use crate::membership::epoch_proof::RecoveryEpochProofSigner;
+use crate::membership::epoch_proof::EpochSigner;
 use crate::membership::maintenance;
-use crate::oidc::MasterOidcAuthenticator;
-use crate::pki::token_signing::MasterServiceAccountSigner;
+use crate::oidc::Authenticator;
+use crate::pki::token_signing::ServiceAccountSigner;
 use crate::problem::Problem;
 use crate::server::audit::FileAuditLog;
 use crate::server::metrics;
 use crate::server::webhook_monitor::AdmissionWebhookTracker;
-use crate::sessions::{LocalOrRelayedStreamDialer, NodeSessionDependencies, NodeSessionManager, OtherMasterClients};
+use crate::sessions::{OtherMasterClients, SessionDependencies, SessionManager, StreamDialer};
 
 /// The optional parts of the API server. They need no store, so a wrong setting fails before Raft starts.
 pub struct Extensions {
     pub audit: Option<Arc<FileAuditLog>>,
-    pub oidc: Option<Arc<MasterOidcAuthenticator>>,
+    pub oidc: Option<Arc<Authenticator>>,
     pub prometheus: Option<PrometheusHandle>,
 }
 
@@ -42,7 +42,7 @@ impl Extensions {
     pub fn load(config: &Config, health: &Registry<Problem>) -> Result<Self, Error> {
         let audit = config.audit.clone().map(FileAuditLog::start).transpose()?;
         let oidc = match config.oidc.clone() {
-            Some(oidc) => Some(Arc::new(MasterOidcAuthenticator::load(oidc, health.clone())?)),
+            Some(oidc) => Some(Arc::new(Authenticator::load(oidc, health.clone())?)),
             None => None,
         };
         Ok(Self { audit, oidc, prometheus: metrics::install() })
@@ -55,12 +55,12 @@ pub struct Services {
     pub webhooks: Arc<AdmissionWebhookTracker>,
     pub seeds: Arc<SeedGenerator>,
     pub heartbeats: NodeHeartbeats,
-    pub sessions: NodeSessionManager,
-    pub usages: Arc<ClusterResourceUsageCollector>,
-    pub relay: Arc<GrpcCrossMasterStreamRelay>,
-    pub streams: Arc<LocalOrRelayedStreamDialer>,
+    pub sessions: SessionManager,
+    pub usages: Arc<UsageCollector>,
+    pub relay: Arc<GrpcStreamRelay>,
+    pub streams: Arc<StreamDialer>,
     pub backends: Arc<BackendHttpsClient>,
-    pub signer: Arc<MasterServiceAccountSigner>,
+    pub signer: Arc<ServiceAccountSigner>,
 }
 
 impl Services {
@@ -90,7 +90,7 @@ impl Services {
 
         let heartbeats = NodeHeartbeats::default();
         let seeds = Arc::new(SeedGenerator::new(rand::random()));
-        let sessions = NodeSessionManager::new(NodeSessionDependencies {
+        let sessions = SessionManager::new(SessionDependencies {
             replica: replica.clone(),
             heartbeats: heartbeats.clone(),
             cluster_id: config.cluster_id.clone(),
@@ -101,7 +101,7 @@ impl Services {
             seeds: seeds.clone(),
             settings: settings.clone(),
             encryptor: keys.clone(),
-            epochs: Some(RecoveryEpochProofSigner {
+            epochs: Some(EpochSigner {
                 trust: trust.clone(),
                 cluster_id: config.cluster_id.clone(),
                 peers: peers.clone(),
@@ -113,7 +113,7 @@ impl Services {
             }),
             shutdown: stop,
         });
-        let usages = Arc::new(ClusterResourceUsageCollector {
+        let usages = Arc::new(UsageCollector {
             member_id,
             sessions: sessions.clone(),
             peers: peers.clone(),
@@ -122,13 +122,12 @@ impl Services {
         });
 
         // Webhooks are reached through node sessions, whose writes call webhooks. This closes the circle.
-        let relay =
-            Arc::new(GrpcCrossMasterStreamRelay { member_id, peers: peers.clone(), addresses: addresses.clone() });
-        let streams = Arc::new(LocalOrRelayedStreamDialer { sessions: sessions.clone(), relay: relay.clone() });
+        let relay = Arc::new(GrpcStreamRelay { member_id, peers: peers.clone(), addresses: addresses.clone() });
+        let streams = Arc::new(StreamDialer { sessions: sessions.clone(), relay: relay.clone() });
         let backends = Arc::new(BackendHttpsClient::new(replica.clone(), streams.clone(), keys.clone()));
         webhook_client.attach(&backends);
 
-        let signer = Arc::new(MasterServiceAccountSigner {
+        let signer = Arc::new(ServiceAccountSigner {
             replica: replica.clone(),
             keys: keys.clone(),
             now: Arc::new(Timestamp::now),

@@ -16,7 +16,7 @@ use super::identity::Identity;
 use crate::Error;
 use crate::config::Config;
 use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::membership::addresses::{MasterAddressList, member_from_proto, raft_members};
+use crate::membership::addresses::{MasterAddresses, member_from_proto, raft_members};
 use crate::membership::fence;
 use crate::membership::members::Members;
 
@@ -26,7 +26,7 @@ pub struct Store {
     pub replica: ReplicatedStoreHandle,
     pub kinds: Arc<KindRegistry>,
     pub peers: RaftPeerClientPool,
-    pub addresses: MasterAddressList,
+    pub addresses: MasterAddresses,
     pub members: Members,
 }
 
@@ -42,7 +42,7 @@ impl Store {
         shutdown: &CancellationToken,
     ) -> Result<Option<Self>, Error> {
         make_private(&config.data_dir)?;
-        let addresses = MasterAddressList::new(Vec::new());
+        let addresses = MasterAddresses::new(Vec::new());
         let transport = Arc::new(GrpcPeerTransport::with_current_addresses(peers.clone(), addresses.clone()));
 
         // Starting may wait for a state snapshot from another member, so keep renewing certificates meanwhile.

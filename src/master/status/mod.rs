@@ -26,12 +26,12 @@ use self::node_problems::{NodeProblemSummary, truncated};
 use crate::config::Config;
 use crate::membership::members::{Members, STATUS_TIMEOUT};
 use crate::membership::port_probe;
-use crate::oidc::MasterOidcAuthenticator;
+use crate::oidc::Authenticator;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::trust::MasterCertificateManager;
+use crate::pki::trust::CertificateManager;
 use crate::problem::Problem;
 use crate::server::webhook_monitor::AdmissionWebhookTracker;
-use crate::sessions::{self, NodeSessionManager};
+use crate::sessions::{self, SessionManager};
 
 /// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
 /// its term.
@@ -57,11 +57,11 @@ pub struct Reporter {
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: ReplicatedStoreHandle,
     pub members: Members,
-    pub sessions: NodeSessionManager,
-    pub trust: Arc<MasterCertificateManager>,
+    pub sessions: SessionManager,
+    pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
-    pub oidc: Option<Arc<MasterOidcAuthenticator>>,
+    pub oidc: Option<Arc<Authenticator>>,
     pub health: Registry<Problem>,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Limits on the size of the store, its history and the Raft log, and thresholds for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClusterStoreSizeLimits {
+pub struct StoreLimits {
     /// Free space in bytes below which this member stops writing and gives up leadership (`disk-reserve`); 0 disables
     /// the check.
     pub disk_reserve: u64,
@@ -25,7 +25,7 @@ pub struct ClusterStoreSizeLimits {
     pub quota: u64,
 }
 
-impl Default for ClusterStoreSizeLimits {
+impl Default for StoreLimits {
     fn default() -> Self {
         Self {
             disk_reserve: 256 << 20,
@@ -40,7 +40,7 @@ impl Default for ClusterStoreSizeLimits {
     }
 }
 
-impl ClusterStoreSizeLimits {
+impl StoreLimits {
     /// Exports the store limits as metrics, each in the unit of its setting.
     pub fn export_metrics(&self) {
         for (setting, limit) in [

@@ -273,7 +273,7 @@ pub fn snapshot_keys(state: &State) -> Option<SnapshotKeys> {
 
 /// Returns the ID of the active Secret encryption key, or `None` before the first rotation.
 pub fn active_key(state: &State) -> Option<String> {
-    spec::<ActiveEncryptionKeyRecord>(state.get(&active_key_key())?).map(|active| active.id)
+    spec::<ActiveKeyRecord>(state.get(&active_key_key())?).map(|active| active.id)
 }
 
 /// Returns the time at which the current encryption key became active, in Unix milliseconds.
@@ -312,7 +312,7 @@ pub async fn set_active_cas(
 }
 
 #[derive(Serialize, Deserialize)]
-struct ActiveEncryptionKeyRecord {
+struct ActiveKeyRecord {
     id: String,
 }
 
@@ -365,7 +365,7 @@ pub async fn record_automatic_snapshot(
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn set_active_key(replica: &ReplicatedStoreHandle, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
-    let put = put(active_key_key(), &ActiveEncryptionKeyRecord { id: id.to_owned() }, false, now);
+    let put = put(active_key_key(), &ActiveKeyRecord { id: id.to_owned() }, false, now);
     check_applied(propose(replica, command(Vec::new(), put, now)).await?)
 }
 
@@ -420,10 +420,10 @@ pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp)
 /// Parses the `spec` of an internal record. Returns `None` if it does not match `T`.
 pub fn spec<T: DeserializeOwned>(record: &Record) -> Option<T> {
     #[derive(Deserialize)]
-    struct InternalRecordSpecWrapper<T> {
+    struct RecordBody<T> {
         spec: T,
     }
-    serde_json::from_slice::<InternalRecordSpecWrapper<T>>(&record.json()).ok().map(|body| body.spec)
+    serde_json::from_slice::<RecordBody<T>>(&record.json()).ok().map(|body| body.spec)
 }
 
 #[cfg(test)]

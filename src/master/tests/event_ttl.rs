@@ -39,7 +39,7 @@ async fn events_expire_by_a_change_that_every_watcher_sees() {
     one.stop().await;
 }
 
-impl quota::ClusterAdminHttp2TestClient {
+impl quota::AdminClient {
     /// Returns the first frame of a streaming response.
     async fn first_frame(&mut self, path: &str) -> (StatusCode, Value) {
         let request = Request::get(format!("https://kubernetes{path}")).body(Body::empty()).expect("a request");

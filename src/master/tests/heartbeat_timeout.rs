@@ -4,7 +4,7 @@ use http::Method;
 use pb::node_message::Message as Up;
 use serde_json::{Value, json};
 
-use super::quota::{HeartbeatingTestNodeSession, up};
+use super::quota::{HeartbeatSession, up};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -20,7 +20,7 @@ async fn a_silent_node_stays_unknown_while_its_session_is_still_open() {
         while readiness().await.is_empty() {}
         // Dropping the rest of the session stops its heartbeats.
         let (sender, mut down) = {
-            let session = HeartbeatingTestNodeSession::open(&master).await;
+            let session = HeartbeatSession::open(&master).await;
             (session.up, session.down)
         };
         let status = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});

@@ -7,7 +7,7 @@ type Client = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 async fn start_cluster() -> (RunningTestMaster, Client) {
     let master = start_first_master().await;
     let started = async {
-        while !crate::config::MasterBootstrapFile::load(&master.config.data_dir).expect("readable").started {
+        while !crate::config::BootstrapFile::load(&master.config.data_dir).expect("readable").started {
             master.wait_for_leader().await;
         }
     };

@@ -11,9 +11,9 @@ use super::*;
 const QUOTA: u64 = 2 << 20;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-pub(super) struct ClusterAdminHttp2TestClient(pub(super) hyper::client::conn::http2::SendRequest<Body>);
+pub(super) struct AdminClient(pub(super) hyper::client::conn::http2::SendRequest<Body>);
 
-impl ClusterAdminHttp2TestClient {
+impl AdminClient {
     pub(super) async fn send(&mut self, method: Method, path: &str, body: Value) -> (StatusCode, Value) {
         let request = Request::builder()
             .method(method)
@@ -33,7 +33,7 @@ impl ClusterAdminHttp2TestClient {
 }
 
 impl RunningTestMaster {
-    pub(super) async fn api(&self) -> ClusterAdminHttp2TestClient {
+    pub(super) async fn api(&self) -> AdminClient {
         let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
         let stream =
             connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
@@ -41,12 +41,12 @@ impl RunningTestMaster {
         let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
         tokio::spawn(connection);
-        ClusterAdminHttp2TestClient(sender)
+        AdminClient(sender)
     }
 }
 
 /// A session of the master's own node, which sends heartbeats in the background.
-pub(super) struct HeartbeatingTestNodeSession {
+pub(super) struct HeartbeatSession {
     pub(super) up: tokio::sync::mpsc::Sender<pb::NodeMessage>,
     pub(super) down: tonic::Streaming<pb::MasterMessage>,
     _beats: tokio_util::task::AbortOnDropHandle<()>,
@@ -56,7 +56,7 @@ pub(super) fn up(message: pb::node_message::Message) -> pb::NodeMessage {
     pb::NodeMessage { message: Some(message) }
 }
 
-impl HeartbeatingTestNodeSession {
+impl HeartbeatSession {
     pub(super) async fn open(one: &RunningTestMaster) -> Self {
         let dir = PkiDir::new(&one.config.data_dir);
         let bundles = dir.bundles().expect("bundles");
@@ -135,10 +135,10 @@ async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1";
     let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
     one.wait_for_quota().await;
-    let mut session = HeartbeatingTestNodeSession::open(&one).await;
+    let mut session = HeartbeatSession::open(&one).await;
     let mut api = one.api().await;
     assert_eq!(session.report(1, 100).await, 200);
-    let renewed = async |api: &mut ClusterAdminHttp2TestClient, after: &str| {
+    let renewed = async |api: &mut AdminClient, after: &str| {
         let lease = async {
             loop {
                 let (status, lease) = api.send(Method::GET, LEASE, Value::Null).await;

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::quota::ClusterAdminHttp2TestClient;
+use super::quota::AdminClient;
 use super::*;
 
 const ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
@@ -21,7 +21,7 @@ impl RunningTestMaster {
 }
 
 /// Requests a token, retrying until the ServiceAccount and the first signing key exist.
-async fn token(api: &mut ClusterAdminHttp2TestClient) -> String {
+async fn token(api: &mut AdminClient) -> String {
     let issued = async {
         loop {
             let (status, response) = api.send(Method::POST, &format!("{ACCOUNT}/token"), json!({})).await;
@@ -35,7 +35,7 @@ async fn token(api: &mut ClusterAdminHttp2TestClient) -> String {
     tokio::time::timeout(TIMEOUT, issued).await.expect("a token in time")
 }
 
-async fn are_valid(api: &mut ClusterAdminHttp2TestClient, tokens: &[&String]) -> Vec<bool> {
+async fn are_valid(api: &mut AdminClient, tokens: &[&String]) -> Vec<bool> {
     let mut all = Vec::new();
     for token in tokens {
         let (status, response) = api.send(Method::POST, REVIEWS, json!({"spec": {"token": token}})).await;
@@ -45,7 +45,7 @@ async fn are_valid(api: &mut ClusterAdminHttp2TestClient, tokens: &[&String]) ->
     all
 }
 
-async fn key_count(api: &mut ClusterAdminHttp2TestClient) -> usize {
+async fn key_count(api: &mut AdminClient) -> usize {
     let (_, set) = api.send(Method::GET, "/openid/v1/jwks", Value::Null).await;
     set["keys"].as_array().map_or(0, Vec::len)
 }

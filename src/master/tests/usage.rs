@@ -4,7 +4,7 @@ use http::Method;
 use rpc::pb;
 use serde_json::json;
 
-use super::quota::{HeartbeatingTestNodeSession, up};
+use super::quota::{HeartbeatSession, up};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -12,7 +12,7 @@ async fn the_metrics_api_serves_the_latest_report_of_a_node() {
     const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
     let one = start_first_master().await;
     one.wait_for_leader().await;
-    let session = HeartbeatingTestNodeSession::open(&one).await;
+    let session = HeartbeatSession::open(&one).await;
     let mut api = one.api().await;
     for (cpu_nanos, want) in [(250_000_000, "250m"), (1_000_000_000, "1")] {
         let node = Some(pb::Used { cpu_nanos, memory_bytes: 64 << 20 });

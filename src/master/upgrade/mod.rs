@@ -22,4 +22,4 @@ mod tests;
 
 pub use cluster::LiveCluster;
 pub use driver::UpgradeDriver;
-pub use service::ClusterUpgradeGrpcService;
+pub use service::UpgradeService;

@@ -194,14 +194,14 @@ fn administrator<T>(request: &Request<T>) -> Result<String, Status> {
 }
 
 /// The gRPC service behind `hactl cluster upgrade`.
-pub struct ClusterUpgradeGrpcService {
+pub struct UpgradeService {
     operations: UpgradeOperations,
     machines: Machines,
     /// The name of this master.
     name: String,
 }
 
-impl ClusterUpgradeGrpcService {
+impl UpgradeService {
     /// Creates the service of a running master.
     pub fn new(cluster: Arc<LiveCluster>) -> Self {
         let machines = cluster.machines.clone();
@@ -213,7 +213,7 @@ impl ClusterUpgradeGrpcService {
 }
 
 #[tonic::async_trait]
-impl ClusterUpgrade for ClusterUpgradeGrpcService {
+impl ClusterUpgrade for UpgradeService {
     async fn plan(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradePlan>, Status> {
         require_admin(&request)?;
         let UpgradePlan { machines, errors, warnings, .. } = self.operations.plan(request.get_ref()).await?;

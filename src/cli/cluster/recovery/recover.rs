@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
-use master::membership::epoch::{self, PreRecoveryPeerProbeResult, StoppedMember};
+use master::membership::epoch::{self, PeerProbe, StoppedMember};
 use rpc::pki::{CertificateLifetimes, RaftPeerCertSubject};
 
 use super::{next_steps, replace};
@@ -168,7 +168,7 @@ impl ClusterRecoverArgs {
 }
 
 /// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
-fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PreRecoveryPeerProbeResult]) -> Result<()> {
+fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PeerProbe]) -> Result<()> {
     let alive: Vec<&str> =
         others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
     // The others may already be a majority; with this member started, they certainly are.
@@ -194,7 +194,7 @@ fn describe(
     installation: &Installation,
     role: &InstalledMasterConfig,
     survey: &StoppedMember,
-    others: &[PreRecoveryPeerProbeResult],
+    others: &[PeerProbe],
 ) -> String {
     let mut text = format!(
         "This member: {} (id {}) of cluster {}, epoch {}\n  it holds {} at revision {}, up to log entry {}\n",

@@ -219,7 +219,7 @@ impl CertsRenewArgs {
         let config = config::master_config(&data_dir, &installation, &role, &settings)?;
         let node = installation.node.as_ref().map(|node| (node.name.clone(), node.uid.clone()));
         let path = self.output.unwrap_or_else(|| data_dir.join(ADMIN_KUBECONFIG));
-        let offline = master::OfflineCertificateRenewalOptions { config, node };
+        let offline = master::RenewalOptions { config, node };
         let written = path.clone();
         let all = base::task::blocking(move || master::renew_offline(&offline, &written)).await?;
         print!("{}", render(&all, unix_now()));

@@ -6,8 +6,8 @@ use prost::Message as _;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::sessions::assignment::NodeObjectSyncTracker;
-use crate::sessions::feed::NodePodAssignmentFeed;
+use crate::sessions::assignment::AssignmentTracker;
+use crate::sessions::feed::AssignmentFeed;
 
 const MEGABYTE: usize = 1_000_000;
 
@@ -28,7 +28,7 @@ fn pod_with_maps(name: &str, phase: &str, maps: std::ops::Range<usize>) -> Value
 
 /// A fake kubelet that tracks the objects in its assignments.
 struct AssignmentTestKubelet {
-    sessions: NodeSessionManager,
+    sessions: SessionManager,
     _senders: SessionWatchSenders,
     up: mpsc::Sender<Result<pb::NodeMessage, Status>>,
     down: MasterMessageStream,
@@ -183,14 +183,9 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     }
     let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
-    let assigned = NodeObjectSyncTracker::default();
-    let feed = NodePodAssignmentFeed {
-        sessions: sessions.clone(),
-        node: "n1".into(),
-        tracker: assigned,
-        accepts_parts: false,
-        down,
-    };
+    let assigned = AssignmentTracker::default();
+    let feed =
+        AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, accepts_parts: false, down };
     let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.state())));
     let full = parts.recv().await.expect("an assignment");
     let names = Vec::from_iter(full.objects.iter().filter_map(|object| Some(object.name.as_ref()?.name.as_str())));

@@ -12,7 +12,7 @@ struct TestSession {
 }
 
 impl TestSession {
-    async fn open(sessions: &NodeSessionManager, name: &str) -> Self {
+    async fn open(sessions: &SessionManager, name: &str) -> Self {
         let (up, messages) = mpsc::channel(1);
         let hello =
             pb::Hello { node: name.into(), uid: name.into(), wire_version: rpc::version::WIRE, ..Default::default() };

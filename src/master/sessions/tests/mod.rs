@@ -28,20 +28,17 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 /// The senders of the masters' addresses and CAs. Sessions end when they are dropped.
 pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
-pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders) {
+pub(super) fn sessions(state: State) -> (SessionManager, SessionWatchSenders) {
     sessions_with_settings(state, control::Services::default())
 }
 
-fn sessions_with_settings(state: State, settings: control::Services) -> (NodeSessionManager, SessionWatchSenders) {
+fn sessions_with_settings(state: State, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
     sessions_on(replica::memory::start_with(state), settings)
 }
 
-fn sessions_on(
-    replica: ReplicatedStoreHandle,
-    settings: control::Services,
-) -> (NodeSessionManager, SessionWatchSenders) {
+fn sessions_on(replica: ReplicatedStoreHandle, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
-    let parts = NodeSessionDependencies {
+    let parts = SessionDependencies {
         replica,
         heartbeats: NodeHeartbeats::default(),
         cluster_id: "c".into(),
@@ -56,7 +53,7 @@ fn sessions_on(
         other_masters: None,
         shutdown: CancellationToken::new(),
     };
-    (NodeSessionManager::new(parts), senders)
+    (SessionManager::new(parts), senders)
 }
 
 fn put(resource: &str, object: &Value) -> Command {

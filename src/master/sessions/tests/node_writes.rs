@@ -6,7 +6,7 @@ use pb::write::Write;
 use super::*;
 
 /// Starts a cluster with the pods `web` and `host` (`hostNetwork`) on `n1`, and `foreign` on `n2`, all in `tenant`.
-fn start(change: impl FnOnce(&mut State)) -> NodeSessionManager {
+fn start(change: impl FnOnce(&mut State)) -> SessionManager {
     let mut state = cluster();
     let [web, mut host, mut foreign] = ["web", "host", "foreign"].map(|name| pod("tenant", name, "Pending"));
     host["spec"]["hostNetwork"] = true.into();
@@ -18,7 +18,7 @@ fn start(change: impl FnOnce(&mut State)) -> NodeSessionManager {
     sessions(state).0
 }
 
-async fn write(sessions: &NodeSessionManager, write: Write) -> u32 {
+async fn write(sessions: &SessionManager, write: Write) -> u32 {
     sessions.write_off_session("n1", "n1", pb::Write { id: 1, write: Some(write) }).await.code
 }
 
@@ -31,7 +31,7 @@ fn node(node: &Value) -> Write {
     Write::NodeStatus(node.to_string().into())
 }
 
-fn stored(sessions: &NodeSessionManager, resource: &str, namespace: &str, name: &str) -> Value {
+fn stored(sessions: &SessionManager, resource: &str, namespace: &str, name: &str) -> Value {
     control::object::record::parse(sessions.state().get(&Key::new("", resource, namespace, name)).expect("an object"))
         .expect("readable")
 }
@@ -133,7 +133,7 @@ async fn only_nodes_of_one_machine_share_a_wireguard_key() {
     let key = "k".repeat(44);
     let announce = async |node: &str| {
         let Some(intent) = sessions.record_wireguard_key(node, &key) else { return false };
-        sessions.write_for_node(intent, crate::sessions::StoreSizeQuotaTier::Normal).await.is_ok()
+        sessions.write_for_node(intent, crate::sessions::QuotaTier::Normal).await.is_ok()
     };
     assert_eq!((announce("n2").await, announce("n1").await), (true, false));
     assert_eq!(write(&sessions, node(&json!({"status": node_status("192.0.2.2", "n2")}))).await, 200);
@@ -266,7 +266,7 @@ async fn the_events_of_one_namespace_do_not_use_up_the_rate_of_their_node() {
     let sessions = start(|_| {});
     let charge = |about: Value| {
         let event = Write::Event(json!({"involvedObject": about}).to_string().into());
-        sessions.try_charge("n1", crate::sessions::NodeWriteRateLimitClass::for_write(&event), 64 << 10)
+        sessions.try_charge("n1", crate::sessions::WriteClass::for_write(&event), 64 << 10)
     };
     assert!(!(0..100).all(|_| charge(json!({"namespace": "tenant"}))));
     assert!(charge(json!({"namespace": "other"})) && charge(json!({"kind": "Node"})));

@@ -6,7 +6,7 @@ use pb::claim_expansion::Phase;
 use pb::write::Write;
 
 use super::*;
-use crate::sessions::assignment::NodeObjectSyncTracker;
+use crate::sessions::assignment::AssignmentTracker;
 
 const IN_USE: &str = "kubernetes.io/csi/csi.example.com^h";
 
@@ -42,16 +42,16 @@ fn cluster_with_volume() -> State {
     state
 }
 
-async fn write(sessions: &NodeSessionManager, node: &str, write: Write) -> u32 {
+async fn write(sessions: &SessionManager, node: &str, write: Write) -> u32 {
     sessions.write_off_session(node, node, pb::Write { id: 1, write: Some(write) }).await.code
 }
 
-fn stored(sessions: &NodeSessionManager, key: &Key) -> Value {
+fn stored(sessions: &SessionManager, key: &Key) -> Value {
     record::parse(sessions.state().get(key).expect("an object")).expect("readable")
 }
 
-fn assigned_resources(sessions: &NodeSessionManager, node: &str) -> String {
-    let mut tracker = NodeObjectSyncTracker::default();
+fn assigned_resources(sessions: &SessionManager, node: &str) -> String {
+    let mut tracker = AssignmentTracker::default();
     let mut update = tracker.full(&sessions.state(), node, 1);
     let objects = tracker.next_part(&mut update, usize::MAX).objects;
     let mut resources = Vec::from_iter(objects.into_iter().filter_map(|object| Some(object.name?.resource)));
@@ -78,7 +78,7 @@ async fn a_node_gets_only_its_own_secrets_and_an_attachment_only_for_a_volume_in
 #[tokio::test(start_paused = true)]
 async fn a_volume_secret_that_changes_constantly_is_sent_at_a_limited_rate() {
     let mut state = cluster_with_volume();
-    let mut tracker = NodeObjectSyncTracker::default();
+    let mut tracker = AssignmentTracker::default();
     tracker.full(&state, "n1", 1);
     let metadata = json!({"name": "stage", "namespace": "other", "uid": "stage"});
     let is_sent = |version: &usize| {
@@ -90,7 +90,7 @@ async fn a_volume_secret_that_changes_constantly_is_sent_at_a_limited_rate() {
     assert!((30..=33).contains(&sent), "{sent} versions of 1 MiB were sent at once");
 
     store(&mut state, "pods", &pod("tenant", "second", "Pending"));
-    let changes = |tracker: &mut NodeObjectSyncTracker| {
+    let changes = |tracker: &mut AssignmentTracker| {
         let mut update = tracker.changes(&state, "n1", 1).expect("a change");
         let objects = tracker.next_part(&mut update, usize::MAX).objects;
         Vec::from_iter(objects.into_iter().filter_map(|object| Some(object.name?.resource)))
