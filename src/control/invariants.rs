@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::quota;
-use objects::typed::JsonConvertibleApiType;
+use objects::typed::TypedJson;
 use objects::{ServedKindSet, crd};
 use state::{Key, ObjectChangeEvent, QuotaLimits, Record, Revision, State, namespace_quota};
 
@@ -172,7 +172,7 @@ fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, reso
 }
 
 /// Checks each object of a resource as its struct. An object that cannot be decoded is a violation.
-fn check_each<T: JsonConvertibleApiType>(
+fn check_each<T: TypedJson>(
     state: &State,
     (group, resource): (&str, &str),
     check: impl Fn(&Key, &Record, T) -> Option<String>,

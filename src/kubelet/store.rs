@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use objects::typed::JsonConvertibleApiType as _;
+use objects::typed::TypedJson as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 

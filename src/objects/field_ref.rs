@@ -9,7 +9,7 @@ static NULL: Value = Value::Null;
 
 /// A field of a JSON object: its path and its value (null if absent). The counterpart of Kubernetes' `field.Path`.
 #[derive(Clone, Debug)]
-pub struct JsonFieldPathAndValue<'a> {
+pub struct FieldRef<'a> {
     /// Path from the top of the object, such as `spec.containers[0].image`.
     pub path: String,
     /// Value of the field; null if the field is absent.
@@ -18,7 +18,7 @@ pub struct JsonFieldPathAndValue<'a> {
     builds_paths: bool,
 }
 
-impl<'a> JsonFieldPathAndValue<'a> {
+impl<'a> FieldRef<'a> {
     /// Creates a reference to the whole object, with an empty path.
     pub fn root(value: &'a Value) -> Self {
         Self::new(String::new(), value)
@@ -50,19 +50,19 @@ impl<'a> JsonFieldPathAndValue<'a> {
     }
 
     /// Returns the child field `name`, whether or not it is present.
-    pub fn field(&self, name: &str) -> JsonFieldPathAndValue<'a> {
+    pub fn field(&self, name: &str) -> FieldRef<'a> {
         let separator = if self.path.is_empty() { "" } else { "." };
         self.child(meta::field(self.value, name).unwrap_or(&NULL), || [self.path.as_str(), separator, name].concat())
     }
 
     /// Returns the nested field reached by following `names` in order.
-    pub fn fields(&self, names: &[&str]) -> JsonFieldPathAndValue<'a> {
+    pub fn fields(&self, names: &[&str]) -> FieldRef<'a> {
         let Some((first, rest)) = names.split_first() else { return self.clone() };
         rest.iter().fold(self.field(first), |at, name| at.field(name))
     }
 
     /// Returns the map entry `key`, with a path like `metadata.labels[app]`.
-    pub fn key(&self, key: &str) -> JsonFieldPathAndValue<'a> {
+    pub fn key(&self, key: &str) -> FieldRef<'a> {
         self.entry(key, meta::field(self.value, key).unwrap_or(&NULL))
     }
 
@@ -71,14 +71,14 @@ impl<'a> JsonFieldPathAndValue<'a> {
     }
 
     /// Iterates over the items of a list field. Yields nothing if the value is not a list.
-    pub fn items(&self) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
+    pub fn items(&self) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
         let parent = self.clone();
         let list: &'a [Value] = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
         list.iter().enumerate().map(move |(i, value)| parent.child(value, || format!("{}[{i}]", parent.path)))
     }
 
     /// Iterates over the entries of a map field. Yields nothing if the value is not a map.
-    pub fn entries(&self) -> impl Iterator<Item = (&'a str, JsonFieldPathAndValue<'a>)> + use<'a> {
+    pub fn entries(&self) -> impl Iterator<Item = (&'a str, FieldRef<'a>)> + use<'a> {
         let parent = self.clone();
         self.value.as_object().into_iter().flatten().map(move |(key, value)| (key.as_str(), parent.entry(key, value)))
     }
@@ -205,7 +205,7 @@ impl<'a> JsonFieldPathAndValue<'a> {
     }
 
     /// Validates that an update leaves the field semantically equal to `old`.
-    pub fn immutable(&self, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    pub fn immutable(&self, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         if !meta::semantic_eq(self.value, old.value) {
             errors.push(self.invalid("field is immutable"));
         }

@@ -34,10 +34,10 @@ pub mod typed;
 pub mod yaml;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
-pub use field_ref::JsonFieldPathAndValue;
+pub use field_ref::FieldRef;
 pub use kinds::{
-    Kind, NonPersistedApiKind, NonStorageApiVersion, RequestingUser, SubresourceDiscoveryInfo, TableColumn,
-    UpdateTargetSubresource,
+    Kind, NonStorageApiVersion, RequestingUser, SubresourceDiscoveryInfo, TableColumn, UpdateTargetSubresource,
+    VirtualKind,
 };
 pub use registry::{
     CustomResource, ServedKindSet, example_definition, is_internal_group, kind_name_allocation,

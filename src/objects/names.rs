@@ -2,7 +2,7 @@
 //! (`k8s.io/apimachinery/pkg/util/validation`). Each check returns a list of messages, which is empty if the input is
 //! valid.
 
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, FieldRef};
 
 const MAX_LABEL_BYTES: usize = 63;
 const MAX_SUBDOMAIN_BYTES: usize = 253;
@@ -250,7 +250,7 @@ pub fn percent(text: &str) -> Vec<String> {
 }
 
 /// Validates the keys and values of a label map.
-pub fn check_labels(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub fn check_labels(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (key, value) in at.entries() {
         for message in qualified_name(key) {
             errors.push(at.invalid_value(key, message));
@@ -262,7 +262,7 @@ pub fn check_labels(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates the keys and the total size of an annotation map.
-pub fn check_annotations(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub fn check_annotations(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut bytes = 0;
     for (key, value) in at.entries() {
         for message in qualified_name(&key.to_ascii_lowercase()) {

@@ -350,12 +350,12 @@ fn merge_list(
         return Ok(sort_merged_list(merged, patch, original, None));
     };
     Ok(match merge_items(original, patch, key, field.struct_type(), remerged)? {
-        StrategicMergeListResult::Replaced(list) => list,
-        StrategicMergeListResult::Items(list, changed) => sort_merged_list(list, &changed, original, Some(key)),
+        MergedList::Replaced(list) => list,
+        MergedList::Items(list, changed) => sort_merged_list(list, &changed, original, Some(key)),
     })
 }
 
-enum StrategicMergeListResult {
+enum MergedList {
     Replaced(Vec<Value>),
     /// The merged list, and the patch items that were merged into it.
     Items(Vec<Value>, Vec<Value>),
@@ -367,7 +367,7 @@ fn merge_items(
     key: &str,
     schema: Option<&ProtobufMessageDescriptor>,
     remerged: &mut usize,
-) -> Result<StrategicMergeListResult, PatchError> {
+) -> Result<MergedList, PatchError> {
     let mut deleted = BTreeSet::new();
     let mut changes = Vec::new();
     let mut replace = false;
@@ -385,7 +385,7 @@ fn merge_items(
         }
     }
     if replace {
-        return Ok(StrategicMergeListResult::Replaced(changes));
+        return Ok(MergedList::Replaced(changes));
     }
     let is_kept = |item: &&Value| identity(item, Some(key)).is_none_or(|identity| !deleted.contains(&identity));
     let mut list: Vec<Value> = original.iter().filter(is_kept).cloned().collect();
@@ -408,7 +408,7 @@ fn merge_items(
             *current = merge_map(std::mem::take(current), change, schema, remerged)?;
         }
     }
-    Ok(StrategicMergeListResult::Items(list, changes))
+    Ok(MergedList::Items(list, changes))
 }
 
 /// Returns a patch item's merge key value. Null is rejected, because each application of the patch would add another

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as metav1;
 use serde_json::Value;
 
-use crate::typed::JsonConvertibleApiType;
-use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, names};
+use crate::typed::TypedJson;
+use crate::{FieldError, FieldErrors, FieldRef, names};
 
 /// Maximum number of requirements in a request's selector. Every listed object and watch event is checked against all
 /// of them.
@@ -168,7 +168,7 @@ impl LabelSelector {
     ///
     /// # Errors
     /// Returns the validation error of the first malformed requirement.
-    pub fn from_object(at: &JsonFieldPathAndValue<'_>) -> Result<Self, FieldError> {
+    pub fn from_object(at: &FieldRef<'_>) -> Result<Self, FieldError> {
         if !at.is_set() {
             return Ok(Self::nothing());
         }
@@ -199,7 +199,7 @@ impl LabelSelector {
     /// Converts the `metav1.LabelSelector` of a stored object, which is already validated. A malformed selector matches
     /// nothing.
     pub fn from_stored(selector: &Value) -> Self {
-        Self::from_object(&JsonFieldPathAndValue::new("selector", selector)).unwrap_or_else(|_| Self::nothing())
+        Self::from_object(&FieldRef::new("selector", selector)).unwrap_or_else(|_| Self::nothing())
     }
 
     /// Converts the typed `metav1.LabelSelector` of a stored object. An absent or malformed selector matches nothing.
@@ -247,7 +247,7 @@ impl std::fmt::Display for LabelSelector {
 }
 
 /// Validates a `metav1.LabelSelector` object.
-pub fn validate(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub fn validate(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let labels = at.field("matchLabels");
     names::check_labels(&labels, errors);
     for expression in at.field("matchExpressions").items() {

@@ -5,7 +5,7 @@ use objects::kinds::UPDATE_SUBRESOURCE_VERBS;
 use objects::kinds::builtin::COMPONENT_STATUS;
 use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::schemas::OpenApiType;
-use objects::{Kind, NonPersistedApiKind, NonStorageApiVersion, ServedKindSet, SubresourceDiscoveryInfo};
+use objects::{Kind, NonStorageApiVersion, ServedKindSet, SubresourceDiscoveryInfo, VirtualKind};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 /// The verbs of a custom resource, in the order in which Kubernetes lists them.
@@ -135,7 +135,7 @@ fn from_served_version<'a>(view: &'static NonStorageApiVersion, kind: &'a Kind) 
     }
 }
 
-fn from_review<'a>(review: &'static NonPersistedApiKind) -> DiscoveryApiResource<'a> {
+fn from_review<'a>(review: &'static VirtualKind) -> DiscoveryApiResource<'a> {
     DiscoveryApiResource {
         group: review.group,
         version: review.version,

@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, Uri, header};
 use objects::selector::{FieldSelector, LabelSelector};
-use objects::{FieldError, FieldErrorType, JsonFieldPathAndValue, Kind, NonStorageApiVersion};
+use objects::{FieldError, FieldErrorType, FieldRef, Kind, NonStorageApiVersion};
 use serde_json::Value;
 use state::Revision;
 
@@ -239,7 +239,7 @@ fn validate_list_options(query: &QueryParams, watch: bool, initial_events: Optio
 
 /// Builds the error for an option whose value is not one of `supported`.
 pub fn unsupported_option(name: &str, value: &Value, supported: &[&str]) -> FieldError {
-    JsonFieldPathAndValue::new(name, value).unsupported(supported)
+    FieldRef::new(name, value).unsupported(supported)
 }
 
 fn parse_consistency(query: &QueryParams, paged: bool) -> Result<ReadConsistency> {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use axum::response::{IntoResponse, Response};
 use control::admission::AdmissionStatus;
 use http::{HeaderValue, StatusCode, header};
-use objects::{FieldError, Kind, NonPersistedApiKind};
+use objects::{FieldError, Kind, VirtualKind};
 use serde_json::{Map, Value, json};
 
 /// The error of a failed API request, sent to the client as a `Status` object.
@@ -241,7 +241,7 @@ impl StatusError {
     }
 
     /// Creates a 422 Invalid error for a review or a TokenRequest that failed validation.
-    pub fn invalid_review(review: &NonPersistedApiKind, name: &str, errors: &[FieldError]) -> Self {
+    pub fn invalid_review(review: &VirtualKind, name: &str, errors: &[FieldError]) -> Self {
         let qualified = format!("{}.{}", review.kind, review.group);
         Self::invalid_as(&qualified, (review.group, review.kind), name, errors)
     }

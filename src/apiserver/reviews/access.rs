@@ -3,7 +3,7 @@
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
 use control::auth::rbac::{AuthorizationDecision, RbacPolicyRule};
 use objects::selector::{FieldSelector, FieldSelectorRequirement};
-use objects::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
+use objects::{FieldError, FieldErrorType, FieldErrors, FieldRef, meta};
 use serde_json::{Value, json};
 
 use super::request::ReviewRequest;
@@ -24,9 +24,9 @@ pub fn subject_access_review(request: &ReviewRequest<'_>) -> Result<Value> {
     let is_allowed = |field: &String| field == "managedFields" || (review.namespaced && field == "namespace");
     if object["metadata"].as_object().is_some_and(|metadata| !metadata.keys().all(is_allowed)) {
         let reason = if review.namespaced { "must be empty except for namespace" } else { "must be empty" };
-        errors.push(JsonFieldPathAndValue::root(object).field("metadata").invalid(reason));
+        errors.push(FieldRef::root(object).field("metadata").invalid(reason));
     }
-    errors.extend(validate_selectors(&JsonFieldPathAndValue::root(object).fields(&["spec", "resourceAttributes"])));
+    errors.extend(validate_selectors(&FieldRef::root(object).fields(&["spec", "resourceAttributes"])));
     if review.namespaced {
         if meta::at(&spec, &["nonResourceAttributes"]).is_some() {
             let reason = "disallowed on this kind of request";
@@ -81,7 +81,7 @@ fn validate_attributes(spec: &Value) -> Vec<FieldError> {
 }
 
 /// Checks the selectors of a review's `resourceAttributes`. An unknown operator is allowed, and ignored.
-fn validate_selectors(attributes: &JsonFieldPathAndValue<'_>) -> Vec<FieldError> {
+fn validate_selectors(attributes: &FieldRef<'_>) -> Vec<FieldError> {
     let mut errors = FieldErrors::default();
     for name in ["fieldSelector", "labelSelector"] {
         let selector = attributes.field(name);

@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::response::Response;
 use control::auth::authorizer::UserIdentity;
 use http::{Request, StatusCode};
-use objects::{NonPersistedApiKind, meta};
+use objects::{VirtualKind, meta};
 use serde_json::{Value, json};
 
 use crate::context::ApiServer;
@@ -33,7 +33,7 @@ use request::ReviewRequest;
 /// 405 for a verb other than create, 404 for the wrong scope, 400 or 422 for an invalid review.
 pub async fn serve(
     server: &Arc<ApiServer>,
-    review: &'static NonPersistedApiKind,
+    review: &'static VirtualKind,
     resource: &ResourceRequestInfo,
     query: &QueryParams,
     (user, warnings): (&UserIdentity, &ApiWarningRecorder),
@@ -82,7 +82,7 @@ pub async fn serve(
 ///
 /// # Errors
 /// 400 if the kind does not match or a value has the wrong type.
-pub fn decode(review: &'static NonPersistedApiKind, mut object: Value) -> Result<(Value, Vec<String>)> {
+pub fn decode(review: &'static VirtualKind, mut object: Value) -> Result<(Value, Vec<String>)> {
     write::check_kind(&review.api_version(), review.kind, &object)?;
     let unknown = review.decode(&mut object).map_err(|error| StatusError::bad_request(error.message))?;
     Ok((object, unknown))

@@ -1,7 +1,7 @@
 //! The input from which the status of a review is computed.
 
 use control::auth::authorizer::UserIdentity;
-use objects::NonPersistedApiKind;
+use objects::VirtualKind;
 use serde_json::Value;
 
 use crate::context::ApiServer;
@@ -11,7 +11,7 @@ pub struct ReviewRequest<'a> {
     /// The API server that evaluates the review.
     pub server: &'a ApiServer,
     /// The kind of the review.
-    pub review: &'static NonPersistedApiKind,
+    pub review: &'static VirtualKind,
     /// The namespace in the URL, or empty for a cluster-scoped review.
     pub namespace: &'a str,
     /// The user who requested the review.

@@ -11,7 +11,7 @@ use control::admission::{
 use control::budget;
 use control::object::encryption;
 use http::StatusCode;
-use objects::apply::{self, ServerSideApplyError};
+use objects::apply::{self, ApplyError};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
@@ -282,8 +282,8 @@ impl FieldOwner<'_> {
         let mut write = apply::FieldManagerContext::new(&call.kind, self.manager, self.subresource, cx.now);
         write.served_version = call.served_version.map(objects::NonStorageApiVersion::api_version);
         apply::apply(live, applied, &write, force).map_err(|error| match &error {
-            ServerSideApplyError::Malformed(reason) => StatusError::bad_request(reason),
-            ServerSideApplyError::Conflicts(conflicts) => {
+            ApplyError::Malformed(reason) => StatusError::bad_request(reason),
+            ApplyError::Conflicts(conflicts) => {
                 let status = StatusError::apply_conflict(error.to_string());
                 conflicts.iter().fold(status, |status, conflict| {
                     status.with_cause("FieldManagerConflict", conflict.message(), &conflict.field())

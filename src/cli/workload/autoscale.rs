@@ -5,7 +5,7 @@ use control::network::traffic;
 use control::object::json::items;
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::meta;
-use objects::typed::JsonConvertibleApiType as _;
+use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
 
 use super::client::{ConfigFlags, read};

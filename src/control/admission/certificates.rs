@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use objects::meta;
-use objects::typed::JsonConvertibleApiType as _;
+use objects::typed::TypedJson as _;
 use serde_json::Value;
 use state::State;
 

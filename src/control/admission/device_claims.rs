@@ -1,6 +1,6 @@
 //! Admission for ResourceClaims and their templates: only a labelled namespace may ask for admin access to devices.
 
-use objects::{JsonFieldPathAndValue, meta};
+use objects::{FieldRef, meta};
 use serde_json::Value;
 use state::{Key, State};
 
@@ -15,15 +15,14 @@ pub(super) fn restrict_admin_access(request: &AdmissionRequest<'_>, state: &Stat
     if namespace.is_some_and(|namespace| namespace.header.labels.get(ADMIN_ACCESS_LABEL) == Some("true")) {
         return Ok(());
     }
-    let has_access = |device: &JsonFieldPathAndValue<'_>| {
-        device.field("adminAccess").bool() || device.fields(&["exactly", "adminAccess"]).bool()
-    };
+    let has_access =
+        |device: &FieldRef<'_>| device.field("adminAccess").bool() || device.fields(&["exactly", "adminAccess"]).bool();
     let first = |object: &Value| {
         // Kubernetes reports the same path for a template, whose claim is at `spec.spec`.
         let spec = meta::at(object, &["spec", "spec"]).or_else(|| meta::at(object, &["spec"]));
         let devices = match request.old {
-            None => JsonFieldPathAndValue::new("spec", spec?).fields(&["devices", "requests"]),
-            Some(_) => JsonFieldPathAndValue::root(object).fields(&["status", "allocation", "devices", "results"]),
+            None => FieldRef::new("spec", spec?).fields(&["devices", "requests"]),
+            Some(_) => FieldRef::root(object).fields(&["status", "allocation", "devices", "results"]),
         };
         let message = format!(
             "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"

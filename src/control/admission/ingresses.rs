@@ -1,7 +1,7 @@
 //! Records when an Ingress of hactl's class first named each of its hosts; see [`crate::network::ingress_claims`].
 
 use k8s_openapi::api::networking::v1::Ingress;
-use objects::typed::{JsonConvertibleApiType as _, text};
+use objects::typed::{TypedJson as _, text};
 use serde_json::json;
 use state::{Revision, State};
 

@@ -32,7 +32,7 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
-use objects::typed::{self, JsonConvertibleApiType, TypedApiObject};
+use objects::typed::{self, TypedApiObject, TypedJson};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Record, State};
@@ -235,7 +235,7 @@ fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileC
 
 /// Reads an object that a step reconciles. For a damaged one it adds a Warning Event to `writes` and returns `None`,
 /// so that the step goes on with the others.
-fn read_or_warn<T: JsonConvertibleApiType>(
+fn read_or_warn<T: TypedJson>(
     state: &State,
     current: &Record,
     writes: &mut Vec<WriteBatch>,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use objects::typed::{self, JsonConvertibleApiType as _};
+use objects::typed::{self, TypedJson as _};
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use objects::typed::{self, JsonConvertibleApiType as _};
+use objects::typed::{self, TypedJson as _};
 use state::{Key, State};
 
 use super::model::{CloudError, CloudErrorKind};

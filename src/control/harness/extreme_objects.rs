@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use jiff::SignedDuration;
-use objects::extreme::{self, ExtremeValueTestObject};
+use objects::extreme::{self, ExtremeObject};
 use objects::meta;
 use serde_json::Value;
 use state::{Command, Key, RaftEntryId, State, StoreTransactionOp};
@@ -78,7 +78,7 @@ impl TestCluster {
     }
 
     /// Stores the object even if admission denies it: it may be older than the policy that denies it.
-    fn create(&mut self, extreme: &ExtremeValueTestObject) {
+    fn create(&mut self, extreme: &ExtremeObject) {
         let kind = extreme.kind;
         let object = &extreme.object;
         let put = self.run(format_args!("the admission of {extreme}"), |state, context| {
@@ -161,7 +161,7 @@ impl TestCluster {
 }
 
 fn admit(
-    extreme: &ExtremeValueTestObject,
+    extreme: &ExtremeObject,
     operation: AdmissionOperation,
     old: Option<&Value>,
     state: &State,

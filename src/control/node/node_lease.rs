@@ -6,7 +6,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use objects::kinds::builtin::LEASE;
-use objects::typed::{self, JsonConvertibleApiType};
+use objects::typed::{self, TypedJson};
 use serde_json::Value;
 use state::{Key, State};
 

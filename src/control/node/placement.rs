@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::{
     NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
 };
-use objects::typed::{DecodeError, JsonConvertibleApiType, items};
+use objects::typed::{DecodeError, TypedJson, items};
 use serde_json::Value;
 use state::CompactStringMap;
 

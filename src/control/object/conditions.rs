@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as metav1, Time};
 use objects::meta;
-use objects::typed::{self, JsonConvertibleApiType};
+use objects::typed::{self, TypedJson};
 use serde_json::Value;
 
 use crate::object::json::truncated;
@@ -132,7 +132,7 @@ pub fn set<'a, C: Condition>(
 /// Returns one condition of a pod's JSON without decoding the pod. A malformed condition counts as absent.
 pub fn find_on_pod(pod: &Value, kind: &str) -> Option<core::v1::PodCondition> {
     let found = meta::list(pod, &["status", "conditions"]).iter().find(|condition| condition["type"] == kind);
-    found.and_then(|condition| JsonConvertibleApiType::from_json(condition).ok())
+    found.and_then(|condition| TypedJson::from_json(condition).ok())
 }
 
 /// Like [`set`], for a pod's JSON. It does not decode the pod, and it replaces a malformed condition of the same type.

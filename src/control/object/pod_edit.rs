@@ -49,7 +49,7 @@ pub fn end_grace_period(pod: &mut Value) {
 mod tests {
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::Pod;
-    use objects::typed::JsonConvertibleApiType;
+    use objects::typed::TypedJson;
     use serde_json::json;
 
     use super::*;

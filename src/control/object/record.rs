@@ -16,7 +16,7 @@
 use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
 use objects::size::MAX_STORED_DEPTH;
-use objects::typed::{DecodeError, JsonConvertibleApiType, TypedApiObject};
+use objects::typed::{DecodeError, TypedApiObject, TypedJson};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -121,7 +121,7 @@ pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> 
     Ok(parse(&record.json()))
 }
 
-fn undecodable<T: JsonConvertibleApiType>(error: Quarantined) -> DecodeError {
+fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
     DecodeError { type_name: T::TYPE_NAME, reason: error.to_string() }
 }
 
@@ -143,7 +143,7 @@ pub fn parse(record: &Record) -> Result<Value, DecodeError> {
 ///
 /// # Errors
 /// Fails if the record is damaged, is quarantined or holds another kind.
-pub fn read<T: JsonConvertibleApiType>(record: &Record) -> Result<TypedApiObject<T>, DecodeError> {
+pub fn read<T: TypedJson>(record: &Record) -> Result<TypedApiObject<T>, DecodeError> {
     parse_with(record, TypedApiObject::from_slice).map_err(undecodable::<T>)?
 }
 
@@ -151,7 +151,7 @@ pub fn read<T: JsonConvertibleApiType>(record: &Record) -> Result<TypedApiObject
 ///
 /// # Errors
 /// Fails if the record is damaged, is quarantined or holds another kind.
-pub fn decode<T: JsonConvertibleApiType>(record: &Record) -> Result<T, DecodeError> {
+pub fn decode<T: TypedJson>(record: &Record) -> Result<T, DecodeError> {
     parse_with(record, T::from_slice).map_err(undecodable::<T>)?
 }
 

@@ -7,7 +7,7 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use objects::crd::ConversionWebhook;
-use objects::{CustomResource, FieldError, FieldErrors, JsonFieldPathAndValue, Kind, meta, names};
+use objects::{CustomResource, FieldError, FieldErrors, FieldRef, Kind, meta, names};
 use serde_json::{Value, json};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
@@ -233,7 +233,7 @@ fn accept_converted(
 
 /// Validates the `labels` or the `annotations` of a converted object.
 fn validate_metadata_map(object: &Value, field: &str) -> Vec<FieldError> {
-    let root = JsonFieldPathAndValue::root(object);
+    let root = FieldRef::root(object);
     let mut errors = FieldErrors::default();
     let map = root.fields(&["metadata", field]);
     if map.is_set() && !map.value.as_object().is_some_and(|map| map.values().all(Value::is_string)) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeStatus, Taint};
 use objects::quantity;
-use objects::typed::{JsonConvertibleApiType, items};
+use objects::typed::{TypedJson, items};
 use serde::Deserialize;
 use serde_json::Value;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};

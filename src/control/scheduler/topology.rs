@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Affinity, PodAffinityTerm};
 use objects::selector::LabelSelector;
-use objects::typed::{JsonConvertibleApiType, items};
+use objects::typed::{TypedJson, items};
 use serde_json::{Value, json};
 use state::State;
 

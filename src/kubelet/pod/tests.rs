@@ -7,7 +7,7 @@ mod budget;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
-use objects::extreme::{self, ExtremeValueTestObject, NOW};
+use objects::extreme::{self, ExtremeObject, NOW};
 use objects::meta;
 use serde::de::DeserializeOwned;
 
@@ -18,7 +18,7 @@ use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
 use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, ObjectSource};
 use crate::spec::{container, dns, roles, security};
 
-struct ExtremeObjects(Vec<ExtremeValueTestObject>);
+struct ExtremeObjects(Vec<ExtremeObject>);
 
 impl ExtremeObjects {
     fn named<T: DeserializeOwned>(&self, resource: &str, name: &str) -> Option<T> {

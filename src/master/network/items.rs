@@ -9,7 +9,7 @@ use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{at, entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
-use objects::typed::JsonConvertibleApiType as _;
+use objects::typed::TypedJson as _;
 use rpc::pb;
 use serde_json::Value;
 

@@ -20,7 +20,7 @@ use control::{ReconcileContext, WriteBatch};
 use futures::TryFutureExt as _;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, PodStatus};
 use objects::kinds::builtin;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _};
+use objects::typed::{self, DecodeError, TypedJson as _};
 use objects::{Kind, meta, names};
 use prost::Message as _;
 use rpc::pb;

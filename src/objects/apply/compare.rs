@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 
 use super::path::FieldPathElement;
-use super::schema::{ApplySchemaType, AssociativeListSchema, ServerSideApplyValueKind};
+use super::schema::{ApplySchemaType, AssociativeListSchema, ValueKind};
 use super::set::FieldSet;
 use crate::meta;
 
@@ -16,14 +16,14 @@ use crate::meta;
 pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSet {
     let mut set = FieldSet::default();
     match (schema_type.shape([Some(value)]), value) {
-        (ServerSideApplyValueKind::Map, Value::Object(map)) => {
+        (ValueKind::Map, Value::Object(map)) => {
             for (name, value) in map {
                 let member = schema_type.field_type(name);
                 let is_in = !schema_type.is_struct_field(name) || is_leaf(member, value);
                 set.attach(FieldPathElement::field(name), is_in, fields(member, value));
             }
         }
-        (ServerSideApplyValueKind::List(items), Value::Array(list)) => {
+        (ValueKind::List(items), Value::Array(list)) => {
             for (element, same) in group_by_element(items, Some(list)) {
                 let below = if let [item] = same[..] { fields(items.item_type, item) } else { FieldSet::default() };
                 set.attach(element, true, below);
@@ -35,8 +35,7 @@ pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSe
 }
 
 fn is_leaf(schema_type: ApplySchemaType<'_>, value: &Value) -> bool {
-    matches!(schema_type.shape([Some(value)]), ServerSideApplyValueKind::Leaf)
-        || value.as_object().is_some_and(Map::is_empty)
+    matches!(schema_type.shape([Some(value)]), ValueKind::Leaf) || value.as_object().is_some_and(Map::is_empty)
 }
 
 /// Groups list items by their key. A stored list can have several items with the same key, because validation allows
@@ -80,7 +79,7 @@ fn field_value<'v>(
 
 /// The change at one field path, not counting the fields below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ServerSideApplyFieldChange {
+enum FieldChange {
     None,
     Added,
     Changed,
@@ -120,15 +119,15 @@ impl FieldDiff {
         schema_type: ApplySchemaType<'_>,
         old: Option<&Value>,
         new: Option<&Value>,
-    ) -> (ServerSideApplyFieldChange, FieldDiff) {
+    ) -> (FieldChange, FieldDiff) {
         let mut below = FieldDiff::default();
         // Most of an object is unchanged, so equal subtrees are skipped.
         if old.zip(new).is_some_and(|(old, new)| meta::json_eq(old, new)) {
-            return (ServerSideApplyFieldChange::None, below);
+            return (FieldChange::None, below);
         }
         let empty = old.is_none_or(is_null_or_empty) && new.is_none_or(is_null_or_empty);
         match schema_type.shape([old, new]) {
-            ServerSideApplyValueKind::Map if !empty => {
+            ValueKind::Map if !empty => {
                 let olds = old.and_then(Value::as_object);
                 let news = new.and_then(Value::as_object);
                 let mut diff_field = |name: &str, old: Option<&Value>, new: Option<&Value>| {
@@ -144,28 +143,24 @@ impl FieldDiff {
                     }
                 }
             }
-            ServerSideApplyValueKind::List(items) if !empty => {
+            ValueKind::List(items) if !empty => {
                 below.diff_lists(items, old.and_then(Value::as_array), new.and_then(Value::as_array));
             }
-            _ if old.is_some() && new.is_some() => return (ServerSideApplyFieldChange::Changed, below),
+            _ if old.is_some() && new.is_some() => return (FieldChange::Changed, below),
             _ => {}
         }
         match (old, new) {
-            (None, _) => (ServerSideApplyFieldChange::Added, below),
-            (_, None) => (ServerSideApplyFieldChange::Removed, below),
-            _ => (ServerSideApplyFieldChange::None, below),
+            (None, _) => (FieldChange::Added, below),
+            (_, None) => (FieldChange::Removed, below),
+            _ => (FieldChange::None, below),
         }
     }
 
-    fn attach(
-        &mut self,
-        element: &dyn Fn() -> FieldPathElement,
-        (change, below): (ServerSideApplyFieldChange, FieldDiff),
-    ) {
+    fn attach(&mut self, element: &dyn Fn() -> FieldPathElement, (change, below): (FieldChange, FieldDiff)) {
         for (set, kind, below) in [
-            (&mut self.added, ServerSideApplyFieldChange::Added, below.added),
-            (&mut self.changed, ServerSideApplyFieldChange::Changed, below.changed),
-            (&mut self.removed, ServerSideApplyFieldChange::Removed, below.removed),
+            (&mut self.added, FieldChange::Added, below.added),
+            (&mut self.changed, FieldChange::Changed, below.changed),
+            (&mut self.removed, FieldChange::Removed, below.removed),
         ] {
             if change == kind || !below.is_empty() {
                 set.attach(element(), change == kind, below);

@@ -10,7 +10,7 @@ const MAX_REPORTED_BYTES: usize = 256 << 10;
 
 /// The reason a server-side apply was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ServerSideApplyError {
+pub enum ApplyError {
     /// The applied configuration is malformed (HTTP 400).
     #[error(transparent)]
     Malformed(#[from] MalformedApplyConfiguration),

@@ -25,7 +25,7 @@ pub enum MalformedApplyConfiguration {
         /// The position of the item in the list, from zero.
         index: usize,
         /// The reason why the item has no key.
-        reason: ListItemKeyError,
+        reason: ItemKeyError,
     },
     /// Two items of the associative list at `path` have the same key.
     #[error("{path}: duplicate entries for key {key}")]
@@ -39,7 +39,7 @@ pub enum MalformedApplyConfiguration {
 
 /// The reason why an item of an associative list cannot be identified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ListItemKeyError {
+pub enum ItemKeyError {
     /// An item of a set is null.
     #[error("associative list without keys has an element that's an explicit null")]
     NullInSet,

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::error::MalformedApplyConfiguration;
 use super::path::{self, FieldPathElement};
-use super::schema::{ApplySchemaType, AssociativeListSchema, ServerSideApplyValueKind};
+use super::schema::{ApplySchemaType, AssociativeListSchema, ValueKind};
 
 /// Validates that the items of every associative list have a key and that no key repeats.
 ///
@@ -26,14 +26,14 @@ fn validate_list_keys_at(
     path: &mut Vec<FieldPathElement>,
 ) -> Result<(), MalformedApplyConfiguration> {
     match (schema_type.shape([Some(applied)]), applied) {
-        (ServerSideApplyValueKind::Map, Value::Object(map)) => {
+        (ValueKind::Map, Value::Object(map)) => {
             for (name, value) in map {
                 path.push(FieldPathElement::field(name));
                 validate_list_keys_at(schema_type.field_type(name), value, path)?;
                 path.pop();
             }
         }
-        (ServerSideApplyValueKind::List(items), Value::Array(list)) => {
+        (ValueKind::List(items), Value::Array(list)) => {
             let mut seen = BTreeSet::new();
             for (index, item) in list.iter().enumerate() {
                 let wrong =
@@ -57,15 +57,15 @@ fn validate_list_keys_at(
 /// Returns the result of merging the applied value into the live value.
 pub(super) fn merge(schema_type: ApplySchemaType<'_>, live: &Value, applied: &Value) -> Value {
     match (schema_type.shape([Some(live), Some(applied)]), live, applied) {
-        (ServerSideApplyValueKind::Map, Value::Object(live), Value::Object(applied)) => {
+        (ValueKind::Map, Value::Object(live), Value::Object(applied)) => {
             Value::Object(merge_maps(schema_type, live, applied))
         }
-        (ServerSideApplyValueKind::List(items), Value::Array(live), Value::Array(applied)) => {
+        (ValueKind::List(items), Value::Array(live), Value::Array(applied)) => {
             Value::Array(merge_lists(items, live, applied))
         }
         // An applied null does not clear a non-empty map or list.
-        (ServerSideApplyValueKind::Map, Value::Object(kept), Value::Null) if !kept.is_empty() => live.clone(),
-        (ServerSideApplyValueKind::List(_), Value::Array(kept), Value::Null) if !kept.is_empty() => live.clone(),
+        (ValueKind::Map, Value::Object(kept), Value::Null) if !kept.is_empty() => live.clone(),
+        (ValueKind::List(_), Value::Array(kept), Value::Null) if !kept.is_empty() => live.clone(),
         _ => applied.clone(),
     }
 }

@@ -35,13 +35,13 @@ use serde_json::Value;
 
 use crate::{Kind, meta};
 use compare::{FieldDiff, fields};
-pub use conflict::{FieldConflict, ServerSideApplyError};
-pub use error::{ListItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
+pub use conflict::{ApplyError, FieldConflict};
+pub use error::{ItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
 use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
 pub use mutation::{ApplyMutationError, merge_mutation};
 pub use path::{FieldPathElement, JsonScalar};
 pub use schema::ApplySchemaType;
-use schema::ServerSideApplyValueKind;
+use schema::ValueKind;
 pub use set::FieldSet;
 pub use timestamps::preserve_timestamps_if_unchanged;
 
@@ -170,7 +170,7 @@ pub fn apply(
     applied: &Value,
     write: &FieldManagerContext<'_>,
     force: bool,
-) -> Result<Value, ServerSideApplyError> {
+) -> Result<Value, ApplyError> {
     validate_configuration(applied, write)?;
     let managers = live_managers(live, write);
     let mut new = merge_and_update_managers(live, applied, write, managers, force)?;
@@ -221,7 +221,7 @@ fn merge_and_update_managers(
     write: &FieldManagerContext<'_>,
     mut managers: ManagedFields,
     force: bool,
-) -> Result<Value, ServerSideApplyError> {
+) -> Result<Value, ApplyError> {
     let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
     meta::remove(&mut merged, MANAGED_FIELDS);
     let set = write.writable(fields(write.schema, applied));
@@ -236,7 +236,7 @@ fn merge_and_update_managers(
             conflicts = conflict::conflicts(&managers, &written.difference(&last_applied(live, write)));
         }
         if !conflicts.is_empty() {
-            return Err(ServerSideApplyError::Conflicts(conflicts));
+            return Err(ApplyError::Conflicts(conflicts));
         }
     }
     managers.remove_fields(&written);
@@ -313,14 +313,14 @@ fn set_managed_fields(object: &mut Value, managers: &ManagedFields) {
 /// decides about those outside its `metadata`.
 fn drop_nulls(schema_type: ApplySchemaType<'_>, value: &mut Value) {
     match (schema_type.shape([Some(&*value)]), value) {
-        (ServerSideApplyValueKind::Map, Value::Object(map)) => map.retain(|name, member| {
+        (ValueKind::Map, Value::Object(map)) => map.retain(|name, member| {
             if schema_type.is_custom() && name != "metadata" {
                 return true;
             }
             drop_nulls(schema_type.field_type(name), member);
             !member.is_null()
         }),
-        (ServerSideApplyValueKind::List(items), Value::Array(list)) => list.retain_mut(|item| {
+        (ValueKind::List(items), Value::Array(list)) => list.retain_mut(|item| {
             drop_nulls(items.item_type, item);
             !item.is_null()
         }),

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::error::MalformedApplyConfiguration;
-use super::schema::{ApplySchemaType, ServerSideApplyValueKind};
+use super::schema::{ApplySchemaType, ValueKind};
 use super::{drop_nulls, merge};
 
 /// Maximum number of atomic fields that an error lists.
@@ -44,18 +44,18 @@ pub fn merge_mutation(
 fn find_atomic_fields(schema: ApplySchemaType<'_>, value: &Value, path: &mut String, found: &mut Vec<String>) {
     let length = path.len();
     match (schema.shape([Some(value)]), value) {
-        (ServerSideApplyValueKind::Leaf, Value::Object(_) | Value::Array(_)) if found.len() < MAX_REPORTED_FIELDS => {
+        (ValueKind::Leaf, Value::Object(_) | Value::Array(_)) if found.len() < MAX_REPORTED_FIELDS => {
             found.push(path.clone());
         }
         // As in Kubernetes, the entries of a map may be replaced, whatever their type.
-        (ServerSideApplyValueKind::Map, Value::Object(fields)) => {
+        (ValueKind::Map, Value::Object(fields)) => {
             for (name, field) in fields.iter().filter(|(name, _)| schema.is_struct_field(name)) {
                 path.extend([".", name.as_str()]);
                 find_atomic_fields(schema.field_type(name), field, path, found);
                 path.truncate(length);
             }
         }
-        (ServerSideApplyValueKind::List(list), Value::Array(items)) => {
+        (ValueKind::List(list), Value::Array(items)) => {
             for (index, item) in items.iter().enumerate() {
                 path.push_str(&format!("[{index}]"));
                 find_atomic_fields(list.item_type, item, path, found);

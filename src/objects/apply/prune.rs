@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::compare::fields;
 use super::path::FieldPathElement;
-use super::schema::{ApplySchemaType, ServerSideApplyValueKind};
+use super::schema::{ApplySchemaType, ValueKind};
 use super::set::FieldSet;
 
 /// Removes from `merged` the fields in `last` (the applier's previous set) that are not in `owned` (the fields of all
@@ -46,14 +46,14 @@ fn remove_paths(schema_type: ApplySchemaType<'_>, value: &Value, removed: &Field
             None => Some(value.clone()),
         };
     match (schema_type.shape([Some(value)]), value) {
-        (ServerSideApplyValueKind::Map, Value::Object(map)) => {
+        (ValueKind::Map, Value::Object(map)) => {
             let kept = map.iter().filter_map(|(name, value)| {
                 Some((name.clone(), rest(schema_type.field_type(name), &FieldPathElement::field(name), value)?))
             });
             let kept: serde_json::Map<_, _> = kept.collect();
             if kept.is_empty() { Value::Null } else { Value::Object(kept) }
         }
-        (ServerSideApplyValueKind::List(items), Value::Array(list)) => {
+        (ValueKind::List(items), Value::Array(list)) => {
             let kept = list.iter().filter_map(|item| match items.element(item) {
                 Ok(element) => rest(items.item_type, &element, item),
                 Err(_) => Some(item.clone()),

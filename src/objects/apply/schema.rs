@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use super::error::ListItemKeyError;
+use super::error::ItemKeyError;
 use super::path::{FieldPathElement, JsonScalar};
 use crate::Kind;
 use crate::crd::{ListType, SchemaType, StructuralSchema};
@@ -33,7 +33,7 @@ enum ApplySchemaNode<'a> {
 }
 
 /// The way server-side apply traverses a value: as a leaf, a map or an associative list.
-pub(super) enum ServerSideApplyValueKind<'a> {
+pub(super) enum ValueKind<'a> {
     /// A scalar or atomic value, which is owned as a whole.
     Leaf,
     Map,
@@ -183,7 +183,7 @@ impl<'a> ApplySchemaType<'a> {
     }
 
     /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
-    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ServerSideApplyValueKind<'a> {
+    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ValueKind<'a> {
         let mut maps = 0;
         let mut lists = 0;
         let mut others = 0;
@@ -196,11 +196,9 @@ impl<'a> ApplySchemaType<'a> {
             }
         }
         match (maps, lists, others, self.items()) {
-            (1.., 0, 0, _) if !matches!(self.0, ApplySchemaNode::Atomic | ApplySchemaNode::List(_)) => {
-                ServerSideApplyValueKind::Map
-            }
-            (0, 1.., 0, Some(items)) => ServerSideApplyValueKind::List(items),
-            _ => ServerSideApplyValueKind::Leaf,
+            (1.., 0, 0, _) if !matches!(self.0, ApplySchemaNode::Atomic | ApplySchemaNode::List(_)) => ValueKind::Map,
+            (0, 1.., 0, Some(items)) => ValueKind::List(items),
+            _ => ValueKind::Leaf,
         }
     }
 
@@ -219,18 +217,18 @@ impl AssociativeListSchema<'_> {
     ///
     /// # Errors
     /// Fails if the item has the wrong type or lacks its key.
-    pub fn element(&self, item: &Value) -> Result<FieldPathElement, ListItemKeyError> {
+    pub fn element(&self, item: &Value) -> Result<FieldPathElement, ItemKeyError> {
         let key = |name: &str, default: Option<&Value>| {
-            let item = item.as_object().ok_or(ListItemKeyError::NotAnObject)?;
+            let item = item.as_object().ok_or(ItemKeyError::NotAnObject)?;
             match crate::meta::member(item, name).or(default).and_then(JsonScalar::from_value) {
                 Some(value) => Ok((name.to_owned(), value)),
-                None => Err(ListItemKeyError::MissingKeyField(name.to_owned())),
+                None => Err(ItemKeyError::MissingKeyField(name.to_owned())),
             }
         };
-        let found: Result<Vec<_>, ListItemKeyError> = match self.keys {
-            ListItemKeys::Value if item.is_null() => return Err(ListItemKeyError::NullInSet),
+        let found: Result<Vec<_>, ItemKeyError> = match self.keys {
+            ListItemKeys::Value if item.is_null() => return Err(ItemKeyError::NullInSet),
             ListItemKeys::Value => {
-                return JsonScalar::from_value(item).map(FieldPathElement::Value).ok_or(ListItemKeyError::NotAScalar);
+                return JsonScalar::from_value(item).map(FieldPathElement::Value).ok_or(ItemKeyError::NotAScalar);
             }
             ListItemKeys::Builtin(keys) => {
                 // An item may lack some of several key fields.

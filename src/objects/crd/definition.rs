@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{PrinterColumn, PrinterColumns, StructuralSchema, compare_versions};
 use crate::cel::SchemaRules;
-use crate::kinds::ScaleSubresourceFieldPaths;
+use crate::kinds::ScalePaths;
 use crate::quarantine::Suspect;
 
 /// The names under which a custom resource is served: `spec.names` or `status.acceptedNames`. Upstream:
@@ -54,7 +54,7 @@ pub struct CustomResourceVersion {
     /// Whether the version has a `/status` subresource.
     pub status: bool,
     /// The fields behind the `/scale` subresource, if the version has one.
-    pub scale: Option<ScaleSubresourceFieldPaths>,
+    pub scale: Option<ScalePaths>,
     /// The additional fields that field selectors may use, such as `spec.color`.
     pub selectable_fields: Vec<String>,
     /// The version's `additionalPrinterColumns`.
@@ -231,7 +231,7 @@ impl CustomResourceVersion {
             deprecated: version.deprecated,
             deprecation_warning: version.deprecation_warning,
             status: version.subresources.status.is_some(),
-            scale: version.subresources.scale.map(|scale| ScaleSubresourceFieldPaths {
+            scale: version.subresources.scale.map(|scale| ScalePaths {
                 spec_replicas: segments(&scale.spec_replicas_path),
                 status_replicas: segments(&scale.status_replicas_path),
                 label_selector: Some(scale.label_selector_path.as_str()).filter(|path| !path.is_empty()).map(segments),

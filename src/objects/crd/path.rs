@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::error::abbreviated;
-use crate::{FieldError, FieldErrorType, JsonFieldPathAndValue};
+use crate::{FieldError, FieldErrorType, FieldRef};
 
 /// Maximum number of characters that are printed of one field name or map key.
 const MAX_SEGMENT_CHARS: usize = 512;
@@ -46,8 +46,8 @@ impl FieldPath<'_> {
     }
 
     /// Returns a reference to `value` at this path.
-    pub fn at<'v>(&self, value: &'v Value) -> JsonFieldPathAndValue<'v> {
-        JsonFieldPathAndValue::new(self.to_string(), value)
+    pub fn at<'v>(&self, value: &'v Value) -> FieldRef<'v> {
+        FieldRef::new(self.to_string(), value)
     }
 
     /// Creates a "Required value" error at this path.

@@ -57,7 +57,7 @@ static BASE: LazyLock<Vec<(&'static Kind, Value)>> = LazyLock::new(|| {
 
 /// One generated object. It prints as its seed, kind, name and changes, which is enough to reproduce it.
 #[derive(Clone, Debug)]
-pub struct ExtremeValueTestObject {
+pub struct ExtremeObject {
     /// Seed from which the object was generated.
     pub seed: u64,
     /// Kind of the generated object.
@@ -68,7 +68,7 @@ pub struct ExtremeValueTestObject {
     pub changes: Vec<String>,
 }
 
-impl std::fmt::Display for ExtremeValueTestObject {
+impl std::fmt::Display for ExtremeObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = &self.kind.kind;
         let name = meta::name(&self.object);
@@ -94,7 +94,7 @@ pub fn seeds(fixed: Range<u64>) -> Range<u64> {
 ///
 /// # Panics
 /// If validation rejects an unchanged object of `scene.json`.
-pub fn scene(seed: u64) -> Vec<ExtremeValueTestObject> {
+pub fn scene(seed: u64) -> Vec<ExtremeObject> {
     let is_extreme = |index| SplitMix64::new(!seed, index).one_in(3);
     (0..BASE.len()).map(|index| generate(seed, index, is_extreme(index))).collect()
 }
@@ -103,20 +103,20 @@ pub fn scene(seed: u64) -> Vec<ExtremeValueTestObject> {
 ///
 /// # Panics
 /// Panics if validation rejects an unchanged object of `scene.json`.
-pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeValueTestObject> {
+pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeObject> {
     let wanted = (0..BASE.len()).filter(|index| resources.contains(&BASE[*index].0.plural.as_str()));
     wanted.map(|index| generate(seed, index, true)).collect()
 }
 
-fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeValueTestObject {
+fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
     let kind = BASE[index].0;
     let base = &BASE[index].1;
     let object = simulate_create(kind, base)
         .unwrap_or_else(|errors| panic!("{kind:?} {}: {}", meta::name(base), aggregate(&errors)));
-    let mut generator = ExtremeValueObjectGenerator {
+    let mut generator = Generator {
         random: SplitMix64::new(seed, index),
         draft: base.clone(),
-        result: ExtremeValueTestObject { seed, kind, object, changes: Vec::new() },
+        result: ExtremeObject { seed, kind, object, changes: Vec::new() },
     };
     if is_extreme {
         generator.mutate();
@@ -198,14 +198,14 @@ fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: 
     }
 }
 
-struct ExtremeValueObjectGenerator {
+struct Generator {
     random: SplitMix64,
     /// The object as a client would send it, with the changes accepted so far.
     draft: Value,
-    result: ExtremeValueTestObject,
+    result: ExtremeObject,
 }
 
-impl ExtremeValueObjectGenerator {
+impl Generator {
     fn mutate(&mut self) {
         let kind = self.result.kind;
         let schema = SCHEMAS.values().find(|schema| schema["x-kubernetes-group-version-kind"][0]["kind"] == kind.kind);

@@ -4,9 +4,8 @@
 use std::sync::LazyLock;
 
 use super::{
-    Kind, KindStrategy, KindStrategySource, ScaleSubresourceFieldPaths, SubresourceDiscoveryInfo, TableColumn,
-    admission, apps, batch, cluster, core, extensions, horizontalpodautoscaler, networking, rbac, resource, storage,
-    table,
+    Kind, KindStrategy, KindStrategySource, ScalePaths, SubresourceDiscoveryInfo, TableColumn, admission, apps, batch,
+    cluster, core, extensions, horizontalpodautoscaler, networking, rbac, resource, storage, table,
 };
 
 /// Declares a constant for each stored kind, and the list of all of them.
@@ -167,7 +166,7 @@ impl Kind {
             categories: strings(builtin.categories),
             namespaced: builtin.namespaced,
             status: builtin.status,
-            scale: builtin.scale.then(ScaleSubresourceFieldPaths::default),
+            scale: builtin.scale.then(ScalePaths::default),
             subresources: builtin.subresources.to_vec(),
             selectable_fields: strings(builtin.selectable_fields),
             create_on_update: builtin.create_on_update,

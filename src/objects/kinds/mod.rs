@@ -34,9 +34,9 @@ use serde_json::{Map, Value, json};
 
 use crate::quota::ObjectQuotaUsage;
 use crate::selector::{FieldSelector, LabelSelector};
-use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldError, FieldErrors, FieldRef, meta, names};
 use builtin::BuiltinKind;
-use decode::TypeErasedKindCodec;
+use decode::KindCodec;
 use extensions::customresource::{self, CustomKindDefinition};
 
 pub use apps::template::workload_fields;
@@ -49,13 +49,13 @@ pub use core::namespace::validate_finalize as validate_namespace_finalize;
 pub use core::node::node_fields;
 pub use core::node::{EVICTABLE_SINCE, PODS_UNREACHABLE, RESTARTING};
 pub use core::pod::pod_fields;
-pub use core::pod::{PodReferencedObjectNames, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
+pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
 pub use core::secret::secret_fields;
 pub use core::service::{service_fields, validate_cluster_ips};
 pub use decode::{decode_builtin_type, decode_error_message};
 pub use horizontalpodautoscaler::autoscaler_fields;
-pub use reviews::NonPersistedApiKind;
-pub use scale::ScaleSubresourceFieldPaths;
+pub use reviews::VirtualKind;
+pub use scale::ScalePaths;
 pub use served_versions::NonStorageApiVersion;
 pub use storage::volume::{
     ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use,
@@ -181,7 +181,7 @@ pub struct Kind {
     /// Whether the kind has a `/status` subresource.
     pub status: bool,
     /// The fields behind the `/scale` subresource, or `None` if the kind cannot be scaled.
-    pub scale: Option<ScaleSubresourceFieldPaths>,
+    pub scale: Option<ScalePaths>,
     /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
     pub subresources: Vec<SubresourceDiscoveryInfo<'static>>,
     /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
@@ -220,16 +220,15 @@ pub struct UnsupportedFieldSelector {
 /// objects that have passed [`Kind::decode`].
 struct KindStrategy {
     /// The kind's decoder, and the `k8s-openapi` struct that provides its OpenAPI schema.
-    typed: TypeErasedKindCodec,
+    typed: KindCodec,
     /// Returns the reasons why a `metadata.name` is invalid. By default, a name must be a DNS subdomain.
     validate_name: fn(&str) -> Vec<String>,
     /// Fills in the default values of absent fields. It must be idempotent.
     default: fn(&mut Value),
     /// Validates the new object and, for an update, the change from the old one, which is the second argument.
-    validate: fn(&JsonFieldPathAndValue<'_>, Option<&JsonFieldPathAndValue<'_>>, &mut FieldErrors),
+    validate: fn(&FieldRef<'_>, Option<&FieldRef<'_>>, &mut FieldErrors),
     /// Validates the change from the old to the new object with rules that depend on the update target.
-    validate_update:
-        fn(&JsonFieldPathAndValue<'_>, &JsonFieldPathAndValue<'_>, UpdateTargetSubresource, &mut FieldErrors),
+    validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdateTargetSubresource, &mut FieldErrors),
     /// Returns the warnings for the client that writes the new object. The second argument is the old one.
     warnings: fn(&Value, Option<&Value>) -> Vec<String>,
     /// Sets a new object's initial status and other fields that a client may not choose.
@@ -254,7 +253,7 @@ struct KindStrategy {
 
 impl KindStrategy {
     const DEFAULT: KindStrategy = KindStrategy {
-        typed: TypeErasedKindCodec::SCHEMALESS,
+        typed: KindCodec::SCHEMALESS,
         validate_name: names::subdomain,
         default: |_| {},
         validate: |_, _, _| {},
@@ -445,8 +444,8 @@ impl Kind {
         );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
-        let new = JsonFieldPathAndValue::root(new);
-        let old = JsonFieldPathAndValue::root(old);
+        let new = FieldRef::root(new);
+        let old = FieldRef::root(old);
         match target {
             UpdateTargetSubresource::Status => {}
             UpdateTargetSubresource::Scale => self.validate_replicas(&new, &mut errors),
@@ -468,8 +467,8 @@ impl Kind {
     }
 
     fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        let new = JsonFieldPathAndValue::root(new);
-        let old = old.map(JsonFieldPathAndValue::root);
+        let new = FieldRef::root(new);
+        let old = old.map(FieldRef::root);
         validation::metadata::validate(self, &new, old.as_ref(), errors);
         if self.is_workload() {
             apps::workload::validate(&new, errors);

@@ -7,11 +7,11 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::core::v1::Binding;
 use serde_json::Value;
 
-use super::{TypeErasedKindCodec, decode};
+use super::{KindCodec, decode};
 use crate::FieldError;
 
 /// A request-only kind, such as TokenReview or Binding. It is never stored and supports only the `create` verb.
-pub struct NonPersistedApiKind {
+pub struct VirtualKind {
     /// API group of the kind; empty for the core group.
     pub group: &'static str,
     /// API version of the kind, always `v1`.
@@ -24,91 +24,87 @@ pub struct NonPersistedApiKind {
     pub singular: &'static str,
     /// Whether the request's URL includes a namespace.
     pub namespaced: bool,
-    typed: TypeErasedKindCodec,
+    typed: KindCodec,
 }
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-const BASE: NonPersistedApiKind = NonPersistedApiKind {
+const BASE: VirtualKind = VirtualKind {
     group: "",
     version: "v1",
     kind: "",
     plural: "",
     singular: "",
     namespaced: false,
-    typed: TypeErasedKindCodec::SCHEMALESS,
+    typed: KindCodec::SCHEMALESS,
 };
 
-pub(crate) static ALL: &[NonPersistedApiKind] = &[
-    NonPersistedApiKind {
+pub(crate) static ALL: &[VirtualKind] = &[
+    VirtualKind {
         kind: "Binding",
         plural: "bindings",
         singular: "binding",
         namespaced: true,
-        typed: TypeErasedKindCodec::of::<Binding>(),
+        typed: KindCodec::of::<Binding>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHENTICATION,
         kind: "SelfSubjectReview",
         plural: "selfsubjectreviews",
         singular: "selfsubjectreview",
-        typed: TypeErasedKindCodec::of::<SelfSubjectReview>(),
+        typed: KindCodec::of::<SelfSubjectReview>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHENTICATION,
         kind: "TokenReview",
         plural: "tokenreviews",
         singular: "tokenreview",
-        typed: TypeErasedKindCodec::of::<TokenReview>(),
+        typed: KindCodec::of::<TokenReview>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHORIZATION,
         kind: "LocalSubjectAccessReview",
         plural: "localsubjectaccessreviews",
         singular: "localsubjectaccessreview",
         namespaced: true,
-        typed: TypeErasedKindCodec::of::<LocalSubjectAccessReview>(),
+        typed: KindCodec::of::<LocalSubjectAccessReview>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectAccessReview",
         plural: "selfsubjectaccessreviews",
         singular: "selfsubjectaccessreview",
-        typed: TypeErasedKindCodec::of::<SelfSubjectAccessReview>(),
+        typed: KindCodec::of::<SelfSubjectAccessReview>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectRulesReview",
         plural: "selfsubjectrulesreviews",
         singular: "selfsubjectrulesreview",
-        typed: TypeErasedKindCodec::of::<SelfSubjectRulesReview>(),
+        typed: KindCodec::of::<SelfSubjectRulesReview>(),
         ..BASE
     },
-    NonPersistedApiKind {
+    VirtualKind {
         group: AUTHORIZATION,
         kind: "SubjectAccessReview",
         plural: "subjectaccessreviews",
         singular: "subjectaccessreview",
-        typed: TypeErasedKindCodec::of::<SubjectAccessReview>(),
+        typed: KindCodec::of::<SubjectAccessReview>(),
         ..BASE
     },
 ];
 
 /// The TokenRequest kind, which is the body of `serviceaccounts/token` and has no resource path of its own.
-pub static TOKEN_REQUEST: NonPersistedApiKind = NonPersistedApiKind {
-    group: AUTHENTICATION,
-    kind: "TokenRequest",
-    typed: TypeErasedKindCodec::of::<TokenRequest>(),
-    ..BASE
-};
+pub static TOKEN_REQUEST: VirtualKind =
+    VirtualKind { group: AUTHENTICATION, kind: "TokenRequest", typed: KindCodec::of::<TokenRequest>(), ..BASE };
 
-impl NonPersistedApiKind {
+impl VirtualKind {
     /// Returns the kind's `apiVersion`, such as `authentication.k8s.io/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
@@ -128,7 +124,7 @@ impl NonPersistedApiKind {
     }
 }
 
-impl std::fmt::Debug for NonPersistedApiKind {
+impl std::fmt::Debug for VirtualKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.kind)
     }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{Kind, TableColumn, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// Table columns of a Scale object.
 pub static COLUMNS: &[TableColumn] = &[
@@ -32,7 +32,7 @@ pub fn row(scale: &Value, now: Timestamp) -> Vec<Value> {
 /// The fields of an object that its `/scale` subresource exposes, each as a list of field names. Upstream:
 /// `CustomResourceSubresourceScale`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScaleSubresourceFieldPaths {
+pub struct ScalePaths {
     /// Path of the desired number of replicas; `spec.replicas` by default.
     pub spec_replicas: Vec<String>,
     /// Path of the observed number of replicas; `status.replicas` by default.
@@ -41,7 +41,7 @@ pub struct ScaleSubresourceFieldPaths {
     pub label_selector: Option<Vec<String>>,
 }
 
-impl Default for ScaleSubresourceFieldPaths {
+impl Default for ScalePaths {
     fn default() -> Self {
         let replicas = |parent: &str| vec![parent.to_owned(), "replicas".to_owned()];
         Self { spec_replicas: replicas("spec"), status_replicas: replicas("status"), label_selector: None }
@@ -93,7 +93,7 @@ impl Kind {
 
     /// Validates the replica count that a Scale has set. It bypasses the typed struct of the scaled object, so the
     /// `int32` range is checked here.
-    pub(super) fn validate_replicas(&self, object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    pub(super) fn validate_replicas(&self, object: &FieldRef<'_>, errors: &mut FieldErrors) {
         let Some(paths) = &self.scale else { return };
         let replicas = object.fields(&segments(&paths.spec_replicas));
         replicas.non_negative(errors);

@@ -6,7 +6,7 @@ use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
 use k8s_openapi::api::events::v1::Event;
 use serde_json::Value;
 
-use super::{TypeErasedKindCodec, decode, horizontalpodautoscaler};
+use super::{KindCodec, decode, horizontalpodautoscaler};
 use crate::{FieldError, meta};
 
 /// An API version in which a resource is served but not stored, with its conversion to and from the storage version.
@@ -21,7 +21,7 @@ pub struct NonStorageApiVersion {
     pub plural: &'static str,
     /// API group of the storage version.
     pub storage_group: &'static str,
-    typed: TypeErasedKindCodec,
+    typed: KindCodec,
     /// Fields that differ only in name, as pairs of served name and stored name.
     renamed: &'static [(&'static str, &'static str)],
     from_storage: fn(&mut Value),
@@ -36,7 +36,7 @@ pub(crate) static ALL: &[NonStorageApiVersion] = &[
         kind: "HorizontalPodAutoscaler",
         plural: "horizontalpodautoscalers",
         storage_group: "autoscaling",
-        typed: TypeErasedKindCodec::of::<HorizontalPodAutoscaler>(),
+        typed: KindCodec::of::<HorizontalPodAutoscaler>(),
         renamed: &[],
         from_storage: horizontalpodautoscaler::v1::from_storage,
         to_storage: horizontalpodautoscaler::v1::to_storage,
@@ -48,7 +48,7 @@ pub(crate) static ALL: &[NonStorageApiVersion] = &[
         kind: "Event",
         plural: "events",
         storage_group: "",
-        typed: TypeErasedKindCodec::of::<Event>(),
+        typed: KindCodec::of::<Event>(),
         renamed: &[
             ("regarding", "involvedObject"),
             ("note", "message"),

@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock};
 use serde_json::Value;
 
 use crate::kinds::{builtin, reviews, served_versions};
-use crate::{Kind, NonPersistedApiKind, NonStorageApiVersion};
+use crate::{Kind, NonStorageApiVersion, VirtualKind};
 
 pub use custom::{
     CustomResource, example_definition, is_internal_group, kind_name_allocation, resource_name_allocation,
@@ -200,12 +200,12 @@ impl ServedKindSet {
     }
 
     /// Iterates over the request-only kinds, such as TokenReview, that have their own URL path.
-    pub fn reviews(&self) -> impl Iterator<Item = &'static NonPersistedApiKind> {
+    pub fn reviews(&self) -> impl Iterator<Item = &'static VirtualKind> {
         reviews::ALL.iter()
     }
 
     /// Looks up a request-only kind, such as TokenReview, by group, version and resource.
-    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static NonPersistedApiKind> {
+    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static VirtualKind> {
         self.reviews().find(|review| (review.group, review.version, review.plural) == (group, version, plural))
     }
 }

@@ -26,8 +26,8 @@ pub(crate) const TIME: &str = "meta/v1.Time";
 /// The name of the message of `metav1.MicroTime`.
 pub(crate) const MICRO_TIME: &str = "meta/v1.MicroTime";
 
-static SCHEMA: LazyLock<BuiltinApiProtobufSchema> = LazyLock::new(|| {
-    BuiltinApiProtobufSchema::parse(include_str!("schema.txt"))
+static SCHEMA: LazyLock<BuiltinSchema> = LazyLock::new(|| {
+    BuiltinSchema::parse(include_str!("schema.txt"))
         .unwrap_or_else(|word| panic!("schema.txt is malformed at {word:?}"))
 });
 
@@ -226,7 +226,7 @@ pub(crate) struct ListMapKey {
 }
 
 /// The messages of all built-in API types.
-struct BuiltinApiProtobufSchema {
+struct BuiltinSchema {
     messages: Vec<ProtobufMessageDescriptor>,
     /// The messages by unqualified name and package. The name is in lower case, because `k8s-pb` capitalizes some
     /// acronyms differently from the API.
@@ -240,8 +240,8 @@ struct BuiltinApiProtobufSchema {
 /// The part of `schema.txt` that could not be parsed.
 type MalformedText = &'static str;
 
-impl BuiltinApiProtobufSchema {
-    fn parse(text: &'static str) -> Result<BuiltinApiProtobufSchema, MalformedText> {
+impl BuiltinSchema {
+    fn parse(text: &'static str) -> Result<BuiltinSchema, MalformedText> {
         let mut packages = BTreeMap::new();
         let mut ids = BTreeMap::new();
         let mut lines = Vec::new();
@@ -261,8 +261,7 @@ impl BuiltinApiProtobufSchema {
             }
         }
         let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;
-        let mut schema =
-            BuiltinApiProtobufSchema { messages: Vec::new(), kinds: BTreeMap::new(), packages, partial_object };
+        let mut schema = BuiltinSchema { messages: Vec::new(), kinds: BTreeMap::new(), packages, partial_object };
         for (mut message, fields) in lines {
             for word in fields.split_whitespace() {
                 message.fields.push(parse_field(word, &ids).ok_or(word)?);

@@ -14,7 +14,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use crate::schema::{ApplyOwnershipGranularity, ProtobufFieldCardinality, ProtobufMessageDescriptor, kind_or_metadata};
-use crate::{Kind, NonPersistedApiKind, NonStorageApiVersion, meta};
+use crate::{Kind, NonStorageApiVersion, VirtualKind, meta};
 pub use inline::inline_schema;
 
 /// An API type for which an OpenAPI schema is published.
@@ -25,7 +25,7 @@ pub enum OpenApiType<'a> {
     /// An additional served version of a stored kind.
     View(&'static NonStorageApiVersion),
     /// A request-only kind that is never stored, such as TokenReview.
-    Review(&'static NonPersistedApiKind),
+    Review(&'static VirtualKind),
 }
 
 impl<'a> OpenApiType<'a> {

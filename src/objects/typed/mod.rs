@@ -1,7 +1,7 @@
 //! Converts between JSON objects and the structs of `k8s-openapi`, and edits an object through its struct without
 //! losing the fields that the struct does not know.
 //!
-//! Serde generates much code for each struct, once per crate that uses it. The methods of [`JsonConvertibleApiType`]
+//! Serde generates much code for each struct, once per crate that uses it. The methods of [`TypedJson`]
 //! are not generic, so that code is compiled only here, where request decoding needs it anyway.
 //!
 //! **Invariant:** [`TypedApiObject::to_json`] differs from the decoded JSON only in the fields that were edited.
@@ -35,13 +35,13 @@ pub struct DecodeError {
 
 impl DecodeError {
     /// Creates the error for a `T` that lacks a field which defaulting or validation guarantees.
-    pub fn missing<T: JsonConvertibleApiType>(field: &str) -> Self {
+    pub fn missing<T: TypedJson>(field: &str) -> Self {
         Self { type_name: T::TYPE_NAME, reason: format!("{field} is missing") }
     }
 }
 
 /// A `k8s-openapi` struct with conversions from and to JSON.
-pub trait JsonConvertibleApiType: Clone + PartialEq {
+pub trait TypedJson: Clone + PartialEq {
     /// The name of the struct, such as `Pod`.
     const TYPE_NAME: &'static str;
 
@@ -57,7 +57,7 @@ pub trait JsonConvertibleApiType: Clone + PartialEq {
     /// Decodes the struct from JSON text, ignoring unknown fields.
     ///
     /// # Errors
-    /// Fails if the text is not JSON, or like [`JsonConvertibleApiType::from_json`].
+    /// Fails if the text is not JSON, or like [`TypedJson::from_json`].
     fn from_slice(text: &[u8]) -> Result<Self, DecodeError> {
         Self::from_json(&parse(Self::TYPE_NAME, text)?)
     }
@@ -71,7 +71,7 @@ macro_rules! typed_json {
     ($($($module:ident)::+ { $($name:ident),+ })+) => {
         $(const _: () = {
             use $($module)::+ as module;
-            $(impl JsonConvertibleApiType for module::$name {
+            $(impl TypedJson for module::$name {
                 const TYPE_NAME: &'static str = stringify!($name);
 
                 #[inline(never)]
@@ -116,7 +116,7 @@ pub struct PartialObjectMetadata {
     pub metadata: ObjectMeta,
 }
 
-impl JsonConvertibleApiType for PartialObjectMetadata {
+impl TypedJson for PartialObjectMetadata {
     const TYPE_NAME: &'static str = "PartialObjectMetadata";
 
     fn from_json(json: &Value) -> Result<Self, DecodeError> {
@@ -138,11 +138,11 @@ pub struct TypedApiObject<T> {
     original: Option<T>,
 }
 
-impl<T: JsonConvertibleApiType> TypedApiObject<T> {
+impl<T: TypedJson> TypedApiObject<T> {
     /// Decodes a JSON object and keeps it.
     ///
     /// # Errors
-    /// Fails like [`JsonConvertibleApiType::from_json`].
+    /// Fails like [`TypedJson::from_json`].
     pub fn decode(raw: Value) -> Result<Self, DecodeError> {
         Ok(Self { value: T::from_json(&raw)?, raw, original: None })
     }
@@ -150,7 +150,7 @@ impl<T: JsonConvertibleApiType> TypedApiObject<T> {
     /// Decodes JSON text and keeps the parsed JSON.
     ///
     /// # Errors
-    /// Fails like [`JsonConvertibleApiType::from_slice`].
+    /// Fails like [`TypedJson::from_slice`].
     pub fn from_slice(text: &[u8]) -> Result<Self, DecodeError> {
         Self::decode(parse(T::TYPE_NAME, text)?)
     }

@@ -54,7 +54,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
     }
     let mut errors = objects::FieldErrors::default();
-    let at = objects::JsonFieldPathAndValue::root(&binding);
+    let at = objects::FieldRef::root(&binding);
     at.fields(&["target", "name"]).check(objects::names::subdomain, &mut errors);
     objects::names::check_labels(&at.fields(&["metadata", "labels"]), &mut errors);
     objects::names::check_annotations(&at.fields(&["metadata", "annotations"]), &mut errors);

@@ -14,7 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, NodeSpec, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::annotations::MIRROR;
-use objects::typed::{JsonConvertibleApiType, PartialObjectMetadata, items, text};
+use objects::typed::{PartialObjectMetadata, TypedJson, items, text};
 use objects::{meta, names};
 use serde_json::Value;
 use state::{Key, Record, State};
@@ -77,7 +77,7 @@ pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), Adm
     checked.map_err(AdmissionError::Forbidden)
 }
 
-fn decode<T: JsonConvertibleApiType>(object: &Value) -> Result<T, String> {
+fn decode<T: TypedJson>(object: &Value) -> Result<T, String> {
     T::from_json(object).map_err(|error| error.to_string())
 }
 

@@ -109,7 +109,7 @@ impl<'a> NodeMachine<'a> {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1;
-    use objects::typed::JsonConvertibleApiType as _;
+    use objects::typed::TypedJson as _;
     use serde_json::json;
 
     use super::*;

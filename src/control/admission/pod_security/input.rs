@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     WindowsSecurityContextOptions,
 };
 use objects::meta;
-use objects::typed::{DecodeError, JsonConvertibleApiType as _, items};
+use objects::typed::{DecodeError, TypedJson as _, items};
 use serde_json::Value;
 
 /// The annotations and the spec of a pod or pod template.

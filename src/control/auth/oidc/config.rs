@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use objects::cel::{Environment, Program, ResultType};
-use objects::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, names};
+use objects::{FieldError, FieldErrorType, FieldErrors, FieldRef, names};
 use serde_json::Value;
 
 use super::claims::{ClaimMapping, JwtAuthenticator, ValidationRule};
@@ -91,14 +91,14 @@ pub fn parse_authentication_config(text: &str) -> Result<Vec<JwtAuthenticator>, 
     let yaml: serde_yaml::Value =
         objects::yaml::from_str(text).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
     let json = serde_json::to_value(yaml).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
-    let root = JsonFieldPathAndValue::root(&json);
+    let root = FieldRef::root(&json);
     let mut errors = FieldErrors::default();
     check_shape(&root, &CONFIGURATION, &mut errors);
     let authenticators = if errors.is_empty() { compile_configuration(&root, &mut errors) } else { Vec::new() };
     if errors.is_empty() { Ok(authenticators) } else { Err(AuthenticationConfigError::Invalid(errors.into_vec())) }
 }
 
-fn check_shape(at: &JsonFieldPathAndValue<'_>, shape: &FieldShape, errors: &mut FieldErrors) {
+fn check_shape(at: &FieldRef<'_>, shape: &FieldShape, errors: &mut FieldErrors) {
     let expected = match (shape, at.value) {
         (_, Value::Null) | (FieldShape::Text, Value::String(_)) | (FieldShape::Bool, Value::Bool(_)) => return,
         (FieldShape::List(item), Value::Array(_)) => return at.items().for_each(|at| check_shape(&at, item, errors)),
@@ -124,7 +124,7 @@ fn check_shape(at: &JsonFieldPathAndValue<'_>, shape: &FieldShape, errors: &mut 
     errors.push(at.error(FieldErrorType::TypeInvalid, expected));
 }
 
-fn compile_configuration(root: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Vec<JwtAuthenticator> {
+fn compile_configuration(root: &FieldRef<'_>, errors: &mut FieldErrors) -> Vec<JwtAuthenticator> {
     root.field("apiVersion").one_of(&API_VERSIONS, true, errors);
     root.field("kind").one_of(&["AuthenticationConfiguration"], true, errors);
     let anonymous = root.field("anonymous");
@@ -145,14 +145,14 @@ fn compile_configuration(root: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
 }
 
 /// Reports a string that is in `seen` already. An empty string is ignored.
-fn check_unique<'a>(at: &JsonFieldPathAndValue<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut FieldErrors) {
+fn check_unique<'a>(at: &FieldRef<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut FieldErrors) {
     if !at.text().is_empty() && !seen.insert(at.text()) {
         errors.push(at.duplicate(at.text()));
     }
 }
 
 /// The result is incomplete if an error is reported.
-fn compile_authenticator(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> JwtAuthenticator {
+fn compile_authenticator(at: &FieldRef<'_>, errors: &mut FieldErrors) -> JwtAuthenticator {
     let issuer = validate_issuer(&at.field("issuer"), errors);
     let (required_claims, claim_rules) = compile_claim_rules(&at.field("claimValidationRules"), errors);
     let mappings = at.field("claimMappings");
@@ -184,7 +184,7 @@ fn compile_authenticator(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     JwtAuthenticator { issuer, required_claims, claim_rules, username, groups, uid, extra, user_rules }
 }
 
-fn validate_issuer(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> JwtIssuer {
+fn validate_issuer(at: &FieldRef<'_>, errors: &mut FieldErrors) -> JwtIssuer {
     let url = at.field("url");
     let discovery = at.field("discoveryURL");
     match url.text() {
@@ -252,10 +252,7 @@ fn https_url(text: &str) -> Vec<String> {
 }
 
 /// Returns the claims that must have a given value, and the rules that are expressions.
-fn compile_claim_rules(
-    rules: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) -> (Vec<(String, String)>, Vec<ValidationRule>) {
+fn compile_claim_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) -> (Vec<(String, String)>, Vec<ValidationRule>) {
     let mut required_claims = Vec::new();
     let mut compiled = Vec::new();
     let mut claims = BTreeSet::new();
@@ -285,16 +282,12 @@ fn compile_claim_rules(
     (required_claims, compiled)
 }
 
-fn compile_rule(
-    rule: &JsonFieldPathAndValue<'_>,
-    environment: &Environment,
-    errors: &mut FieldErrors,
-) -> Option<ValidationRule> {
+fn compile_rule(rule: &FieldRef<'_>, environment: &Environment, errors: &mut FieldErrors) -> Option<ValidationRule> {
     let program = compile(&rule.field("expression"), environment, ResultType::Bool, errors)?;
     Some(ValidationRule { program, message: rule.field("message").text().to_owned() })
 }
 
-fn compile_mapping(at: &JsonFieldPathAndValue<'_>, has_prefix: bool, errors: &mut FieldErrors) -> ClaimMapping {
+fn compile_mapping(at: &FieldRef<'_>, has_prefix: bool, errors: &mut FieldErrors) -> ClaimMapping {
     let prefix = at.field("prefix");
     let expression = at.field("expression");
     match (at.field("claim").text(), expression.text()) {
@@ -321,7 +314,7 @@ fn compile_mapping(at: &JsonFieldPathAndValue<'_>, has_prefix: bool, errors: &mu
     }
 }
 
-fn compile_extra(mappings: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Vec<(String, Program)> {
+fn compile_extra(mappings: &FieldRef<'_>, errors: &mut FieldErrors) -> Vec<(String, Program)> {
     let mut extra = Vec::new();
     let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
@@ -345,7 +338,7 @@ fn compile_extra(mappings: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 fn compile(
-    at: &JsonFieldPathAndValue<'_>,
+    at: &FieldRef<'_>,
     environment: &Environment,
     result: ResultType,
     errors: &mut FieldErrors,

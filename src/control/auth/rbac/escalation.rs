@@ -6,7 +6,7 @@
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use objects::meta;
-use objects::typed::{DecodeError, JsonConvertibleApiType as _, items};
+use objects::typed::{DecodeError, TypedJson as _, items};
 use serde_json::Value;
 
 use super::rule::{WILDCARD, quoted};

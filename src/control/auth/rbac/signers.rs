@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use objects::Kind;
-use objects::typed::{DecodeError, JsonConvertibleApiType as _};
+use objects::typed::{DecodeError, TypedJson as _};
 use serde_json::Value;
 
 use crate::auth::authorizer::AuthorizationAttributes;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use objects::meta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType};
+use objects::typed::{self, DecodeError, TypedJson};
 use serde_json::{Value, json};
 use state::Key;
 

@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::{self as core, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::{Metadata, Resource};
 use objects::selector::LabelSelector;
-use objects::typed::JsonConvertibleApiType;
+use objects::typed::TypedJson;
 
 use crate::object::conditions::Condition;
 
 /// An object with a spec and a status whose controller creates other objects from a template.
-pub trait WorkloadApiObject: JsonConvertibleApiType + Resource + Metadata<Ty = ObjectMeta> {
+pub trait WorkloadApiObject: TypedJson + Resource + Metadata<Ty = ObjectMeta> {
     /// The struct of the workload's `spec`.
     type Spec;
     /// The struct of the workload's `status`.

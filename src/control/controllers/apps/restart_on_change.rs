@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTARTED_FOR};
 use objects::meta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::json;
 use siphasher::sip::SipHasher;
 use state::{Key, Record, State};

@@ -15,7 +15,7 @@ use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::meta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata, PercentRoundingDirection};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedJson};
 use serde_json::Value;
 use state::{Key, Record, State};
 

@@ -14,9 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::meta;
 use objects::selector::LabelSelector;
-use objects::typed::{
-    self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata, PercentRoundingDirection, TypedApiObject,
-};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedApiObject, TypedJson};
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 

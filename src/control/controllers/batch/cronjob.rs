@@ -10,7 +10,7 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use objects::meta;
 use objects::schedule::{self, CronSchedule};
-use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, State};
 

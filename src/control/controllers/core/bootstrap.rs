@@ -17,7 +17,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::kinds::SYSTEM_PRIORITIES;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, named};
+use objects::typed::{self, DecodeError, TypedJson as _, named};
 use state::{Key, ObjectChangeEvent, State};
 
 use crate::controllers::network::endpoints::endpoint_port;

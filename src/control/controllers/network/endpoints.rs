@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use md5::{Digest as _, Md5};
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, PartialObjectMetadata, items, text};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _, items, text};
 use state::{Key, ObjectChangeEvent, Precondition, State};
 
 use crate::controllers::core::bootstrap;

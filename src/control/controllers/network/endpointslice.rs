@@ -17,7 +17,7 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use md5::{Digest as _, Md5};
 use objects::meta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
+use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
 use super::endpoints::set_last_change_time;

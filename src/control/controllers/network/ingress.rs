@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
+use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::controllers::keys_of;

@@ -129,7 +129,7 @@ fn choose_address<'a>(
 
 #[cfg(test)]
 mod tests {
-    use objects::typed::JsonConvertibleApiType as _;
+    use objects::typed::TypedJson as _;
     use serde_json::json;
 
     use super::*;

@@ -272,7 +272,7 @@ mod tests {
 
     use k8s_openapi::api::core::v1::Toleration;
     use objects::kinds::RESTARTING;
-    use objects::typed::JsonConvertibleApiType;
+    use objects::typed::TypedJson;
     use serde_json::json;
 
     use super::*;

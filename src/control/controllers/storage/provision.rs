@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::{LOCAL_DRIVER, RECLAIM, builtin};
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, TypedApiObject, text};
+use objects::typed::{self, DecodeError, TypedApiObject, TypedJson as _, text};
 use state::{Key, Precondition, Record, State};
 
 use crate::admission::WriteAdmissionError;

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Taint;
 use objects::kinds::node_fields;
 use objects::meta;
-use objects::typed::JsonConvertibleApiType;
+use objects::typed::TypedJson;
 use serde_json::Value;
 
 use super::{is_true, non_empty, parsed, text};

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use objects::schema::{self, QuantityNormalization};
-use objects::typed::JsonConvertibleApiType;
+use objects::typed::TypedJson;
 use rpc::pb;
 
 use super::PodWorker;

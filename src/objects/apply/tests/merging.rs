@@ -124,10 +124,10 @@ fn missing_or_duplicate_list_keys_are_rejected() {
         (service("m"), json!({"metadata": {"managedFields": []}}), "metadata.managedFields must be nil"),
     ];
     for (by, config, message) in cases {
-        let Err(ServerSideApplyError::Malformed(error)) = by.try_apply(None, config) else { panic!("{message}") };
+        let Err(ApplyError::Malformed(error)) = by.try_apply(None, config) else { panic!("{message}") };
         assert_eq!(error.to_string(), message);
     }
-    assert!(matches!(apply(None, &json!([]), &service("m").write(), false), Err(ServerSideApplyError::Malformed(_))));
+    assert!(matches!(apply(None, &json!([]), &service("m").write(), false), Err(ApplyError::Malformed(_))));
 }
 
 /// A Pod may have two environment variables with the same name, so a live list may have duplicate keys.

@@ -30,7 +30,7 @@ struct TestFieldManager {
 }
 
 static REPLICAS_PATH: std::sync::LazyLock<Vec<String>> =
-    std::sync::LazyLock::new(|| crate::kinds::ScaleSubresourceFieldPaths::default().spec_replicas);
+    std::sync::LazyLock::new(|| crate::kinds::ScalePaths::default().spec_replicas);
 
 impl TestFieldManager {
     fn write(&self) -> FieldManagerContext<'static> {
@@ -61,7 +61,7 @@ impl TestFieldManager {
         object
     }
 
-    fn try_apply(&self, live: Option<&Value>, rest: Value) -> Result<Value, ServerSideApplyError> {
+    fn try_apply(&self, live: Option<&Value>, rest: Value) -> Result<Value, ApplyError> {
         apply(live, &self.complete(&rest), &self.write(), false)
     }
 
@@ -79,7 +79,7 @@ impl TestFieldManager {
     #[track_caller]
     fn conflicts(&self, live: &Value, rest: Value) -> Vec<String> {
         match self.try_apply(Some(live), rest) {
-            Err(ServerSideApplyError::Conflicts(list)) => {
+            Err(ApplyError::Conflicts(list)) => {
                 list.iter().map(|c| format!("{}: {}", c.message(), c.field())).collect()
             }
             other => panic!("no conflicts: {other:?}"),

@@ -43,7 +43,7 @@ fn conflicts_are_worded_as_kubernetes_words_them() {
          subresource \"scale\" using apps/v1:\n- .spec.replicas\nconflicts with \"kubectl-client-side-apply\" using \
          apps/v1:\n- .spec.paused"
     );
-    let ServerSideApplyError::Conflicts(conflicts) = all else { panic!("{all}") };
+    let ApplyError::Conflicts(conflicts) = all else { panic!("{all}") };
     assert_eq!(conflicts[0].message(), r#"conflict with "flux""#);
     assert_eq!(conflicts[0].field(), ".spec.minReadySeconds");
 }

@@ -17,8 +17,8 @@ fn form(of: ApplySchemaType<'_>) -> String {
         Some(keys) if keys.is_empty() => "set".to_owned(),
         Some(keys) => keys.join("+"),
         None => {
-            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ServerSideApplyValueKind::Leaf));
-            if matches!(of.shape([Some(&map)]), super::super::schema::ServerSideApplyValueKind::Map) {
+            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ValueKind::Leaf));
+            if matches!(of.shape([Some(&map)]), super::super::schema::ValueKind::Map) {
                 "map or atomic list"
             } else {
                 "atomic"

@@ -11,7 +11,7 @@ use super::{ObjectField, RuleEvaluation, RuleNode, has_line_break};
 use crate::cel::value::ListSemantics;
 use crate::cel::{CompileError, CostBudget};
 use crate::crd::path::FieldPath;
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta};
 
 /// Maximum estimated cost of one expression over a whole object, and of all expressions of a schema, in cost units.
 const EXPRESSION_COST_LIMIT: u64 = 10_000_000;
@@ -23,7 +23,7 @@ const MAX_COST_CONTRIBUTORS: usize = 4;
 ///
 /// `old` holds the schemas of the stored definition. An expression in them may exceed the cost limit of one
 /// expression, so that a stored definition can always be updated.
-pub fn validate_schema_rules(schema: &JsonFieldPathAndValue<'_>, old: &[&Value], errors: &mut FieldErrors) {
+pub fn validate_schema_rules(schema: &FieldRef<'_>, old: &[&Value], errors: &mut FieldErrors) {
     let Some(node) = RuleNode::new(schema.value, None, true) else { return };
     let path = FieldPath::Root(&schema.path);
     let root =
@@ -79,13 +79,13 @@ impl SchemaPosition<'_> {
     }
 
     /// Returns the entries of `x-kubernetes-validations` at this position.
-    fn listed_rules(&self) -> impl Iterator<Item = JsonFieldPathAndValue<'_>> {
+    fn listed_rules(&self) -> impl Iterator<Item = FieldRef<'_>> {
         self.path.at(self.schema).field(KEYWORD).items()
     }
 }
 
 fn validate_fields(position: &SchemaPosition<'_>, errors: &mut FieldErrors) {
-    let is_blank = |field: &JsonFieldPathAndValue<'_>| !field.text().is_empty() && field.text().trim().is_empty();
+    let is_blank = |field: &FieldRef<'_>| !field.text().is_empty() && field.text().trim().is_empty();
     for listed in position.listed_rules() {
         let [rule, message, expression, reason, field_path] =
             ["rule", "message", "messageExpression", "reason", "fieldPath"].map(|name| listed.field(name));
@@ -151,7 +151,7 @@ fn validate_expressions(position: &SchemaPosition<'_>, costs: &mut SchemaCosts<'
 
 fn validate_old_self(
     rule: &ValidationRule,
-    at: &JsonFieldPathAndValue<'_>,
+    at: &FieldRef<'_>,
     position: &SchemaPosition<'_>,
     errors: &mut FieldErrors,
 ) {
@@ -203,7 +203,7 @@ struct SchemaCosts<'a> {
 
 impl SchemaCosts<'_> {
     /// Adds the cost of the expression in the field `name` of a rule.
-    fn add(&mut self, expression: &JsonFieldPathAndValue<'_>, name: &str, cost: u64, errors: &mut FieldErrors) {
+    fn add(&mut self, expression: &FieldRef<'_>, name: &str, cost: u64, errors: &mut FieldErrors) {
         if cost > EXPRESSION_COST_LIMIT && !self.stored_expressions.contains(expression.text()) {
             errors.push(expression.forbidden(cost_message(
                 &format!("estimated {name} cost"),
@@ -219,7 +219,7 @@ impl SchemaCosts<'_> {
         }
     }
 
-    fn validate_total(&self, schema: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    fn validate_total(&self, schema: &FieldRef<'_>, errors: &mut FieldErrors) {
         if self.total <= SCHEMA_COST_LIMIT {
             return;
         }

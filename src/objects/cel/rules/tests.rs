@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::{SchemaRules, validate_schema_rules};
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, FieldRef};
 
 /// Returns `schema` with one rule.
 fn with_rule(mut schema: Value, rule: &str) -> Value {
@@ -15,7 +15,7 @@ fn root(spec: &Value) -> Value {
 
 fn definition_errors(spec: &Value, old: &[&Value]) -> Vec<String> {
     let mut errors = FieldErrors::default();
-    validate_schema_rules(&JsonFieldPathAndValue::new("schema", &root(spec)), old, &mut errors);
+    validate_schema_rules(&FieldRef::new("schema", &root(spec)), old, &mut errors);
     errors.iter().map(ToString::to_string).collect()
 }
 

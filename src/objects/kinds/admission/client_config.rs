@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// The port of a Service reference that names none.
 const DEFAULT_SERVICE_PORT: i64 = 443;
@@ -22,7 +22,7 @@ pub(crate) fn default_client_config(config: &mut Value) {
 }
 
 /// Validates a `WebhookClientConfig`. Upstream: `ValidateWebhookURL` and `ValidateWebhookService`.
-pub(crate) fn validate_client_config(config: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_client_config(config: &FieldRef<'_>, errors: &mut FieldErrors) {
     let url = config.field("url");
     let service = config.field("service");
     match (url.is_set(), service.is_set()) {
@@ -32,7 +32,7 @@ pub(crate) fn validate_client_config(config: &JsonFieldPathAndValue<'_>, errors:
     }
 }
 
-fn validate_url(url: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_url(url: &FieldRef<'_>, errors: &mut FieldErrors) {
     let (rest, fragment) = url.text().split_once('#').unwrap_or((url.text(), ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (scheme, rest) = rest.split_once("://").unwrap_or(("", ""));
@@ -67,7 +67,7 @@ fn validate_url(url: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_service(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_service(service: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in [service.field("name"), service.field("namespace")].iter().filter(|field| field.is_empty()) {
         errors.push(field.required(""));
     }
@@ -103,7 +103,7 @@ fn validate_service(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Validates `admissionReviewVersions` or `conversionReviewVersions`.
-pub(crate) fn validate_review_versions(versions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_review_versions(versions: &FieldRef<'_>, errors: &mut FieldErrors) {
     let supported = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
         errors.push(versions.required(format!("must specify one of {supported}")));

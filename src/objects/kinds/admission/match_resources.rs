@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::matching;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 const RULE_LISTS: [&str; 2] = ["resourceRules", "excludeResourceRules"];
 
@@ -19,7 +19,7 @@ pub(super) fn default(resources: &mut Value) {
     }
 }
 
-pub(super) fn validate(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
     let match_policy = resources.field("matchPolicy");
     if !matches!(match_policy.text(), "Equivalent" | "Exact") {
         errors.push(match_policy.unsupported(&["Equivalent", "Exact"]));
@@ -40,16 +40,13 @@ pub(super) fn validate(resources: &JsonFieldPathAndValue<'_>, errors: &mut Field
 }
 
 /// Validates that the rules of a mutating policy or binding name only operations that have an object to mutate.
-pub(super) fn validate_mutating_operations(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_mutating_operations(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
     const SUPPORTED: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
     let rules = resources.field("resourceRules");
     for operation in rules.items().flat_map(|rule| rule.field("operations").items()) {
         if !SUPPORTED.contains(&operation.text()) {
             // Kubernetes reports this error without indexes.
-            errors.push(
-                JsonFieldPathAndValue::new(format!("{}.operations", rules.path), operation.value)
-                    .unsupported(SUPPORTED),
-            );
+            errors.push(FieldRef::new(format!("{}.operations", rules.path), operation.value).unsupported(SUPPORTED));
         }
     }
 }

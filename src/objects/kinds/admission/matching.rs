@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: &[&str] = &["*", "Cluster", "Namespaced"];
@@ -17,7 +17,7 @@ pub(super) fn default_rule(rule: &mut Value) {
 }
 
 /// Validates a `RuleWithOperations`. Upstream: `validateRuleWithOperations`.
-pub(super) fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     let operations = rule.field("operations");
     let versions = rule.field("apiVersions");
     validate_wildcard_list(&operations, "operations", errors);
@@ -26,7 +26,7 @@ pub(super) fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut Field
     }
     validate_wildcard_list(&rule.field("apiGroups"), "API groups", errors);
     validate_wildcard_list(&versions, "API versions", errors);
-    errors.extend(versions.items().filter(JsonFieldPathAndValue::is_empty).map(|version| version.required("")));
+    errors.extend(versions.items().filter(FieldRef::is_empty).map(|version| version.required("")));
     validate_resources(&rule.field("resources"), errors);
     let scope = rule.field("scope");
     if scope.is_set() && !SCOPES.contains(&scope.text()) {
@@ -35,7 +35,7 @@ pub(super) fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut Field
 }
 
 /// Validates that a list is not empty, and has no other item if it has `*`.
-fn validate_wildcard_list(list: &JsonFieldPathAndValue<'_>, what: &str, errors: &mut FieldErrors) {
+fn validate_wildcard_list(list: &FieldRef<'_>, what: &str, errors: &mut FieldErrors) {
     if list.is_empty() {
         errors.push(list.required(""));
     } else if list.len() > 1 && list.items().any(|item| item.text() == "*") {
@@ -43,7 +43,7 @@ fn validate_wildcard_list(list: &JsonFieldPathAndValue<'_>, what: &str, errors: 
     }
 }
 
-fn validate_resources(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_resources(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
     if resources.is_empty() {
         errors.push(resources.required(""));
     }
@@ -81,9 +81,9 @@ fn validate_resources(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
 /// Validates the number and names of match conditions, and passes each expression that is not blank to
 /// `check_expression`.
 pub(super) fn validate_match_conditions(
-    list: &JsonFieldPathAndValue<'_>,
+    list: &FieldRef<'_>,
     errors: &mut FieldErrors,
-    mut check_expression: impl FnMut(&JsonFieldPathAndValue<'_>, &mut FieldErrors),
+    mut check_expression: impl FnMut(&FieldRef<'_>, &mut FieldErrors),
 ) {
     list.max_items(MAX_MATCH_CONDITIONS, errors);
     let mut seen = BTreeSet::new();

@@ -11,10 +11,8 @@ use serde_json::{Value, json};
 
 use super::{match_resources, matching};
 use crate::cel::{self, Environment, ResultType};
-use crate::kinds::{
-    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Maximum number of `auditAnnotations` of one policy.
 const MAX_AUDIT_ANNOTATIONS: usize = 20;
@@ -51,7 +49,7 @@ pub(crate) const VALIDATING: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: VALIDATING_COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ValidatingAdmissionPolicy>(),
+        typed: KindCodec::of::<ValidatingAdmissionPolicy>(),
         default,
         validate: validate_validating_policy,
         validate_update: validate_status,
@@ -73,7 +71,7 @@ pub(crate) const MUTATING: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: MUTATING_COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<MutatingAdmissionPolicy>(),
+        typed: KindCodec::of::<MutatingAdmissionPolicy>(),
         default,
         validate: validate_mutating_policy,
         generation: Some(spec_changed),
@@ -100,18 +98,11 @@ fn row(object: &Value, counted: &str, now: Timestamp) -> Vec<Value> {
 }
 
 /// Returns the spec of a policy, or `None` if an update leaves it unchanged and nothing needs to be compiled.
-fn changed_spec<'a>(
-    new: &JsonFieldPathAndValue<'a>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-) -> Option<JsonFieldPathAndValue<'a>> {
+fn changed_spec<'a>(new: &FieldRef<'a>, old: Option<&FieldRef<'_>>) -> Option<FieldRef<'a>> {
     Some(new.field("spec")).filter(|spec| old.is_none_or(|old| old.field("spec").value != spec.value))
 }
 
-fn validate_validating_policy(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_validating_policy(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let Some(spec) = changed_spec(new, old) else { return };
     validate_parameters_and_constraints(&spec, errors);
     let environment = validate_conditions_and_variables(&spec, errors);
@@ -130,11 +121,7 @@ fn validate_validating_policy(
     validate_audit_annotations(&annotations, meta::name(new.value), &environment, errors);
 }
 
-fn validate_mutating_policy(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_mutating_policy(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let Some(spec) = changed_spec(new, old) else { return };
     validate_parameters_and_constraints(&spec, errors);
     match_resources::validate_mutating_operations(&spec.field("matchConstraints"), errors);
@@ -150,7 +137,7 @@ fn validate_mutating_policy(
     spec.field("reinvocationPolicy").one_of(&["IfNeeded", "Never"], true, errors);
 }
 
-fn validate_parameters_and_constraints(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_parameters_and_constraints(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let failure_policy = spec.field("failurePolicy");
     if !matches!(failure_policy.text(), "Fail" | "Ignore") {
         errors.push(failure_policy.unsupported(&["Fail", "Ignore"]));
@@ -177,7 +164,7 @@ fn validate_parameters_and_constraints(spec: &JsonFieldPathAndValue<'_>, errors:
     }
 }
 
-fn validate_param_api_version(api_version: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_param_api_version(api_version: &FieldRef<'_>, errors: &mut FieldErrors) {
     let text = api_version.text();
     let (group, version) = text.split_once('/').unwrap_or(("", text));
     if text.is_empty() {
@@ -197,7 +184,7 @@ fn validate_param_api_version(api_version: &JsonFieldPathAndValue<'_>, errors: &
 }
 
 /// Validates `matchConditions` and `variables`, and returns the environment of the expressions that follow them.
-fn validate_conditions_and_variables(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Environment {
+fn validate_conditions_and_variables(spec: &FieldRef<'_>, errors: &mut FieldErrors) -> Environment {
     let mut environment = Environment::admission();
     if spec.field("paramKind").is_set() {
         environment = environment.with_params();
@@ -224,16 +211,11 @@ fn validate_conditions_and_variables(spec: &JsonFieldPathAndValue<'_>, errors: &
     environment
 }
 
-fn is_blank(field: &JsonFieldPathAndValue<'_>) -> bool {
+fn is_blank(field: &FieldRef<'_>) -> bool {
     field.text().trim().is_empty()
 }
 
-fn validate_expression(
-    at: &JsonFieldPathAndValue<'_>,
-    environment: &Environment,
-    result: ResultType,
-    errors: &mut FieldErrors,
-) {
+fn validate_expression(at: &FieldRef<'_>, environment: &Environment, result: ResultType, errors: &mut FieldErrors) {
     if !errors.is_full()
         && let Err(error) = environment.compile(at.text(), result)
     {
@@ -242,7 +224,7 @@ fn validate_expression(
 }
 
 fn validate_validation(
-    validation: &JsonFieldPathAndValue<'_>,
+    validation: &FieldRef<'_>,
     environment: &Environment,
     message_environment: &Environment,
     errors: &mut FieldErrors,
@@ -270,12 +252,7 @@ fn validate_validation(
     }
 }
 
-fn validate_audit_annotations(
-    list: &JsonFieldPathAndValue<'_>,
-    policy: &str,
-    environment: &Environment,
-    errors: &mut FieldErrors,
-) {
+fn validate_audit_annotations(list: &FieldRef<'_>, policy: &str, environment: &Environment, errors: &mut FieldErrors) {
     if list.len() > MAX_AUDIT_ANNOTATIONS {
         return errors.push(list.invalid(format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations")));
     }
@@ -299,7 +276,7 @@ fn validate_audit_annotations(
     }
 }
 
-fn validate_mutation(mutation: &JsonFieldPathAndValue<'_>, environment: &Environment, errors: &mut FieldErrors) {
+fn validate_mutation(mutation: &FieldRef<'_>, environment: &Environment, errors: &mut FieldErrors) {
     let patch_type = mutation.field("patchType");
     let (used, unused, result) = match patch_type.text() {
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", ResultType::ApplyConfiguration),
@@ -322,12 +299,7 @@ fn validate_mutation(mutation: &JsonFieldPathAndValue<'_>, environment: &Environ
     }
 }
 
-fn validate_status(
-    new: &JsonFieldPathAndValue<'_>,
-    _old: &JsonFieldPathAndValue<'_>,
-    target: UpdateTargetSubresource,
-    errors: &mut FieldErrors,
-) {
+fn validate_status(new: &FieldRef<'_>, _old: &FieldRef<'_>, target: UpdateTargetSubresource, errors: &mut FieldErrors) {
     if target != UpdateTargetSubresource::Status {
         return;
     }

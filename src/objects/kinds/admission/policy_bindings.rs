@@ -8,8 +8,8 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingAdmissionPolicyBinding
 use serde_json::Value;
 
 use super::match_resources;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -28,7 +28,7 @@ pub(crate) const VALIDATING: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ValidatingAdmissionPolicyBinding>(),
+        typed: KindCodec::of::<ValidatingAdmissionPolicyBinding>(),
         default,
         validate: |new, _, errors| {
             validate(&new.field("spec"), errors);
@@ -46,7 +46,7 @@ pub(crate) const MUTATING: BuiltinKind = BuiltinKind {
     plural: "mutatingadmissionpolicybindings",
     singular: "mutatingadmissionpolicybinding",
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<MutatingAdmissionPolicyBinding>(),
+        typed: KindCodec::of::<MutatingAdmissionPolicyBinding>(),
         validate: |new, _, errors| {
             validate(&new.field("spec"), errors);
             match_resources::validate_mutating_operations(&new.fields(&["spec", "matchResources"]), errors);
@@ -62,7 +62,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [policy, param_ref, resources] = ["policyName", "paramRef", "matchResources"].map(|name| spec.field(name));
     if policy.is_empty() {
         errors.push(policy.required(""));
@@ -77,7 +77,7 @@ fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_param_ref(param_ref: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_param_ref(param_ref: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = param_ref.field("name");
     let labels = param_ref.field("selector");
     errors.extend(names::path_segment(name.text()).into_iter().map(|reason| name.invalid(reason)));
@@ -92,7 +92,7 @@ fn validate_param_ref(param_ref: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     param_ref.field("parameterNotFoundAction").one_of(&["Deny", "Allow"], true, errors);
 }
 
-fn validate_actions(actions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_actions(actions: &FieldRef<'_>, errors: &mut FieldErrors) {
     const SUPPORTED: &[&str] = &["Audit", "Deny", "Warn"];
     let mut seen = BTreeSet::new();
     for action in actions.items() {

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::{client_config, matching};
 use crate::cel::{Environment, ResultType};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 const DEFAULT_TIMEOUT_SECONDS: i64 = 10;
 const MAX_TIMEOUT_SECONDS: i64 = 30;
@@ -44,7 +44,7 @@ pub(crate) const MUTATING: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<MutatingWebhookConfiguration>(),
+        typed: KindCodec::of::<MutatingWebhookConfiguration>(),
         default: default_mutating,
         ..STRATEGY
     },
@@ -55,7 +55,7 @@ pub(crate) const VALIDATING: BuiltinKind = BuiltinKind {
     kind: "ValidatingWebhookConfiguration",
     plural: "validatingwebhookconfigurations",
     singular: "validatingwebhookconfiguration",
-    strategy: KindStrategy { typed: TypeErasedKindCodec::of::<ValidatingWebhookConfiguration>(), ..STRATEGY },
+    strategy: KindStrategy { typed: KindCodec::of::<ValidatingWebhookConfiguration>(), ..STRATEGY },
     ..MUTATING
 };
 
@@ -84,7 +84,7 @@ fn default_mutating(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     // Each expression is compiled once, and a stored one not at all, so that it never blocks an update.
     let stored = old.iter().flat_map(|old| meta::list(old.value, &["webhooks"]));
     let stored = stored.flat_map(|webhook| meta::list(webhook, &["matchConditions"]));
@@ -111,7 +111,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Upstream: `validateMutatingWebhook` and `validateValidatingWebhook`.
-fn validate_webhook(webhook: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_webhook(webhook: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_name(&webhook.field("name"), errors);
     webhook.field("rules").items().for_each(|rule| matching::validate_rule(&rule, errors));
     validate_enum(&webhook.field("failurePolicy"), &["Fail", "Ignore"], errors);
@@ -132,14 +132,14 @@ fn validate_webhook(webhook: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Validates an optional enumeration, in which the empty string is no valid value.
-fn validate_enum(field: &JsonFieldPathAndValue<'_>, supported: &[&str], errors: &mut FieldErrors) {
+fn validate_enum(field: &FieldRef<'_>, supported: &[&str], errors: &mut FieldErrors) {
     if field.is_set() && !supported.contains(&field.text()) {
         errors.push(field.unsupported(supported));
     }
 }
 
 /// Upstream: `IsFullyQualifiedName`.
-fn validate_name(name: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_name(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     let problems = names::subdomain(name.text());
     if name.is_empty() {
         errors.push(name.required(""));

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -20,16 +20,11 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     plural: "controllerrevisions",
     singular: "controllerrevision",
     columns: COLUMNS,
-    strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ControllerRevision>(),
-        validate,
-        row,
-        ..KindStrategy::DEFAULT
-    },
+    strategy: KindStrategy { typed: KindCodec::of::<ControllerRevision>(), validate, row, ..KindStrategy::DEFAULT },
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     match data.value {
         _ if old.is_some() => {}

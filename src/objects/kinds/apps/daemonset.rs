@@ -7,10 +7,8 @@ use serde_json::{Value, json};
 use super::template;
 use crate::kinds::validation::amount;
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{
-    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// The path of the annotation that counts the changes of the pod template. It stands for the field
 /// `spec.templateGeneration` of an earlier API version.
@@ -65,7 +63,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<DaemonSet>(),
+        typed: KindCodec::of::<DaemonSet>(),
         default,
         validate,
         validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, &[], errors),
@@ -108,12 +106,12 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
     template::validate_selector_unchanged(new, old, errors);
 }
 
-fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     template::validate_selector(spec, KIND.kind, errors);
     template::validate_long_running(&spec.field("template"), KIND.kind, errors);
     spec.field("minReadySeconds").non_negative(errors);
@@ -127,7 +125,7 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a DaemonSet's rolling update: exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
-fn validate_rolling_update(rolling: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_rolling_update(rolling: &FieldRef<'_>, errors: &mut FieldErrors) {
     let unavailable = rolling.field("maxUnavailable");
     let surge = rolling.field("maxSurge");
     for at in [&unavailable, &surge] {

@@ -7,10 +7,8 @@ use serde_json::{Value, json};
 use super::template;
 use crate::kinds::validation::amount;
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{
-    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// The counts in the status that may not exceed `status.replicas`.
 const COUNTS: &[&str] = &["updatedReplicas", "readyReplicas", "availableReplicas"];
@@ -47,7 +45,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     scale: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Deployment>(),
+        typed: KindCodec::of::<Deployment>(),
         default,
         validate,
         validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, COUNTS, errors),
@@ -80,12 +78,12 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
     template::validate_selector_unchanged(new, old, errors);
 }
 
-fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     template::validate(spec, KIND.kind, errors);
     validate_strategy(&spec.field("strategy"), errors);
     spec.field("revisionHistoryLimit").non_negative(errors);
@@ -98,7 +96,7 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
     let rolling = strategy.field("rollingUpdate");
     match strategy.field("type").text() {
         "Recreate" if rolling.is_set() => {

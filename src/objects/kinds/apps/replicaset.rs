@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// The counts in the status that may not exceed `status.replicas`. A ReplicationController has the same.
 pub(crate) const COUNTS: &[&str] = &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
@@ -40,7 +40,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[template::workload_fields::REPLICAS],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ReplicaSet>(),
+        typed: KindCodec::of::<ReplicaSet>(),
         default: template::default,
         validate,
         validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, COUNTS, errors),
@@ -54,7 +54,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     ratchet(new, old, errors, |object, errors| template::validate(&object.field("spec"), KIND.kind, errors));
     template::validate_selector_unchanged(new, old, errors);
 }

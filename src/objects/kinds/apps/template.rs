@@ -7,7 +7,7 @@ use crate::kinds::core::pod;
 use crate::kinds::validation::status::report_new;
 use crate::kinds::{HeaderFields, UpdateTargetSubresource, table};
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 pub(crate) fn default(object: &mut Value) {
     meta::set_if_absent(object, &["spec", "replicas"], json!(1));
@@ -23,7 +23,7 @@ pub(crate) fn default_template(object: &mut Value, path: &[&str]) {
 }
 
 /// Validates the replicas, selector and pod template of a Deployment or ReplicaSet. `kind` is used in error messages.
-pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate(spec: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);
     let at = spec.field("selector");
@@ -36,7 +36,7 @@ pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mu
 }
 
 /// Validates that a workload's selector is not empty and matches its pod template. Returns whether it is well formed.
-pub(crate) fn validate_selector(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) -> bool {
+pub(crate) fn validate_selector(spec: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) -> bool {
     let at = spec.field("selector");
     selector::validate(&at, errors);
     if at.is_set() && at.field("matchLabels").len() + at.field("matchExpressions").len() == 0 {
@@ -48,22 +48,14 @@ pub(crate) fn validate_selector(spec: &JsonFieldPathAndValue<'_>, kind: &str, er
 }
 
 /// Validates that an update keeps a workload's selector.
-pub(crate) fn validate_selector_unchanged(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate_selector_unchanged(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     if let Some(old) = old {
         new.fields(&["spec", "selector"]).immutable(&old.fields(&["spec", "selector"]), errors);
     }
 }
 
 /// Validates that the selector matches the labels of the pod template.
-pub(crate) fn validate_selector_matches(
-    selector: &LabelSelector,
-    template: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate_selector_matches(selector: &LabelSelector, template: &FieldRef<'_>, errors: &mut FieldErrors) {
     let labels = template.fields(&["metadata", "labels"]);
     if !selector.matches(&meta::strings(labels.value, &[])) {
         errors.push(labels.invalid("`selector` does not match template `labels`"));
@@ -71,7 +63,7 @@ pub(crate) fn validate_selector_matches(
 }
 
 /// Validates the template of long-running pods: `restartPolicy` must be `Always`, and there must be no deadline.
-pub(crate) fn validate_long_running(template: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate_long_running(template: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     pod::validate_template(template, errors);
     template.fields(&["spec", "restartPolicy"]).supported(&["Always"], errors);
     let deadline = template.fields(&["spec", "activeDeadlineSeconds"]);
@@ -83,8 +75,8 @@ pub(crate) fn validate_long_running(template: &JsonFieldPathAndValue<'_>, kind: 
 /// Validates a write to the `/status` of a workload with replicas or of a DaemonSet. `parts` are the counts that may
 /// not exceed `status.replicas`. Upstream: `ValidateDeploymentStatusUpdate` and its siblings.
 pub(crate) fn validate_status_update(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
+    new: &FieldRef<'_>,
+    old: &FieldRef<'_>,
     target: UpdateTargetSubresource,
     parts: &[&str],
     errors: &mut FieldErrors,
@@ -101,7 +93,7 @@ pub(crate) fn validate_status_update(
     }
 }
 
-fn validate_counts(status: &JsonFieldPathAndValue<'_>, parts: &[&str], errors: &mut FieldErrors) {
+fn validate_counts(status: &FieldRef<'_>, parts: &[&str], errors: &mut FieldErrors) {
     // Every number directly in a status is a count or a generation.
     status.entries().for_each(|(name, _)| status.field(name).non_negative(errors));
     let bounds = parts.iter().map(|part| (*part, "replicas", "status.replicas"));
@@ -118,7 +110,7 @@ pub(crate) fn template_warnings(new: &Value, old: Option<&Value>, path: &[&str])
     if old.is_some_and(|old| meta::generation(old) == meta::generation(new)) {
         return Vec::new();
     }
-    pod::template_warnings(&JsonFieldPathAndValue::root(new).fields(path))
+    pod::template_warnings(&FieldRef::root(new).fields(path))
 }
 
 /// Returns the warning about a new workload whose name is no DNS label.

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::kinds::HeaderFields;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Workload annotation such as `deployment/db,job/migrate`. The first pods are created only once the listed workloads
 /// are ready or complete.
@@ -27,7 +27,7 @@ pub fn parse_start_dependency(text: &str) -> Option<(&'static str, String, &str)
     }
 }
 
-pub(crate) fn validate(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let all = object.fields(&["metadata", "annotations"]);
     for name in [RESTART_ON_CHANGE, AUTO_ROLLBACK] {
         all.key(name).one_of(&["false", "true"], false, errors);

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use super::job;
 use crate::kinds::apps::template;
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
 use crate::schedule::CronSchedule;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer.
 const MAX_NAME_BYTES: usize = 52;
@@ -42,7 +42,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<CronJob>(),
+        typed: KindCodec::of::<CronJob>(),
         default,
         validate,
         warnings: |new, old| job::warnings(new, old, &["spec", "jobTemplate", "spec"]),
@@ -65,7 +65,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let name = new.fields(&["metadata", "name"]);
     if old.is_none() && name.text().len() > MAX_NAME_BYTES {
         errors.push(name.invalid(format!("must be no more than {MAX_NAME_BYTES} characters")));
@@ -74,7 +74,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
 }
 
-fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_schedule(&spec.field("schedule"), errors);
     let zone = spec.field("timeZone");
     if zone.is_set() {
@@ -94,7 +94,7 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     job::validate_spec(&job, errors);
 }
 
-fn validate_schedule(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_schedule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(""));
     } else if at.text().contains("TZ") {
@@ -106,7 +106,7 @@ fn validate_schedule(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 
 /// Validates a time zone name, case-sensitively, against the bundled database, so that all masters agree regardless of
 /// their host's data.
-fn validate_time_zone(zone: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_time_zone(zone: &FieldRef<'_>, errors: &mut FieldErrors) {
     let text = zone.text();
     if text.is_empty() {
         errors.push(zone.invalid("timeZone must be nil or non-empty string"));

@@ -9,10 +9,8 @@ use jiff::Timestamp;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::{Value, json};
 
-use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, ServedKindSet, meta, names};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, table};
+use crate::{FieldErrors, FieldRef, ServedKindSet, meta, names};
 
 /// Keys of the header fields of an APIService. They are stored, so they never change.
 pub mod api_service_fields {
@@ -41,7 +39,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<APIService>(),
+        typed: KindCodec::of::<APIService>(),
         validate_name: names::path_segment,
         default,
         validate,
@@ -96,7 +94,7 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
     fields.extend(service(object).map(|service| (api_service_fields::SERVICE.to_owned(), service)));
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let name = new.fields(&["metadata", "name"]);
     let group = spec.field("group");
@@ -127,7 +125,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
     validate_backend(&spec, errors);
 }
 
-fn validate_backend(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_backend(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [service, ca_bundle, insecure] = ["service", "caBundle", "insecureSkipTLSVerify"].map(|name| spec.field(name));
     if !service.value.is_object() {
         if !ca_bundle.is_empty() {
@@ -155,12 +153,7 @@ fn validate_backend(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
     }
 }
 
-fn validate_update(
-    new: &JsonFieldPathAndValue<'_>,
-    _old: &JsonFieldPathAndValue<'_>,
-    target: UpdateTargetSubresource,
-    errors: &mut FieldErrors,
-) {
+fn validate_update(new: &FieldRef<'_>, _old: &FieldRef<'_>, target: UpdateTargetSubresource, errors: &mut FieldErrors) {
     if target == UpdateTargetSubresource::Status {
         for condition in new.fields(&["status", "conditions"]).items() {
             condition.field("status").one_of(&["True", "False", "Unknown"], true, errors);

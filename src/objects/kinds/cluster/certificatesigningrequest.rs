@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::kinds::validation::{pem, status};
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
-    UpdateTargetSubresource, table,
+    BuiltinKind, HeaderFields, KindCodec, KindStrategy, SubresourceDiscoveryInfo, TableColumn, UpdateTargetSubresource,
+    table,
 };
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MIN_EXPIRATION_SECONDS: i64 = 600;
 const MAX_SIGNER_DOMAIN_BYTES: usize = 253;
@@ -86,7 +86,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &["spec.signerName"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<CertificateSigningRequest>(),
+        typed: KindCodec::of::<CertificateSigningRequest>(),
         validate_name: names::path_segment,
         validate,
         validate_update,
@@ -131,7 +131,7 @@ fn conditions_of<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = 
     meta::list(request, &["status", "conditions"]).iter().filter(move |one| meta::text(one, &["type"]) == kind)
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let Some(old) = old else { return validate_spec(&new.field("spec"), errors) };
     status::report_new(new, old, errors, validate_conditions);
     let [certificate, issued] = [new, old].map(|request| request.fields(&["status", "certificate"]));
@@ -154,12 +154,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates that only `/approval` approves or denies a request.
-fn validate_update(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    target: UpdateTargetSubresource,
-    errors: &mut FieldErrors,
-) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdateTargetSubresource, errors: &mut FieldErrors) {
     for kind in APPROVAL_CONDITIONS.iter().filter(|_| target != UpdateTargetSubresource::Approval) {
         if conditions_of(new.value, kind).count() > conditions_of(old.value, kind).count() {
             let message = format!("updates may not add a condition of type {kind:?}");
@@ -168,7 +163,7 @@ fn validate_update(
     }
 }
 
-fn validate_conditions(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_conditions(request: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for condition in request.fields(&["status", "conditions"]).items() {
         let kind = condition.field("type");
@@ -190,7 +185,7 @@ fn validate_conditions(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldEr
     }
 }
 
-fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let request = spec.field("request");
     if let Err(error) = pem::check_signing_request(request.text()) {
         errors.push(request.invalid(error.to_string()));
@@ -214,7 +209,7 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a signer name of the form `example.com/signer`. Upstream: `ValidateSignerName`.
-fn validate_signer_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_signer_name(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         return errors.push(at.required(""));
     }

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 const MAX_MATCHING_PRECEDENCE: i64 = 10_000;
@@ -39,7 +39,7 @@ pub(crate) const FLOW_SCHEMA: BuiltinKind = BuiltinKind {
         table::column("MissingPL", "string", 0, "references a broken or non-existent PriorityLevelConfiguration"),
     ],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<FlowSchema>(),
+        typed: KindCodec::of::<FlowSchema>(),
         default: |object| meta::set_if_empty(object, &["spec", "matchingPrecedence"], 1000.into()),
         validate: |new, _, errors| validate_flow_schema(new, errors),
         row: flow_schema_row,
@@ -62,7 +62,7 @@ pub(crate) const PRIORITY_LEVEL: BuiltinKind = BuiltinKind {
         table::AGE,
     ],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PriorityLevelConfiguration>(),
+        typed: KindCodec::of::<PriorityLevelConfiguration>(),
         default: default_priority_level,
         validate: |new, _, errors| validate_priority_level(new, errors),
         row: priority_level_row,
@@ -71,7 +71,7 @@ pub(crate) const PRIORITY_LEVEL: BuiltinKind = BuiltinKind {
     ..BASE
 };
 
-fn validate_flow_schema(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_flow_schema(new: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = meta::name(new.value);
     let spec = new.field("spec");
     let precedence = spec.field("matchingPrecedence");
@@ -119,7 +119,7 @@ fn mandatory_flow_schema(name: &str) -> Option<Value> {
     Some(spec)
 }
 
-fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [subjects, resources, paths] = ["subjects", "resourceRules", "nonResourceRules"].map(|name| rule.field(name));
     if subjects.is_empty() {
         errors.push(subjects.required("subjects must contain at least one value"));
@@ -154,7 +154,7 @@ fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a required list in which `*` must stand alone. Returns whether the list has items and no wildcard.
-fn validate_wildcard(list: &JsonFieldPathAndValue<'_>, required: &str, noun: &str, errors: &mut FieldErrors) -> bool {
+fn validate_wildcard(list: &FieldRef<'_>, required: &str, noun: &str, errors: &mut FieldErrors) -> bool {
     let has_wildcard = list.items().any(|item| item.text() == "*");
     if list.is_empty() {
         errors.push(list.required(required));
@@ -164,7 +164,7 @@ fn validate_wildcard(list: &JsonFieldPathAndValue<'_>, required: &str, noun: &st
     !list.is_empty() && !has_wildcard
 }
 
-fn validate_verbs(verbs: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_verbs(verbs: &FieldRef<'_>, errors: &mut FieldErrors) {
     if validate_wildcard(verbs, "verbs must contain at least one value", "verbs", errors)
         && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
     {
@@ -183,7 +183,7 @@ fn path_problem(path: &str) -> Option<&'static str> {
     }
 }
 
-fn validate_subject(subject: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_subject(subject: &FieldRef<'_>, errors: &mut FieldErrors) {
     const KINDS: [(&str, &str); 3] = [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
     let Some((kind, field)) = KINDS.into_iter().find(|(kind, _)| *kind == subject.field("kind").text()) else {
         return subject.field("kind").supported(&["Group", "ServiceAccount", "User"], errors);
@@ -222,7 +222,7 @@ fn default_priority_level(object: &mut Value) {
     }
 }
 
-fn validate_priority_level(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_priority_level(new: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = meta::name(new.value);
     let spec = new.field("spec");
     let [mode, exempt, limited] = ["type", "exempt", "limited"].map(|field| spec.field(field));
@@ -250,7 +250,7 @@ fn validate_priority_level(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldEr
 }
 
 /// Validates `spec.exempt` or `spec.limited`, of which the first has a subset of the fields.
-fn validate_shares(level: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_shares(level: &FieldRef<'_>, errors: &mut FieldErrors) {
     let within = |field: &str, max: i64, message: &str| {
         let at = level.field(field);
         at.int().filter(|value| !(0..=max).contains(value)).map(|_| at.invalid(message))
@@ -263,7 +263,7 @@ fn validate_shares(level: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
     errors.extend(within("borrowingLimitPercent", i64::MAX, "if specified, must be a non-negative integer"));
 }
 
-fn validate_limit_response(response: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_limit_response(response: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mode = response.field("type");
     let queuing = response.field("queuing");
     match (mode.text(), queuing.is_set()) {
@@ -294,8 +294,8 @@ fn validate_limit_response(response: &JsonFieldPathAndValue<'_>, errors: &mut Fi
 }
 
 fn validate_status(
-    new: &JsonFieldPathAndValue<'_>,
-    _old: &JsonFieldPathAndValue<'_>,
+    new: &FieldRef<'_>,
+    _old: &FieldRef<'_>,
     _target: UpdateTargetSubresource,
     errors: &mut FieldErrors,
 ) {

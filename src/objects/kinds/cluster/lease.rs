@@ -3,8 +3,8 @@
 use k8s_openapi::api::coordination::v1::Lease;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -27,7 +27,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Lease>(),
+        typed: KindCodec::of::<Lease>(),
         validate,
         create: |object| drop_coordinated_election(object, &Value::Null),
         update: |new, old, _| drop_coordinated_election(new, old),
@@ -45,7 +45,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let duration = spec.field("leaseDurationSeconds");
     if duration.int().is_some_and(|n| n <= 0) {

@@ -6,10 +6,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::{amount, conditions, status};
-use crate::kinds::{
-    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -29,7 +27,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PodDisruptionBudget>(),
+        typed: KindCodec::of::<PodDisruptionBudget>(),
         validate_name: names::path_segment,
         validate,
         validate_update: |new, old, target, errors| {
@@ -49,10 +47,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let amounts = [spec.field("minAvailable"), spec.field("maxUnavailable")];
-    if amounts.iter().all(JsonFieldPathAndValue::is_set) {
+    if amounts.iter().all(FieldRef::is_set) {
         errors.push(spec.invalid("minAvailable and maxUnavailable cannot be both set"));
     }
     for at in amounts {
@@ -66,7 +64,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
     }
 }
 
-fn validate_status(budget: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_status(budget: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = budget.field("status");
     conditions::validate(&status.field("conditions"), errors);
     for count in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {

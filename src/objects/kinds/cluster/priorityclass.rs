@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 const SYSTEM_PREFIX: &str = "system-";
 /// Names and values of the built-in system PriorityClasses.
@@ -46,7 +46,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PriorityClass>(),
+        typed: KindCodec::of::<PriorityClass>(),
         default: |object| {
             meta::set_if_absent(object, &["value"], json!(0));
             meta::set_if_absent(object, &["preemptionPolicy"], json!("PreemptLowerPriority"));
@@ -66,7 +66,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let name = new.fields(&["metadata", "name"]);
     let value = new.field("value");
     let policy = new.field("preemptionPolicy");

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::kinds::core::pod;
 use crate::kinds::validation::status;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,7 +30,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<RuntimeClass>(),
+        typed: KindCodec::of::<RuntimeClass>(),
         validate,
         warnings,
         row: |object, now| vec![table::name(object), meta::text(object, &["handler"]).into(), table::age(object, now)],
@@ -39,7 +39,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     status::ratchet(new, old, errors, validate_class);
     if let Some(old) = old {
         new.field("handler").immutable(&old.field("handler"), errors);
@@ -47,18 +47,12 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Upstream: `ValidateRuntimeClass`, whose errors have these paths.
-fn validate_class(class: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_class(class: &FieldRef<'_>, errors: &mut FieldErrors) {
     class.field("handler").check(names::label, errors);
-    pod::validate_overhead(
-        &JsonFieldPathAndValue::new("overhead", class.fields(&["overhead", "podFixed"]).value),
-        errors,
-    );
+    pod::validate_overhead(&FieldRef::new("overhead", class.fields(&["overhead", "podFixed"]).value), errors);
     names::check_labels(&class.fields(&["scheduling", "nodeSelector"]), errors);
     let tolerations = class.fields(&["scheduling", "tolerations"]);
-    pod::validate_tolerations(
-        &JsonFieldPathAndValue::new("scheduling.tolerations.tolerations", tolerations.value),
-        errors,
-    );
+    pod::validate_tolerations(&FieldRef::new("scheduling.tolerations.tolerations", tolerations.value), errors);
     let mut seen = BTreeSet::new();
     for toleration in tolerations.items() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.field(field).text())) {
@@ -68,7 +62,7 @@ fn validate_class(class: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let selector = JsonFieldPathAndValue::root(new).fields(&["scheduling", "nodeSelector"]);
+    let selector = FieldRef::root(new).fields(&["scheduling", "nodeSelector"]);
     let messages = selector.entries().filter_map(|(key, _)| pod::deprecated_node_label(key));
     messages.map(|message| format!("scheduling.nodeSelector: {message}")).collect()
 }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ComponentStatus;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
 use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
@@ -22,7 +22,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     deprecated: "v1.19+",
     columns: COLUMNS,
-    strategy: KindStrategy { typed: TypeErasedKindCodec::of::<ComponentStatus>(), row, ..KindStrategy::DEFAULT },
+    strategy: KindStrategy { typed: KindCodec::of::<ComponentStatus>(), row, ..KindStrategy::DEFAULT },
     ..BuiltinKind::BASE
 };
 

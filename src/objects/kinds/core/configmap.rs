@@ -3,8 +3,8 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 /// Maximum total size of the values of a ConfigMap or Secret, in bytes.
 pub(crate) const MAX_DATA_BYTES: usize = 1024 * 1024;
@@ -19,7 +19,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["cm"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ConfigMap>(),
+        typed: KindCodec::of::<ConfigMap>(),
         create: drop_empty_binary_data,
         update: |new, old, _| {
             // Kubernetes takes an empty `binaryData` for a change, so validation must see it.
@@ -43,7 +43,7 @@ fn drop_empty_binary_data(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     let binary = new.field("binaryData");
     let mut bytes = 0;
@@ -59,7 +59,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
         bytes += decoded_length(value.text());
     }
     if bytes > MAX_DATA_BYTES {
-        errors.push(JsonFieldPathAndValue::new("[]", new.value).too_long(MAX_DATA_BYTES));
+        errors.push(FieldRef::new("[]", new.value).too_long(MAX_DATA_BYTES));
     }
     if let Some(old) = old {
         validate_immutable_data(new, old, &["data", "binaryData"], errors);
@@ -76,12 +76,7 @@ pub(crate) fn decoded_length(text: &str) -> usize {
 }
 
 /// Validates that neither the data nor the `immutable` flag changes once the flag is set.
-pub(crate) fn validate_immutable_data(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    data: &[&str],
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate_immutable_data(new: &FieldRef<'_>, old: &FieldRef<'_>, data: &[&str], errors: &mut FieldErrors) {
     if !old.field("immutable").bool() {
         return;
     }

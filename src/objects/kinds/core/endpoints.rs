@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::{address, status};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -23,7 +23,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     deprecated: "v1.33+; use discovery.k8s.io/v1 EndpointSlice",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Endpoints>(),
+        typed: KindCodec::of::<Endpoints>(),
         default,
         validate: |new, old, errors| status::ratchet(new, old, errors, validate),
         warnings,
@@ -41,13 +41,13 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, errors: &mut FieldErrors) {
     for subset in new.field("subsets").items() {
         let lists = [subset.field("addresses"), subset.field("notReadyAddresses")];
-        if lists.iter().all(JsonFieldPathAndValue::is_empty) {
+        if lists.iter().all(FieldRef::is_empty) {
             errors.push(subset.required("must specify `addresses` or `notReadyAddresses`"));
         }
-        for at in lists.iter().flat_map(JsonFieldPathAndValue::items) {
+        for at in lists.iter().flat_map(FieldRef::items) {
             validate_address(&at, errors);
         }
         let ports = subset.field("ports");
@@ -57,7 +57,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_address(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     address::validate_endpoint_ip(&at.field("ip"), errors);
     let hostname = at.field("hostname");
     let node = at.field("nodeName");
@@ -69,7 +69,7 @@ fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_port(port: &JsonFieldPathAndValue<'_>, must_be_named: bool, errors: &mut FieldErrors) {
+fn validate_port(port: &FieldRef<'_>, must_be_named: bool, errors: &mut FieldErrors) {
     let name = port.field("name");
     let application = port.field("appProtocol");
     if !name.is_empty() {
@@ -85,7 +85,7 @@ fn validate_port(port: &JsonFieldPathAndValue<'_>, must_be_named: bool, errors: 
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let subsets = JsonFieldPathAndValue::root(new).field("subsets").items();
+    let subsets = FieldRef::root(new).field("subsets").items();
     let lists = subsets.flat_map(|subset| [subset.field("addresses"), subset.field("notReadyAddresses")]);
     lists.flat_map(|list| list.items()).filter_map(|at| address::ip_warning(&at.field("ip"))).collect()
 }

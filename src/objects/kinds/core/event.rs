@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
 use crate::kinds::validation::{metadata, status};
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldError, FieldErrors, FieldRef, meta, names};
 
 /// Maximum size of `reportingInstance`, `action` and `reason` of an Event that has an `eventTime`, in bytes each.
 const MAX_WORD_BYTES: usize = 128;
@@ -73,7 +73,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Event>(),
+        typed: KindCodec::of::<Event>(),
         validate_name: names::path_segment,
         validate: |new, old, errors| status::ratchet(new, old, errors, validate),
         fields,
@@ -112,7 +112,7 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
 }
 
 /// Validates the rules of both API groups. Upstream: `legacyValidateEvent`.
-fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate(event: &FieldRef<'_>, errors: &mut FieldErrors) {
     let involved = event.fields(&["involvedObject", "namespace"]);
     let namespace = meta::namespace(event.value);
     let has_event_time = !event.field("eventTime").is_empty();
@@ -146,8 +146,8 @@ fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 /// Adds the stricter rules of `events.k8s.io/v1` to the errors of an Event in its stored form. Upstream:
 /// `ValidateEventCreate` and `ValidateEventUpdate`.
 pub(crate) fn validate_strictly(new: &Value, old: Option<&Value>, found: &mut Vec<FieldError>) {
-    let new = JsonFieldPathAndValue::root(new);
-    let old = old.map(JsonFieldPathAndValue::root);
+    let new = FieldRef::root(new);
+    let old = old.map(FieldRef::root);
     let mut errors = FieldErrors::default();
     errors.extend(found.drain(..));
     status::ratchet(&new, old.as_ref(), &mut errors, |event, errors| {
@@ -184,7 +184,7 @@ pub(crate) fn validate_strictly(new: &Value, old: Option<&Value>, found: &mut Ve
     }
 }
 
-fn validate_strict_create(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_strict_create(event: &FieldRef<'_>, errors: &mut FieldErrors) {
     metadata::validate_generate_name(&event.fields(&["metadata", "generateName"]), names::subdomain, errors);
     let name = event.fields(&["metadata", "name"]);
     if !name.is_empty() {

@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::pod::validate_container_resource_name;
 use crate::kinds::validation::{amount, resources};
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy};
 use crate::quantity::Quantity;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const TYPES: &[&str] = &["Container", "PersistentVolumeClaim", "Pod"];
 const RATIO: &str = "maxLimitRequestRatio";
@@ -32,7 +32,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["limits"],
     create_on_update: true,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<LimitRange>(),
+        typed: KindCodec::of::<LimitRange>(),
         default,
         validate,
         create: |object| {
@@ -63,7 +63,7 @@ fn default_from(limit: &mut Value, field: &str, other: &str) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for limit in new.fields(&["spec", "limits"]).items() {
         let kind = limit.field("type");
@@ -79,7 +79,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
     }
 }
 
-fn validate_limit(limit: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+fn validate_limit(limit: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     let is_forbidden = |field: &str| kind == "Pod" && field.starts_with("default");
     let mut resources = BTreeSet::new();
     for field in QUANTITY_FIELDS {
@@ -109,12 +109,7 @@ fn validate_limit(limit: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut Fi
 }
 
 /// Validates how the amounts of one resource relate to each other. `text` returns its amount in a field of the limit.
-fn validate_order<'a>(
-    limit: &JsonFieldPathAndValue<'_>,
-    resource: &str,
-    text: impl Fn(&str) -> &'a str,
-    errors: &mut FieldErrors,
-) {
+fn validate_order<'a>(limit: &FieldRef<'_>, resource: &str, text: impl Fn(&str) -> &'a str, errors: &mut FieldErrors) {
     let amount = |field: &str| Quantity::parse(text(field)).ok();
     let mut report = |field: &str, message: String| errors.push(limit.field(field).key(resource).invalid(message));
     for (less, more, error_field, named) in ORDERING_RULES {

@@ -7,10 +7,9 @@ use serde_json::{Value, json};
 
 use crate::kinds::validation::{metadata, status};
 use crate::kinds::{
-    BuiltinKind, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource,
-    table,
+    BuiltinKind, KindCodec, KindStrategy, SubresourceDiscoveryInfo, TableColumn, UpdateTargetSubresource, table,
 };
-use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldError, FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] =
     &[table::NAME, table::column("Status", "string", 0, "The status of the namespace"), table::AGE];
@@ -32,7 +31,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &["status.phase"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Namespace>(),
+        typed: KindCodec::of::<Namespace>(),
         validate_name: names::label,
         default,
         validate,
@@ -68,10 +67,10 @@ fn default(object: &mut Value) {
     meta::set_if_empty(object, &["status", "phase"], "Active".into());
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let finalizers = new.fields(&["spec", "finalizers"]);
     for finalizer in finalizers.items().filter(|_| old.is_none()) {
-        validate_finalizer(&JsonFieldPathAndValue::new(finalizers.path.as_str(), finalizer.value), errors);
+        validate_finalizer(&FieldRef::new(finalizers.path.as_str(), finalizer.value), errors);
     }
 }
 
@@ -80,7 +79,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 pub fn validate_finalize(new: &Value, old: &Value) -> Vec<FieldError> {
     let known: BTreeSet<&str> = meta::list(old, &["spec", "finalizers"]).iter().filter_map(Value::as_str).collect();
     let mut errors = FieldErrors::default();
-    for finalizer in JsonFieldPathAndValue::root(new).fields(&["spec", "finalizers"]).items() {
+    for finalizer in FieldRef::root(new).fields(&["spec", "finalizers"]).items() {
         if !known.contains(finalizer.text()) {
             validate_finalizer(&finalizer, &mut errors);
         }
@@ -88,14 +87,14 @@ pub fn validate_finalize(new: &Value, old: &Value) -> Vec<FieldError> {
     errors.into_vec()
 }
 
-fn validate_finalizer(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_finalizer(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     at.check(names::qualified_name, errors);
     metadata::validate_finalizer_domain(at.text(), at, errors);
 }
 
-fn validate_phase(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_phase(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     // The path is capitalized as in Kubernetes' errors.
-    let phase = JsonFieldPathAndValue::new("status.Phase", object.fields(&["status", "phase"]).value);
+    let phase = FieldRef::new("status.Phase", object.fields(&["status", "phase"]).value);
     let (expected, state) =
         if meta::is_deleting(object.value) { ("Terminating", "not empty") } else { ("Active", "empty") };
     if phase.text() != expected {

@@ -8,10 +8,9 @@ use serde_json::{Value, json};
 
 use crate::kinds::validation::{address, resources, status};
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
-    table,
+    BuiltinKind, HeaderFields, KindCodec, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, table,
 };
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 /// Node annotation: the time (RFC 3339) since which the pods of this failed node may be evicted.
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
@@ -62,7 +61,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[node_fields::UNSCHEDULABLE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Node>(),
+        typed: KindCodec::of::<Node>(),
         default,
         validate,
         warnings,
@@ -103,7 +102,7 @@ fn drop_config(new: &mut Value, old: &Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     status::ratchet(new, old, errors, validate_node);
     let Some(old) = old else { return };
     status::report_new(new, old, errors, |node, errors| {
@@ -131,9 +130,9 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Upstream: `ValidateNode`, whose errors name taints and swap as if they were part of `metadata`.
-fn validate_node(node: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_node(node: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_annotations(&node.fields(&["metadata", "annotations"]), errors);
-    validate_taints(&JsonFieldPathAndValue::new("metadata.taints", node.fields(&["spec", "taints"]).value), errors);
+    validate_taints(&FieldRef::new("metadata.taints", node.fields(&["spec", "taints"]).value), errors);
     for list in ["capacity", "allocatable"].map(|list| node.fields(&["status", list])) {
         for (name, _) in list.entries() {
             resources::validate_amount(name, &list.field(name), errors);
@@ -141,7 +140,7 @@ fn validate_node(node: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
     let swap = node.fields(&["status", "nodeInfo", "swap", "capacity"]);
     if swap.int().is_some_and(|bytes| bytes <= 0) {
-        let swap = JsonFieldPathAndValue::new("metadata.nodeSwapStatus.capacity", swap.value);
+        let swap = FieldRef::new("metadata.nodeSwapStatus.capacity", swap.value);
         errors.push(swap.invalid("must be greater than zero"));
     }
     let cidrs = node.fields(&["spec", "podCIDRs"]);
@@ -156,7 +155,7 @@ fn validate_node(node: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_taints(taints: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_taints(taints: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for taint in taints.items() {
         let key = taint.field("key");
@@ -173,7 +172,7 @@ fn validate_taints(taints: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Validates the JSON in two obsolete annotations. Upstream: `ValidateNodeSpecificAnnotations`.
-fn validate_annotations(annotations: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_annotations(annotations: &FieldRef<'_>, errors: &mut FieldErrors) {
     for key in [TAINTS_ANNOTATION, AVOID_PODS_ANNOTATION] {
         let annotation = annotations.field(key);
         if annotation.is_empty() {
@@ -183,10 +182,10 @@ fn validate_annotations(annotations: &JsonFieldPathAndValue<'_>, errors: &mut Fi
             Err(error) if key == TAINTS_ANNOTATION => errors.push(annotations.invalid_value(key, error.to_string())),
             Err(error) => errors.push(annotations.field("AvoidPods").invalid_value(key, error.to_string())),
             Ok(taints) if key == TAINTS_ANNOTATION => {
-                validate_taints(&JsonFieldPathAndValue::new(annotation.path, &taints), errors);
+                validate_taints(&FieldRef::new(annotation.path, &taints), errors);
             }
             Ok(avoided) => {
-                for entry in JsonFieldPathAndValue::new(annotation.path, &avoided["preferAvoidPods"]).items() {
+                for entry in FieldRef::new(annotation.path, &avoided["preferAvoidPods"]).items() {
                     let signature = entry.field("PodSignature");
                     match meta::at(entry.value, &["podSignature", "podController"]) {
                         None => errors.push(signature.required("")),
@@ -203,7 +202,7 @@ fn validate_annotations(annotations: &JsonFieldPathAndValue<'_>, errors: &mut Fi
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let spec = FieldRef::root(new).field("spec");
     let mut warnings = Vec::new();
     if spec.field("configSource").is_set() {
         warnings.push("spec.configSource: the feature is removed".to_owned());

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::kinds::apps::template;
 use crate::kinds::core::pod;
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
 use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
@@ -23,7 +23,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "podtemplate",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PodTemplate>(),
+        typed: KindCodec::of::<PodTemplate>(),
         default: |object| template::default_template(object, &["template"]),
         validate: |new, old, errors| {
             ratchet(new, old, errors, |object, errors| pod::validate_template(&object.field("template"), errors));

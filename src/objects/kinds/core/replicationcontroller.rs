@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::{replicaset, template};
 use crate::kinds::validation::status::ratchet;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
 use crate::selector::LabelSelector;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -33,7 +33,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     orphans_by_default: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ReplicationController>(),
+        typed: KindCodec::of::<ReplicationController>(),
         default,
         validate: |new, old, errors| ratchet(new, old, errors, validate),
         validate_update: |new, old, target, errors| {
@@ -68,7 +68,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);

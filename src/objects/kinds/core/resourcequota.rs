@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::{resources, status};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, quantity};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, table};
+use crate::{FieldErrors, FieldRef, meta, quantity};
 
 const SCOPES: &[&str] = &[
     "BestEffort",
@@ -47,7 +47,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ResourceQuota>(),
+        typed: KindCodec::of::<ResourceQuota>(),
         validate,
         validate_update: |new, old, target, errors| {
             if target == UpdateTargetSubresource::Status {
@@ -69,7 +69,7 @@ fn is_standard(resource: &str) -> bool {
     resource != "storage" && resources::is_standard(resource)
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let hard = spec.field("hard");
     validate_amounts(&hard, errors);
@@ -82,7 +82,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     let expressions = spec.fields(&["scopeSelector", "matchExpressions"]);
     for requirement in expressions.items() {
         // The paths of these errors have no index.
-        validate_scope_requirement(&JsonFieldPathAndValue::new(expressions.path.as_str(), requirement.value), errors);
+        validate_scope_requirement(&FieldRef::new(expressions.path.as_str(), requirement.value), errors);
     }
     let selected: BTreeSet<&str> = expressions.items().map(|one| one.field("scopeName").text()).collect();
     validate_scopes(&expressions, &selected, &hard, errors);
@@ -92,7 +92,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_amounts(amounts: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_amounts(amounts: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (name, at) in amounts.entries() {
         resources::validate_name(name, &at, errors);
         if !name.contains('/') && !is_standard(name) {
@@ -103,12 +103,7 @@ fn validate_amounts(amounts: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Validates that the scopes fit the limited resources and each other.
-fn validate_scopes(
-    at: &JsonFieldPathAndValue<'_>,
-    scopes: &BTreeSet<&str>,
-    hard: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_scopes(at: &FieldRef<'_>, scopes: &BTreeSet<&str>, hard: &FieldRef<'_>, errors: &mut FieldErrors) {
     for scope in SCOPES.iter().filter(|scope| scopes.contains(*scope)) {
         if hard.entries().any(|(resource, _)| is_standard(resource) && !scope_supports_resource(scope, resource)) {
             errors.push(at.invalid("unsupported scope applied to resource"));
@@ -128,7 +123,7 @@ fn scope_supports_resource(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn validate_scope_requirement(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_scope_requirement(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [scope, operator, values] = ["scopeName", "operator", "values"].map(|name| at.field(name));
     if !SCOPES.contains(&scope.text()) {
         errors.push(scope.invalid("unsupported scope"));

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::configmap::{MAX_DATA_BYTES, decoded_length, validate_immutable_data};
 use crate::kinds::validation::pem;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,7 +30,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[secret_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Secret>(),
+        typed: KindCodec::of::<Secret>(),
         default,
         validate,
         warnings,
@@ -70,7 +70,7 @@ const REQUIRED_KEYS: &[(&str, &[&str])] = &[
     ("kubernetes.io/tls", &["tls.crt", "tls.key"]),
 ];
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     let mut bytes = 0;
     for (key, value) in data.entries() {
@@ -113,7 +113,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_docker_config(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_docker_config(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let json = STANDARD.decode(at.text()).ok().and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
     if at.is_set() && !json.is_some_and(|json| json.is_object() || json.is_null()) {
         // The parser's message could quote the contents.

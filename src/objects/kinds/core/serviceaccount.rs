@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, SubresourceDiscoveryInfo, TableColumn, table};
 use crate::meta;
 
 const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
@@ -24,7 +24,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     }],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ServiceAccount>(),
+        typed: KindCodec::of::<ServiceAccount>(),
         warnings,
         create: keep_only_secret_names,
         update: |new, _, _| keep_only_secret_names(new),

@@ -33,7 +33,7 @@ const GO_BASE64: GeneralPurpose =
 /// # Errors
 /// Fails for the first value that does not fit its type. The message is Go's, and the error's field is the path.
 pub(super) fn check(message: &ProtobufMessageDescriptor, object: &mut Value) -> Result<Vec<String>, FieldError> {
-    let mut checker = ApiObjectTypeChecker { path: String::new(), unknown: Vec::new() };
+    let mut checker = TypeChecker { path: String::new(), unknown: Vec::new() };
     match object {
         Value::Object(members) => checker.check_struct(message, members)?,
         other => {
@@ -53,14 +53,14 @@ enum ScalarDecodeFailure {
 }
 
 /// The state of one walk over an object.
-struct ApiObjectTypeChecker {
+struct TypeChecker {
     /// The path of the current value. One buffer serves all paths: a copy for each value would cost a long key once per
     /// value below it.
     path: String,
     unknown: Vec<String>,
 }
 
-impl ApiObjectTypeChecker {
+impl TypeChecker {
     fn check_struct(
         &mut self,
         message: &ProtobufMessageDescriptor,

@@ -30,7 +30,7 @@ pub(super) const MIN_TIME: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 /// A value in a JSON document that does not fit the type it is decoded into.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}{}{reason}", if self.path.is_empty() { "" } else { ": " })]
-pub(crate) struct LenientJsonDecodeError {
+pub(crate) struct LenientError {
     /// The path of the value, such as `spec.containers[0].name`; empty for the document itself.
     pub path: String,
     /// The reason why the value does not fit.
@@ -41,16 +41,16 @@ pub(crate) struct LenientJsonDecodeError {
 ///
 /// # Errors
 /// Fails with the path of the first value that does not fit its type.
-pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, LenientJsonDecodeError> {
-    let error_path = JsonDecodeErrorPath::default();
+pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, LenientError> {
+    let error_path = ErrorPath::default();
     T::deserialize(LenientDeserializer { value, error_path: &error_path }).map_err(|error| error_path.finish(error))
 }
 
 /// The path of the value that failed to decode, from the innermost segment to the outermost.
 #[derive(Default)]
-struct JsonDecodeErrorPath(RefCell<Vec<String>>);
+struct ErrorPath(RefCell<Vec<String>>);
 
-impl JsonDecodeErrorPath {
+impl ErrorPath {
     #[cold]
     fn in_field(&self, name: &str, error: Error) -> Error {
         self.0.borrow_mut().push(format!(".{name}"));
@@ -63,19 +63,19 @@ impl JsonDecodeErrorPath {
         error
     }
 
-    fn finish(&self, reason: Error) -> LenientJsonDecodeError {
+    fn finish(&self, reason: Error) -> LenientError {
         let path: String = self.0.take().into_iter().rev().collect();
-        LenientJsonDecodeError { path: path.strip_prefix('.').unwrap_or(&path).to_owned(), reason }
+        LenientError { path: path.strip_prefix('.').unwrap_or(&path).to_owned(), reason }
     }
 }
 
 /// Gives a visitor the items of a JSON list.
-struct LenientJsonSeqAccess<'de> {
+struct LenientSeq<'de> {
     items: std::iter::Enumerate<std::slice::Iter<'de, Value>>,
-    error_path: &'de JsonDecodeErrorPath,
+    error_path: &'de ErrorPath,
 }
 
-impl<'de> SeqAccess<'de> for LenientJsonSeqAccess<'de> {
+impl<'de> SeqAccess<'de> for LenientSeq<'de> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
@@ -92,16 +92,16 @@ impl<'de> SeqAccess<'de> for LenientJsonSeqAccess<'de> {
 }
 
 /// Gives a visitor the entries of a JSON object.
-struct LenientJsonMapAccess<'de> {
+struct LenientMap<'de> {
     entries: serde_json::map::Iter<'de>,
     /// An entry that follows those of the object, and so replaces one of the same name.
     last: Option<(&'de String, &'de Value)>,
     /// The entry whose key the visitor read last.
     current: (&'de str, &'de Value),
-    error_path: &'de JsonDecodeErrorPath,
+    error_path: &'de ErrorPath,
 }
 
-impl<'de> MapAccess<'de> for LenientJsonMapAccess<'de> {
+impl<'de> MapAccess<'de> for LenientMap<'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
@@ -127,7 +127,7 @@ impl<'de> MapAccess<'de> for LenientJsonMapAccess<'de> {
 #[derive(Clone, Copy)]
 struct LenientDeserializer<'de> {
     value: &'de Value,
-    error_path: &'de JsonDecodeErrorPath,
+    error_path: &'de ErrorPath,
 }
 
 impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
@@ -136,13 +136,11 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let error_path = self.error_path;
         match self.value {
-            Value::Array(list) => {
-                visitor.visit_seq(LenientJsonSeqAccess { items: list.iter().enumerate(), error_path })
-            }
+            Value::Array(list) => visitor.visit_seq(LenientSeq { items: list.iter().enumerate(), error_path }),
             Value::Object(map) => {
                 let entries = map.iter();
                 let current = ("", self.value);
-                visitor.visit_map(LenientJsonMapAccess { entries, last: None, current, error_path })
+                visitor.visit_map(LenientMap { entries, last: None, current, error_path })
             }
             // Delegating to `Value::deserialize_any` would compile the visitor's code for lists and maps a second time.
             Value::Null => visitor.visit_unit(),
@@ -195,12 +193,7 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
                 let (key, value) = &*ZERO_TRANSITION_TIME;
                 let entries = map.iter();
                 let last = Some((key, value));
-                visitor.visit_map(LenientJsonMapAccess {
-                    entries,
-                    last,
-                    current: ("", value),
-                    error_path: self.error_path,
-                })
+                visitor.visit_map(LenientMap { entries, last, current: ("", value), error_path: self.error_path })
             }
             _ => self.deserialize_any(visitor),
         }

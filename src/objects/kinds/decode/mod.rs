@@ -22,16 +22,16 @@ type UnknownFieldsResult = Result<Vec<String>, FieldError>;
 
 /// The decoding and the OpenAPI schema of a built-in kind.
 #[derive(Clone, Copy)]
-pub(super) struct TypeErasedKindCodec {
+pub(super) struct KindCodec {
     /// Checks the types of an object's fields and removes those that are unknown.
     pub prune: fn(&mut Value) -> UnknownFieldsResult,
     /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
     pub schema: fn(&mut SchemaGenerator) -> Option<String>,
 }
 
-impl TypeErasedKindCodec {
+impl KindCodec {
     /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
-    pub const SCHEMALESS: TypeErasedKindCodec = TypeErasedKindCodec { prune: prune_metadata, schema: |_| None };
+    pub const SCHEMALESS: KindCodec = KindCodec { prune: prune_metadata, schema: |_| None };
 
     /// Creates the codec of the kind whose `k8s-openapi` struct is `T`.
     pub const fn of<T: JsonSchema>() -> Self {
@@ -100,16 +100,11 @@ pub(super) fn normalize(object: &mut Value, api_version: &str, kind: &str) {
 /// # Errors
 /// Returns the path of a value that has the wrong type.
 pub fn decode_builtin_type(object: &mut Value, api_version: &str, kind: &str) -> Result<Vec<String>, FieldError> {
-    decode(object, api_version, kind, TypeErasedKindCodec { prune: prune_builtin, schema: |_| None })
+    decode(object, api_version, kind, KindCodec { prune: prune_builtin, schema: |_| None })
 }
 
 /// Checks and normalizes an object of one version of a built-in kind.
-pub(super) fn decode(
-    object: &mut Value,
-    api_version: &str,
-    kind: &str,
-    typed: TypeErasedKindCodec,
-) -> UnknownFieldsResult {
+pub(super) fn decode(object: &mut Value, api_version: &str, kind: &str, typed: KindCodec) -> UnknownFieldsResult {
     let unknown = decode_with(object, api_version, kind, &typed.prune)?;
     normalize(object, api_version, kind);
     Ok(unknown)

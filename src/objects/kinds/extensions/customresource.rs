@@ -13,7 +13,7 @@ use crate::crd::{
 };
 use crate::kinds::validation::metadata;
 use crate::kinds::{BuiltinKind, HeaderFields, Kind, KindStrategySource, UpdateTargetSubresource, decode};
-use crate::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldError, FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 const ROOT: FieldPath<'static> = FieldPath::Root("");
 
@@ -149,12 +149,7 @@ impl CustomKindDefinition {
         target: UpdateTargetSubresource,
     ) -> FieldErrors {
         let mut errors = FieldErrors::default();
-        metadata::validate(
-            kind,
-            &JsonFieldPathAndValue::root(new),
-            old.map(JsonFieldPathAndValue::root).as_ref(),
-            &mut errors,
-        );
+        metadata::validate(kind, &FieldRef::root(new), old.map(FieldRef::root).as_ref(), &mut errors);
         let CompiledVersion { schema, rules } = match self.compiled() {
             Ok(compiled) => compiled,
             Err(error) => {
@@ -189,9 +184,9 @@ fn validate_scale_fields(kind: &Kind, object: &Value, is_status: bool, errors: &
     let Some(paths) = &kind.scale else { return };
     let field = |path: &[String]| {
         let value = path.iter().try_fold(object, |value, name| value.get(name)).filter(|value| !value.is_null())?;
-        Some(JsonFieldPathAndValue::new(format!(".{}", path.join(".")), value))
+        Some(FieldRef::new(format!(".{}", path.join(".")), value))
     };
-    let wrong_type = |field: &JsonFieldPathAndValue<'_>, expected: &str| {
+    let wrong_type = |field: &FieldRef<'_>, expected: &str| {
         format!(
             "{} accessor error: {} is not of the type {expected}",
             field.path,

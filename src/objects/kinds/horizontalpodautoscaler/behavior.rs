@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::quantity::Quantity;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 const MAX_WINDOW_SECONDS: i64 = 3600;
 const MAX_PERIOD_SECONDS: i64 = 1800;
@@ -20,7 +20,7 @@ pub(super) fn default(object: &mut Value) {
     }
 }
 
-pub(super) fn validate(behavior: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(behavior: &FieldRef<'_>, errors: &mut FieldErrors) {
     for direction in ["scaleUp", "scaleDown"] {
         let rules = behavior.field(direction);
         if rules.is_set() {
@@ -29,7 +29,7 @@ pub(super) fn validate(behavior: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     }
 }
 
-fn validate_rules(rules: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_rules(rules: &FieldRef<'_>, errors: &mut FieldErrors) {
     let window = rules.field("stabilizationWindowSeconds");
     if window.int().is_some_and(|n| n < 0) {
         errors.push(window.invalid("must be greater than or equal to zero"));

@@ -2,7 +2,7 @@
 
 use crate::kinds::core::pod::validate_container_resource_name;
 use crate::kinds::validation::amount;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Metric source types, each with the field that configures it.
 pub(super) const SOURCES: &[(&str, &str)] = &[
@@ -16,7 +16,7 @@ pub(super) const SOURCES: &[(&str, &str)] = &[
 /// The fields of the metric sources. Only the first one that a metric has is validated.
 const VALIDATION_ORDER: [&str; 5] = ["object", "external", "pods", "resource", "containerResource"];
 
-pub(super) fn validate(metric: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = metric.field("type");
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric source type"));
@@ -35,7 +35,7 @@ pub(super) fn validate(metric: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
 }
 
-fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let target = source.field("target");
     validate_target(&target, errors);
     let has = |field| target.field(field).is_set();
@@ -94,13 +94,13 @@ fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut 
     name.check(names::path_segment, errors);
 }
 
-fn require_name(at: &JsonFieldPathAndValue<'_>, message: &str, errors: &mut FieldErrors) {
+fn require_name(at: &FieldRef<'_>, message: &str, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(message));
     }
 }
 
-fn validate_target(target: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = target.field("type");
     require_name(&kind, "must specify a metric target type", errors);
     if !matches!(kind.text(), "Utilization" | "Value" | "AverageValue") {

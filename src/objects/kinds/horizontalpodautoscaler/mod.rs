@@ -9,8 +9,8 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 
 use super::validation::status;
-use super::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use super::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const DEFAULT_CPU_UTILIZATION_PERCENT: i64 = 80;
 
@@ -50,7 +50,7 @@ pub(super) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<HorizontalPodAutoscaler>(),
+        typed: KindCodec::of::<HorizontalPodAutoscaler>(),
         default,
         validate,
         validate_update: |new, old, target, errors| {
@@ -96,7 +96,7 @@ fn default(object: &mut Value) {
     behavior::default(object);
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let min = spec.field("minReplicas");
     let max = spec.field("maxReplicas");
@@ -133,7 +133,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates a `CrossVersionObjectReference`.
-fn validate_object_reference(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_object_reference(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in ["kind", "name"] {
         let at = at.field(field);
         if at.is_empty() {

@@ -11,8 +11,8 @@ use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use serde_json::{Value, json};
 
 use crate::kinds::validation::address;
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 pub(crate) const SERVICE_CIDR: BuiltinKind = BuiltinKind {
     group: "networking.k8s.io",
@@ -27,7 +27,7 @@ pub(crate) const SERVICE_CIDR: BuiltinKind = BuiltinKind {
         table::AGE,
     ],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ServiceCIDR>(),
+        typed: KindCodec::of::<ServiceCIDR>(),
         validate: validate_service_cidr,
         warnings: |_, _| vec!["a ServiceCIDR has no effect: cluster IPs come from the setting service-cidr".into()],
         row: |object, now| {
@@ -48,7 +48,7 @@ pub(crate) const IP_ADDRESS: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: &[table::NAME, table::column("ParentRef", "string", 0, "The object that the address is attached to.")],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<IPAddress>(),
+        typed: KindCodec::of::<IPAddress>(),
         validate_name: validate_address_name,
         validate: validate_ip_address,
         warnings: |_, _| vec!["an IPAddress has no effect: only a Service reserves a cluster IP".into()],
@@ -58,11 +58,7 @@ pub(crate) const IP_ADDRESS: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate_service_cidr(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_service_cidr(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let cidrs = new.fields(&["spec", "cidrs"]);
     if let Some(before) = old.map(|old| old.fields(&["spec", "cidrs"])) {
         // A second IP family may be added.
@@ -103,11 +99,7 @@ fn validate_address_name(name: &str) -> Vec<String> {
     }
 }
 
-fn validate_ip_address(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_ip_address(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let parent = new.fields(&["spec", "parentRef"]);
     validate_parent(&parent, errors);
     if let Some(old) = old {
@@ -115,7 +107,7 @@ fn validate_ip_address(
     }
 }
 
-fn validate_parent(parent: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_parent(parent: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !parent.is_set() {
         return errors.push(parent.required(""));
     }

@@ -7,8 +7,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
 use crate::kinds::validation::{address, status};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
@@ -41,7 +41,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "endpointslice",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<EndpointSlice>(),
+        typed: KindCodec::of::<EndpointSlice>(),
         default,
         validate,
         warnings: |new, old| match meta::text(new, &["addressType"]) {
@@ -78,7 +78,7 @@ fn drop_topology(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let kind = new.field("addressType");
     let endpoints = new.field("endpoints");
     kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
@@ -95,7 +95,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates the ports of a slice. As in Kubernetes, their numbers may be out of range.
-fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
     ports.max_items(MAX_PORTS, errors);
     let mut seen = BTreeSet::new();
     for port in ports.items().filter(|_| ports.len() <= MAX_PORTS) {
@@ -114,7 +114,7 @@ fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_endpoint(endpoint: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+fn validate_endpoint(endpoint: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     let [addresses, node, hostname] = ["addresses", "nodeName", "hostname"].map(|field| endpoint.field(field));
     if addresses.is_empty() {
         errors.push(addresses.required("must contain at least 1 address"));
@@ -139,12 +139,7 @@ fn validate_endpoint(endpoint: &JsonFieldPathAndValue<'_>, kind: &str, errors: &
 }
 
 /// Validates the item `at` of the list `addresses` in a slice of the IP family `kind`.
-fn validate_address(
-    at: &JsonFieldPathAndValue<'_>,
-    addresses: &JsonFieldPathAndValue<'_>,
-    kind: &str,
-    errors: &mut FieldErrors,
-) {
+fn validate_address(at: &FieldRef<'_>, addresses: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     if let (None, Some(ip)) = (address::ip_problem(at.text()), address::parse_ip(at.text())) {
         if kind == "IPv6" && ip.to_string() != at.text() {
             return errors.push(at.invalid(format!("must be in canonical form (\"{ip}\")")));
@@ -156,7 +151,7 @@ fn validate_address(
     address::validate_endpoint_ip(at, errors);
 }
 
-fn validate_hints(hints: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn validate_hints(hints: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     hints.max_items(MAX_HINTS, errors);
     let mut seen = BTreeSet::new();
     for name in hints.items().filter(|_| hints.len() <= MAX_HINTS).map(|hint| hint.field("name")) {

@@ -5,10 +5,8 @@ use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::{address, status};
-use crate::kinds::{
-    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Legacy annotation that names the IngressClass, superseded by `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -37,7 +35,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Ingress>(),
+        typed: KindCodec::of::<Ingress>(),
         validate,
         validate_update: |new, old, target, errors| {
             if target == UpdateTargetSubresource::Status {
@@ -57,7 +55,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let rules = spec.field("rules");
     let backend = spec.field("defaultBackend");
@@ -85,12 +83,12 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
     let annotation = new.fields(&["metadata", "annotations", CLASS_ANNOTATION]);
     if old.is_none() && annotation.is_set() && class.is_set() && annotation.value != class.value {
-        let at = JsonFieldPathAndValue::new(format!("annotations.{CLASS_ANNOTATION}"), annotation.value);
+        let at = FieldRef::new(format!("annotations.{CLASS_ANNOTATION}"), annotation.value);
         errors.push(at.invalid("must match `ingressClassName` when both are specified"));
     }
 }
 
-fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = rule.field("host");
     if !name.is_empty() {
         if address::parse_ip(name.text()).is_some() {
@@ -116,12 +114,12 @@ fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_host(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_host(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let check = if at.text().contains('*') { names::wildcard_subdomain } else { names::subdomain };
     errors.extend(check(at.text()).into_iter().map(|message| at.invalid(message)));
 }
 
-fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_path(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let kind = at.field("pathType");
     let path = at.field("path");
     let text = path.text();
@@ -147,7 +145,7 @@ fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates an Ingress backend, which is either a Service port or a reference to another resource.
-fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_backend(backend: &FieldRef<'_>, errors: &mut FieldErrors) {
     let service = backend.field("service");
     let resource = backend.field("resource");
     match (service.is_set(), resource.is_set()) {
@@ -167,7 +165,7 @@ fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Validates a `TypedLocalObjectReference`. Upstream: `validateIngressTypedLocalObjectReference`.
-pub(super) fn validate_typed_reference(reference: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_typed_reference(reference: &FieldRef<'_>, errors: &mut FieldErrors) {
     let group = reference.field("apiGroup");
     if group.is_set() {
         group.check(names::subdomain, errors);
@@ -180,11 +178,7 @@ pub(super) fn validate_typed_reference(reference: &JsonFieldPathAndValue<'_>, er
     }
 }
 
-fn validate_backend_port(
-    backend: &JsonFieldPathAndValue<'_>,
-    port: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_backend_port(backend: &FieldRef<'_>, port: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = port.field("name");
     let number = port.field("number");
     match (name.is_empty(), number.is_empty()) {

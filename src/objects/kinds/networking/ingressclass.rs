@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MAX_CONTROLLER_BYTES: usize = 250;
 
@@ -24,7 +24,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<IngressClass>(),
+        typed: KindCodec::of::<IngressClass>(),
         default: |object| {
             if meta::at(object, &["spec", "parameters"]).is_some() {
                 meta::set_if_absent(object, &["spec", "parameters", "scope"], json!("Cluster"));
@@ -38,7 +38,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let controller = new.fields(&["spec", "controller"]);
     if controller.is_empty() {
         errors.push(controller.required(""));
@@ -57,7 +57,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_parameters(parameters: &FieldRef<'_>, errors: &mut FieldErrors) {
     super::ingress::validate_typed_reference(parameters, errors);
     let scope = parameters.field("scope");
     let namespace = parameters.field("namespace");

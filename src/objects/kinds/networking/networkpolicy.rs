@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::address;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,10 +30,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["netpol"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<NetworkPolicy>(),
+        typed: KindCodec::of::<NetworkPolicy>(),
         default,
         validate,
-        warnings: |new, _| cidrs(&JsonFieldPathAndValue::root(new)).iter().filter_map(address::cidr_warning).collect(),
+        warnings: |new, _| cidrs(&FieldRef::root(new)).iter().filter_map(address::cidr_warning).collect(),
         generation: Some(spec_changed),
         fields: |object, fields| template::add_selector_field(object, &["spec", "podSelector", "matchLabels"], fields),
         row: |object, now| {
@@ -61,7 +61,7 @@ fn default(object: &mut Value) {
 /// The rule list of each traffic direction, and the field of a rule that lists its peers.
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     selector::validate(&spec.field("podSelector"), errors);
     let known: BTreeSet<&str> = old.into_iter().flat_map(cidrs).map(|at| at.text()).collect();
@@ -84,13 +84,13 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.field("protocol").is_set() {
         at.field("protocol").supported(&["TCP", "UDP", "SCTP"], errors);
     }
     let port = at.field("port");
     let end = at.field("endPort");
-    let number = |at: &JsonFieldPathAndValue<'_>| at.int().unwrap_or(0);
+    let number = |at: &FieldRef<'_>| at.int().unwrap_or(0);
     match port.value {
         Value::Null if end.is_set() => errors.push(end.invalid("may not be specified when `port` is not specified")),
         Value::Null => {}
@@ -113,23 +113,20 @@ fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Returns every CIDR in the policy's `ipBlock` peers.
-fn cidrs<'a>(policy: &JsonFieldPathAndValue<'a>) -> Vec<JsonFieldPathAndValue<'a>> {
+fn cidrs<'a>(policy: &FieldRef<'a>) -> Vec<FieldRef<'a>> {
     let rules = |(direction, peers)| {
         let rules = policy.fields(&["spec", direction]).items();
         rules.flat_map(move |rule| rule.field(peers).items()).map(|peer| peer.field("ipBlock"))
     };
-    let blocks = DIRECTIONS.into_iter().flat_map(rules).filter(JsonFieldPathAndValue::is_set);
+    let blocks = DIRECTIONS.into_iter().flat_map(rules).filter(FieldRef::is_set);
     blocks.flat_map(|block| std::iter::once(block.field("cidr")).chain(block.field("except").items())).collect()
 }
 
 /// Validates a NetworkPolicy peer, which has either pod and namespace selectors or an `ipBlock`.
-fn validate_peer(at: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn validate_peer(at: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let block = at.field("ipBlock");
-    let selectors: Vec<JsonFieldPathAndValue<'_>> = ["podSelector", "namespaceSelector"]
-        .iter()
-        .map(|field| at.field(field))
-        .filter(JsonFieldPathAndValue::is_set)
-        .collect();
+    let selectors: Vec<FieldRef<'_>> =
+        ["podSelector", "namespaceSelector"].iter().map(|field| at.field(field)).filter(FieldRef::is_set).collect();
     match (selectors.is_empty(), block.is_set()) {
         (true, false) => errors.push(at.required("must specify a peer")),
         (false, true) => errors.push(at.forbidden("may not specify both ipBlock and another peer")),
@@ -143,7 +140,7 @@ fn validate_peer(at: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors:
     }
 }
 
-fn validate_ip_block(block: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn validate_ip_block(block: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let cidr = block.field("cidr");
     if cidr.is_empty() {
         errors.push(cidr.required(""));

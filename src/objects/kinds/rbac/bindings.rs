@@ -6,8 +6,8 @@ use k8s_openapi::api::rbac::v1 as api;
 use serde_json::{Value, json};
 
 use super::{BASE, BASE_STRATEGY, GROUP};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const fn wide(name: &'static str, description: &'static str) -> TableColumn<'static> {
     table::column(name, "string", 1, description)
@@ -37,7 +37,7 @@ pub(crate) const ROLE_BINDING: BuiltinKind = BuiltinKind {
     singular: "rolebinding",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<api::RoleBinding>(),
+        typed: KindCodec::of::<api::RoleBinding>(),
         default,
         validate: |new, old, errors| validate(new, old, &["Role", "ClusterRole"], errors),
         row,
@@ -53,7 +53,7 @@ pub(crate) const CLUSTER_ROLE_BINDING: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: CLUSTER_COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<api::ClusterRoleBinding>(),
+        typed: KindCodec::of::<api::ClusterRoleBinding>(),
         default,
         validate: |new, old, errors| validate(new, old, &["ClusterRole"], errors),
         row,
@@ -71,12 +71,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    roles: &[&str],
-    errors: &mut FieldErrors,
-) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, roles: &[&str], errors: &mut FieldErrors) {
     let role = new.field("roleRef");
     role.field("apiGroup").one_of(&[GROUP], true, errors);
     let kind = role.field("kind");
@@ -101,7 +96,7 @@ fn validate(
 
 /// Validates a binding's subject. In a RoleBinding, a ServiceAccount without a namespace belongs to the binding's
 /// namespace.
-fn validate_subject(at: &JsonFieldPathAndValue<'_>, namespaced: bool, errors: &mut FieldErrors) {
+fn validate_subject(at: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     let [name, group, kind, namespace] = ["name", "apiGroup", "kind", "namespace"].map(|field| at.field(field));
     if name.is_empty() {
         errors.push(name.required(""));

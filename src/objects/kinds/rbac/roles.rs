@@ -3,15 +3,15 @@
 use k8s_openapi::api::rbac::v1 as api;
 
 use super::{BASE, BASE_STRATEGY};
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec};
-use crate::{FieldErrors, JsonFieldPathAndValue, selector};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy};
+use crate::{FieldErrors, FieldRef, selector};
 
 pub(crate) const ROLE: BuiltinKind = BuiltinKind {
     kind: "Role",
     plural: "roles",
     singular: "role",
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<api::Role>(),
+        typed: KindCodec::of::<api::Role>(),
         validate: |new, _, errors| validate_rules(&new.field("rules"), true, errors),
         ..BASE_STRATEGY
     },
@@ -24,7 +24,7 @@ pub(crate) const CLUSTER_ROLE: BuiltinKind = BuiltinKind {
     singular: "clusterrole",
     namespaced: false,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<api::ClusterRole>(),
+        typed: KindCodec::of::<api::ClusterRole>(),
         validate: |new, _, errors| {
             validate_rules(&new.field("rules"), false, errors);
             validate_aggregation_rule(&new.field("aggregationRule"), errors);
@@ -34,14 +34,14 @@ pub(crate) const CLUSTER_ROLE: BuiltinKind = BuiltinKind {
     ..BASE
 };
 
-fn validate_rules(rules: &JsonFieldPathAndValue<'_>, namespaced: bool, errors: &mut FieldErrors) {
+fn validate_rules(rules: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     for at in rules.items() {
         validate_rule(&at, namespaced, errors);
     }
 }
 
 /// Validates a policy rule, which allows verbs on either resources or non-resource URLs.
-fn validate_rule(rule: &JsonFieldPathAndValue<'_>, namespaced: bool, errors: &mut FieldErrors) {
+fn validate_rule(rule: &FieldRef<'_>, namespaced: bool, errors: &mut FieldErrors) {
     let [verbs, paths, groups, resources, names] =
         ["verbs", "nonResourceURLs", "apiGroups", "resources", "resourceNames"].map(|field| rule.field(field));
     if verbs.is_empty() {
@@ -64,7 +64,7 @@ fn validate_rule(rule: &JsonFieldPathAndValue<'_>, namespaced: bool, errors: &mu
     }
 }
 
-fn validate_aggregation_rule(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_aggregation_rule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !at.is_set() {
         return;
     }

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::kinds::core::pod::validate_node_selector;
 use crate::kinds::validation::conditions;
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec, UpdateTargetSubresource, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, UpdateTargetSubresource, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MAX_SUBREQUESTS: usize = 8;
 const MAX_TOLERATIONS: usize = 16;
@@ -40,7 +40,7 @@ pub(crate) const CLAIM: BuiltinKind = BuiltinKind {
         table::AGE,
     ],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ResourceClaim>(),
+        typed: KindCodec::of::<ResourceClaim>(),
         default: |object| default_requests(meta::list_mut(object, &["spec", "devices", "requests"])),
         create: |object| meta::set(object, &["status"], json!({})),
         update: drop_status_of_deallocated_devices,
@@ -60,7 +60,7 @@ pub(crate) const CLAIM_TEMPLATE: BuiltinKind = BuiltinKind {
     plural: "resourceclaimtemplates",
     singular: "resourceclaimtemplate",
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ResourceClaimTemplate>(),
+        typed: KindCodec::of::<ResourceClaimTemplate>(),
         default: |object| default_requests(meta::list_mut(object, &["spec", "spec", "devices", "requests"])),
         validate: |new, old, errors| match old {
             Some(old) => new.field("spec").immutable(&old.field("spec"), errors),
@@ -87,7 +87,7 @@ fn default_requests(requests: &mut [Value]) {
     }
 }
 
-fn validate_template(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_template(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let metadata = spec.field("metadata");
     names::check_annotations(&metadata.field("annotations"), errors);
     names::check_labels(&metadata.field("labels"), errors);
@@ -97,7 +97,7 @@ fn validate_template(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Returns the names by which other fields refer to a claim's requests: `request` and `request/subrequest`.
-fn request_names(devices: &JsonFieldPathAndValue<'_>) -> BTreeSet<String> {
+fn request_names(devices: &FieldRef<'_>) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for request in meta::list(devices.value, &["requests"]).iter().take(MAX_ITEMS) {
         let name = meta::text(request, &["name"]);
@@ -108,7 +108,7 @@ fn request_names(devices: &JsonFieldPathAndValue<'_>) -> BTreeSet<String> {
     names
 }
 
-fn validate_devices(devices: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_devices(devices: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut selectors = 0;
     for request in set(&devices.field("requests"), MAX_ITEMS, "name", errors) {
         request.field("name").check(names::label, errors);
@@ -149,7 +149,7 @@ fn validate_devices(devices: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Validates an exact request or a subrequest. `selector_count` counts the selectors of the whole claim.
-fn validate_request(request: &JsonFieldPathAndValue<'_>, selector_count: &mut usize, errors: &mut FieldErrors) {
+fn validate_request(request: &FieldRef<'_>, selector_count: &mut usize, errors: &mut FieldErrors) {
     required(&request.field("deviceClassName"), names::subdomain, errors);
     let [selectors, mode, count] = ["selectors", "allocationMode", "count"].map(|name| request.field(name));
     for selector in selectors.items().take(MAX_ITEMS) {
@@ -182,13 +182,13 @@ fn validate_request(request: &JsonFieldPathAndValue<'_>, selector_count: &mut us
     }
 }
 
-fn validate_references(owner: &JsonFieldPathAndValue<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn validate_references(owner: &FieldRef<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
     for reference in set(&owner.field("requests"), MAX_ITEMS, "", errors) {
         validate_reference(&reference, requests, errors);
     }
 }
 
-fn validate_reference(at: &JsonFieldPathAndValue<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn validate_reference(at: &FieldRef<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
     if at.text().split('/').nth(2).is_none() {
         for part in at.text().split('/') {
             errors.extend(names::label(part).into_iter().map(|message| at.invalid_value(part, message)));
@@ -222,12 +222,7 @@ fn drop_status_of_deallocated_devices(new: &mut Value, old: &Value, _target: Upd
     }
 }
 
-fn validate_status(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    target: UpdateTargetSubresource,
-    errors: &mut FieldErrors,
-) {
+fn validate_status(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdateTargetSubresource, errors: &mut FieldErrors) {
     if target != UpdateTargetSubresource::Status {
         return;
     }
@@ -262,7 +257,7 @@ fn validate_status(
     }
 }
 
-fn validate_allocation(allocation: &JsonFieldPathAndValue<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
+fn validate_allocation(allocation: &FieldRef<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
     for result in list(&allocation.fields(&["devices", "results"]), MAX_ITEMS, errors) {
         validate_reference(&result.field("request"), requests, errors);
         validate_device_id(&result, errors);
@@ -279,7 +274,7 @@ fn validate_allocation(allocation: &JsonFieldPathAndValue<'_>, requests: &BTreeS
     }
 }
 
-fn validate_device_id(device: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_device_id(device: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_driver_name(&device.field("driver"), errors);
     validate_pool_name(&device.field("pool"), errors);
     device.field("device").check(names::label, errors);
@@ -294,7 +289,7 @@ fn validate_device_id(device: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
     }
 }
 
-fn validate_device_status(device: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_device_status(device: &FieldRef<'_>, errors: &mut FieldErrors) {
     device.field("conditions").max_items(MAX_DEVICE_CONDITIONS, errors);
     conditions::validate(&device.field("conditions"), errors);
     if device.field("data").is_set() {

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::resource::v1::DeviceClass;
 use serde_json::Value;
 
-use super::{BuiltinKind, KindStrategy, TypeErasedKindCodec, spec_changed, table};
+use super::{BuiltinKind, KindCodec, KindStrategy, spec_changed, table};
 use crate::cel::{CompileError, Environment, ResultType};
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 pub(crate) use claim::{CLAIM, CLAIM_TEMPLATE};
 pub(crate) use slice::SLICE;
@@ -43,7 +43,7 @@ pub(crate) const DEVICE_CLASS: BuiltinKind = BuiltinKind {
     singular: "deviceclass",
     namespaced: false,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<DeviceClass>(),
+        typed: KindCodec::of::<DeviceClass>(),
         generation: Some(spec_changed),
         validate: |new, _, errors| validate_class(&new.field("spec"), errors),
         ..STRATEGY
@@ -51,7 +51,7 @@ pub(crate) const DEVICE_CLASS: BuiltinKind = BuiltinKind {
     ..BASE
 };
 
-fn validate_class(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_class(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_selectors(&spec.field("selectors"), errors);
     for config in list(&spec.field("config"), MAX_ITEMS, errors) {
         validate_configuration(&config, errors);
@@ -63,18 +63,13 @@ fn validate_class(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Returns the items of a list, or reports that there are more than `max` and returns none.
-fn list<'a>(at: &JsonFieldPathAndValue<'a>, max: usize, errors: &mut FieldErrors) -> Vec<JsonFieldPathAndValue<'a>> {
+fn list<'a>(at: &FieldRef<'a>, max: usize, errors: &mut FieldErrors) -> Vec<FieldRef<'a>> {
     at.max_items(max, errors);
     if at.len() > max { Vec::new() } else { at.items().collect() }
 }
 
 /// Like [`list`], for items that must differ in the field `key`, or as a whole if `key` is empty.
-fn set<'a>(
-    at: &JsonFieldPathAndValue<'a>,
-    max: usize,
-    key: &str,
-    errors: &mut FieldErrors,
-) -> Vec<JsonFieldPathAndValue<'a>> {
+fn set<'a>(at: &FieldRef<'a>, max: usize, key: &str, errors: &mut FieldErrors) -> Vec<FieldRef<'a>> {
     let items = list(at, max, errors);
     let mut seen = BTreeSet::new();
     for item in &items {
@@ -84,20 +79,20 @@ fn set<'a>(
     items
 }
 
-fn required(at: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn required(at: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     if at.is_empty() { errors.push(at.required("")) } else { at.check(rule, errors) }
 }
 
-fn max_bytes(at: &JsonFieldPathAndValue<'_>, max: usize, errors: &mut FieldErrors) {
+fn max_bytes(at: &FieldRef<'_>, max: usize, errors: &mut FieldErrors) {
     errors.extend((at.text().len() > max).then(|| at.too_long(max)));
 }
 
-fn validate_driver_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_driver_name(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     max_bytes(at, MAX_DRIVER_NAME_BYTES, errors);
     required(at, |name| names::subdomain(&name.to_lowercase()), errors);
 }
 
-fn validate_pool_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_pool_name(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         return errors.push(at.required(""));
     }
@@ -108,14 +103,14 @@ fn validate_pool_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 }
 
 /// Validates the name of an attribute or a capacity: a C identifier, optionally after a domain and a slash.
-fn validate_attribute_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) {
+fn validate_attribute_name(at: &FieldRef<'_>, name: &str, errors: &mut FieldErrors) {
     let identifier = match name.split_once('/') {
         None => name,
         Some((domain, identifier)) => {
             if domain.is_empty() {
                 errors.push(at.invalid_value("", "the domain must not be empty"));
             } else {
-                validate_driver_name(&JsonFieldPathAndValue::new(&at.path, &domain.into()), errors);
+                validate_driver_name(&FieldRef::new(&at.path, &domain.into()), errors);
             }
             if identifier.is_empty() {
                 return errors.push(at.invalid_value("", "the name must not be empty"));
@@ -134,7 +129,7 @@ fn validate_attribute_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors: &
     }
 }
 
-fn validate_selectors(selectors: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_selectors(selectors: &FieldRef<'_>, errors: &mut FieldErrors) {
     for cel in list(selectors, MAX_ITEMS, errors).iter().map(|selector| selector.field("cel")) {
         let source = cel.field("expression");
         if !cel.is_set() {
@@ -153,7 +148,7 @@ fn validate_selectors(selectors: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     }
 }
 
-fn validate_configuration(config: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_configuration(config: &FieldRef<'_>, errors: &mut FieldErrors) {
     let opaque = config.field("opaque");
     if !opaque.is_set() {
         return errors.push(opaque.required(""));
@@ -162,7 +157,7 @@ fn validate_configuration(config: &JsonFieldPathAndValue<'_>, errors: &mut Field
     validate_raw_object(&opaque.field("parameters"), errors);
 }
 
-fn validate_raw_object(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_raw_object(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     errors.extend(match at.value {
         Value::Null => Some(at.required("")),
         value if value.to_string().len() > MAX_OPAQUE_BYTES => Some(at.too_long(MAX_OPAQUE_BYTES)),
@@ -172,7 +167,7 @@ fn validate_raw_object(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Validates the conditions that a device, or the result of its allocation, waits for and fails on.
-fn validate_binding_conditions(device: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_binding_conditions(device: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [success, failure] = ["bindingConditions", "bindingFailureConditions"].map(|name| device.field(name));
     let mut awaited = BTreeSet::new();
     for condition in set(&success, MAX_BINDING_CONDITIONS, "", errors) {

@@ -9,9 +9,9 @@ use super::{
 };
 use crate::kinds::core::pod::validate_node_selector;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, spec_changed, table};
 use crate::quantity::Quantity;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Maximum number of devices in a slice. Half as many are allowed if one has taints or consumes counters.
 const MAX_DEVICES: usize = 128;
@@ -35,7 +35,7 @@ pub(crate) const SLICE: BuiltinKind = BuiltinKind {
         table::AGE,
     ],
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<ResourceSlice>(),
+        typed: KindCodec::of::<ResourceSlice>(),
         generation: Some(spec_changed),
         default: drop_alpha_fields,
         validate,
@@ -65,7 +65,7 @@ fn drop_alpha_fields(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     validate_driver_name(&spec.field("driver"), errors);
     let [name, count, generation] = ["name", "resourceSliceCount", "generation"].map(|of| spec.fields(&["pool", of]));
@@ -103,7 +103,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 
 /// Validates that a slice or a device selects its nodes in exactly one way. The messages are those for no way, for
 /// several, and for an empty node name.
-fn validate_node_selection(at: &JsonFieldPathAndValue<'_>, messages: [&str; 3], errors: &mut FieldErrors) {
+fn validate_node_selection(at: &FieldRef<'_>, messages: [&str; 3], errors: &mut FieldErrors) {
     let [missing, conflict, empty_name] = messages;
     let mut chosen = Vec::new();
     for name in ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"] {
@@ -129,7 +129,7 @@ fn validate_node_selection(at: &JsonFieldPathAndValue<'_>, messages: [&str; 3], 
     }
 }
 
-fn validate_device(device: &JsonFieldPathAndValue<'_>, selects_nodes: bool, errors: &mut FieldErrors) {
+fn validate_device(device: &FieldRef<'_>, selects_nodes: bool, errors: &mut FieldErrors) {
     device.field("name").check(names::label, errors);
     let attributes = device.field("attributes");
     let capacities = device.field("capacity");
@@ -169,7 +169,7 @@ fn validate_device(device: &JsonFieldPathAndValue<'_>, selects_nodes: bool, erro
     validate_binding_conditions(device, errors);
 }
 
-fn validate_attribute(attribute: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_attribute(attribute: &FieldRef<'_>, errors: &mut FieldErrors) {
     let version = attribute.field("version");
     if version.is_set() && !is_semantic_version(version.text()) {
         errors.push(version.invalid("must be a string compatible with semver.org spec 2.0.0"));
@@ -197,7 +197,7 @@ fn is_semantic_version(text: &str) -> bool {
 }
 
 /// Validates the counter sets that a slice shares or a device consumes. `key` is the field that names a set.
-fn validate_counter_sets(sets: &JsonFieldPathAndValue<'_>, max: usize, key: &str, errors: &mut FieldErrors) {
+fn validate_counter_sets(sets: &FieldRef<'_>, max: usize, key: &str, errors: &mut FieldErrors) {
     for counter_set in set(sets, max, key, errors) {
         required(&counter_set.field(key), names::label, errors);
         let counters = counter_set.field("counters");
@@ -210,12 +210,12 @@ fn validate_counter_sets(sets: &JsonFieldPathAndValue<'_>, max: usize, key: &str
 }
 
 /// Parses an optional quantity.
-fn quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
+fn quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
     if at.is_set() { amount::validate_quantity(at, errors) } else { None }
 }
 
 /// Validates the amounts of a capacity of this size that a request may ask for.
-fn validate_request_policy(policy: &JsonFieldPathAndValue<'_>, size: Quantity, errors: &mut FieldErrors) {
+fn validate_request_policy(policy: &FieldRef<'_>, size: Quantity, errors: &mut FieldErrors) {
     let [default, values, range] = ["default", "validValues", "validRange"].map(|name| policy.field(name));
     if !values.is_empty() && range.is_set() {
         let message = "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the \
@@ -242,12 +242,7 @@ fn validate_request_policy(policy: &JsonFieldPathAndValue<'_>, size: Quantity, e
     }
 }
 
-fn validate_request_range(
-    range: &JsonFieldPathAndValue<'_>,
-    default: Quantity,
-    size: Quantity,
-    errors: &mut FieldErrors,
-) {
+fn validate_request_range(range: &FieldRef<'_>, default: Quantity, size: Quantity, errors: &mut FieldErrors) {
     let [min, max, step] = ["min", "max", "step"].map(|name| quantity(&range.field(name), errors));
     let Some(min) = min else { return errors.push(range.field("min").required("required when validRange is defined")) };
     let mut report = |is_wrong: bool, field: &str, value: Quantity, message: String| {

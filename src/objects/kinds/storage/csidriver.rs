@@ -7,8 +7,8 @@ use k8s_openapi::api::storage::v1::CSIDriver;
 use serde_json::{Value, json};
 
 use super::volume::csi_fields;
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,7 +30,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<CSIDriver>(),
+        typed: KindCodec::of::<CSIDriver>(),
         default,
         validate,
         // In Kubernetes, a CSIDriver has a generation only after its spec has changed.
@@ -54,7 +54,7 @@ fn default(object: &mut Value) {
     meta::remove(object, &["spec", "preventPodSchedulingIfMissing"]);
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     spec.field("fsGroupPolicy").supported(&["File", "None", "ReadWriteOnceWithFSType"], errors);
     let period = spec.field("nodeAllocatableUpdatePeriodSeconds");
@@ -77,7 +77,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
     let modes = spec.field("volumeLifecycleModes");
     for mode in modes.items() {
-        JsonFieldPathAndValue::new(modes.path.clone(), mode.value).supported(&["Persistent", "Ephemeral"], errors);
+        FieldRef::new(modes.path.clone(), mode.value).supported(&["Persistent", "Ephemeral"], errors);
     }
     let in_secrets = spec.field("serviceAccountTokenInSecrets");
     if in_secrets.is_set() && requests.is_empty() {
@@ -85,7 +85,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
     if let Some(old) = old {
         // Kubernetes misspells the field in this error.
-        let attaches = JsonFieldPathAndValue::new("spec.attachedRequired", &spec.value["attachRequired"]);
+        let attaches = FieldRef::new("spec.attachedRequired", &spec.value["attachRequired"]);
         attaches.immutable(&old.fields(&["spec", "attachRequired"]), errors);
         modes.immutable(&old.fields(&["spec", "volumeLifecycleModes"]), errors);
     }

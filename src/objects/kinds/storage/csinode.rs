@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::volume::csi_fields;
 use crate::kinds::core::pod::validate_csi_driver_name;
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const DRIVERS: &[&str] = &["spec", "drivers"];
 const MAX_NODE_ID_BYTES: usize = 256;
@@ -28,7 +28,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<CSINode>(),
+        typed: KindCodec::of::<CSINode>(),
         validate,
         fields,
         row: |object, now| vec![table::name(object), meta::list(object, DRIVERS).len().into(), table::age(object, now)],
@@ -37,7 +37,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let drivers = new.fields(DRIVERS);
     let mut seen = BTreeSet::new();
     let stored = old.map_or(&[][..], |old| meta::list(old.value, DRIVERS));
@@ -57,7 +57,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
         }
         let mut keys = BTreeSet::new();
         for key in driver.field("topologyKeys").items() {
-            let at = JsonFieldPathAndValue::new(driver.path.clone(), key.value);
+            let at = FieldRef::new(driver.path.clone(), key.value);
             errors.extend(at.is_empty().then(|| at.required("")));
             errors.extend((!keys.insert(at.text())).then(|| at.duplicate(at.text())));
             at.check(names::qualified_name, errors);

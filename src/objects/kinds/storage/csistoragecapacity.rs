@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::volume::{csi_fields, volume_fields};
 use crate::kinds::core::pod::deprecated_node_label;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TypeErasedKindCodec};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity, selector};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy};
+use crate::{FieldErrors, FieldRef, meta, names, quantity, selector};
 
 /// The fields that hold a size. The first one that is set limits the size of a new volume.
 const SIZES: [&str; 2] = ["maximumVolumeSize", "capacity"];
@@ -19,7 +19,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "csistoragecapacity",
     requires_resource_version: true,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<CSIStorageCapacity>(),
+        typed: KindCodec::of::<CSIStorageCapacity>(),
         default,
         validate,
         warnings,
@@ -37,7 +37,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let topology = new.field("nodeTopology");
     let class = new.field("storageClassName");
     selector::validate(&topology, errors);
@@ -57,7 +57,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let topology = JsonFieldPathAndValue::root(new).field("nodeTopology");
+    let topology = FieldRef::root(new).field("nodeTopology");
     let expressions = topology.field("matchExpressions").items().filter_map(|expression| {
         let key = expression.field("key");
         Some(format!("{}: {} is {}", key.path, key.text(), deprecated_node_label(key.text())?))

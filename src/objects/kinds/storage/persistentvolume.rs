@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::{sources, volume};
 use crate::kinds::core::pod::{deprecated_node_label, validate_node_selector};
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -74,7 +74,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PersistentVolume>(),
+        typed: KindCodec::of::<PersistentVolume>(),
         default,
         validate,
         warnings,
@@ -103,7 +103,7 @@ fn create(object: &mut Value) {
 
 /// Validates a volume. Parts that an update cannot change are not validated again, because an earlier version may have
 /// stored what is invalid now.
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let before = old.map(|old| old.field("spec"));
     volume::validate_access_modes(&spec, "", errors);
@@ -122,8 +122,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
     let keeps_source = before.as_ref().is_some_and(|before| sources::is_unchanged(spec.value, before.value));
     let expand_secret = ["csi", "controllerExpandSecretRef"];
-    let keeps_secret =
-        |before: &JsonFieldPathAndValue<'_>| before.fields(&expand_secret).value == spec.fields(&expand_secret).value;
+    let keeps_secret = |before: &FieldRef<'_>| before.fields(&expand_secret).value == spec.fields(&expand_secret).value;
     if !keeps_source || !keeps_affinity || !before.as_ref().is_some_and(keeps_secret) {
         sources::validate(&spec, meta::name(new.value), errors);
     }
@@ -147,7 +146,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates the spec of an inline volume in a VolumeAttachment.
-pub(super) fn validate_inline_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_inline_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     const CONTEXT: &str = "in the context of inline volumes";
     for at in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|field| spec.field(field)) {
         errors.extend(at.is_set().then(|| at.forbidden(format!("may not be specified {CONTEXT}"))));
@@ -167,7 +166,7 @@ pub(super) fn validate_inline_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mu
     }
 }
 
-fn validate_capacity(capacity: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_capacity(capacity: &FieldRef<'_>, errors: &mut FieldErrors) {
     if capacity.is_empty() {
         errors.push(capacity.required(""));
     }
@@ -180,7 +179,7 @@ fn validate_capacity(capacity: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
 }
 
-fn validate_attributes_class(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_attributes_class(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let class = spec.field("volumeAttributesClassName");
     let csi = spec.field("csi");
     if !class.is_set() {
@@ -206,14 +205,14 @@ fn is_root(path: &str) -> bool {
     path.starts_with('/') && depth == 0
 }
 
-fn is_same_affinity(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>) -> bool {
+fn is_same_affinity(new: &FieldRef<'_>, old: &FieldRef<'_>) -> bool {
     let new = new.field("nodeAffinity");
     let old = old.field("nodeAffinity");
     new.is_set() == old.is_set() && meta::semantic_eq(new.value, old.value)
 }
 
 /// Validates that an update keeps the volume mode, an existing node affinity and some VolumeAttributesClass.
-fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     const TERMS: &[&str] = &["nodeAffinity", "required", "nodeSelectorTerms"];
     volume::validate_mode_unchanged(new, old, errors);
     if old.field("nodeAffinity").is_set() && !is_same_affinity(new, old) {
@@ -228,8 +227,8 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
                 }
             }
         }
-        if !is_same_affinity(new, &JsonFieldPathAndValue::root(&upgraded)) {
-            let at = JsonFieldPathAndValue::new("nodeAffinity", &new.value["nodeAffinity"]);
+        if !is_same_affinity(new, &FieldRef::root(&upgraded)) {
+            let at = FieldRef::new("nodeAffinity", &new.value["nodeAffinity"]);
             errors.push(at.invalid("field is immutable, except for updating from beta label to GA"));
         }
     }
@@ -240,7 +239,7 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let spec = FieldRef::root(new).field("spec");
     let mut found = Vec::from_iter(volume::class_warning(new));
     if meta::at(new, &["metadata", "annotations", MOUNT_OPTIONS]).is_some() {
         found.push(format!(

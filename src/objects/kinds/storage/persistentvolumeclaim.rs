@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::kinds::validation::{amount, status};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, table};
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 const IMMUTABLE_SPEC_MESSAGE: &str =
     "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
@@ -57,7 +57,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<PersistentVolumeClaim>(),
+        typed: KindCodec::of::<PersistentVolumeClaim>(),
         default: default_template,
         validate,
         validate_update: |new, old, target, errors| {
@@ -66,7 +66,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             }
         },
         warnings: |new, _| {
-            let in_spec = spec_warnings(&JsonFieldPathAndValue::root(new).field("spec"));
+            let in_spec = spec_warnings(&FieldRef::root(new).field("spec"));
             volume::class_warning(new).into_iter().chain(in_spec).collect()
         },
         create: |object| {
@@ -127,7 +127,7 @@ fn source_kind(source: &Value) -> (&str, &str) {
 }
 
 /// Returns the warnings about a claim's spec. Upstream: `GetWarningsForPersistentVolumeClaimSpec`.
-pub(crate) fn spec_warnings(spec: &JsonFieldPathAndValue<'_>) -> Vec<String> {
+pub(crate) fn spec_warnings(spec: &FieldRef<'_>) -> Vec<String> {
     let sizes = ["requests", "limits"].map(|list| spec.fields(&["resources", list]).key("storage"));
     sizes
         .iter()
@@ -136,7 +136,7 @@ pub(crate) fn spec_warnings(spec: &JsonFieldPathAndValue<'_>) -> Vec<String> {
         .collect()
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     validate_spec(&new.field("spec"), errors);
     if let Some(old) = old {
         validate_update(new, old, errors);
@@ -144,12 +144,12 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates the spec of a PersistentVolumeClaim or of a volume claim template.
-pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     volume::validate_access_modes(spec, "at least 1 access mode is required", errors);
     selector::validate(&spec.field("selector"), errors);
     let resources = spec.field("resources");
     let wanted = resources.fields(&["requests", "storage"]);
-    let at = JsonFieldPathAndValue::new(resources.key("storage").path, wanted.value);
+    let at = FieldRef::new(resources.key("storage").path, wanted.value);
     if wanted.is_set() {
         amount::validate_positive_quantity(&at, errors);
     } else {
@@ -164,7 +164,7 @@ pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut Field
 }
 
 /// Validates `dataSource` and `dataSourceRef`, which name the source of the volume's initial content.
-fn validate_data_sources(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_data_sources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let source = spec.field("dataSource");
     let reference = spec.field("dataSourceRef");
     for at in [&source, &reference].into_iter().filter(|at| at.is_set()) {
@@ -211,7 +211,7 @@ fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
 }
 
 /// Validates a claim update: `volumeName` and the class can be set once, and a bound claim may be resized and modified.
-fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let before = old.field("spec");
     let size = ["resources", "requests", "storage"];
@@ -245,7 +245,7 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
     {
         errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
     }
-    let amount = |at: &JsonFieldPathAndValue<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
+    let amount = |at: &FieldRef<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
     let wanted = spec.fields(&size);
     let capacity = old.fields(&["status", "capacity", "storage"]);
     // A failed expansion may be reduced again, but the request must stay above the current capacity.
@@ -266,7 +266,7 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
 }
 
 /// Validates a claim's status. Upstream: `ValidatePersistentVolumeClaimStatusUpdate`.
-fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_status(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     status.field("capacity").entries().for_each(|(_, size)| volume::validate_size(&size, errors));
     let statuses = status.field("allocatedResourceStatuses");
     let allocated = status.field("allocatedResources");
@@ -284,7 +284,7 @@ fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Validates a key of a map of resources in a claim's status, and returns whether it is valid.
-fn validate_resource_name(map: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) -> bool {
+fn validate_resource_name(map: &FieldRef<'_>, name: &str, errors: &mut FieldErrors) -> bool {
     let mut found =
         Vec::from_iter(names::qualified_name(name).into_iter().map(|message| map.invalid_value(name, message)));
     let is_native = !name.contains('/') || name.contains("kubernetes.io/");

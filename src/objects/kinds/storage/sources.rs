@@ -7,7 +7,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use crate::kinds::core::pod::{validate_csi_driver_name, validate_no_backsteps, validate_shared_volume_source};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// The volume sources in the order in which Kubernetes validates them, each with its required fields.
 const SOURCES: &[(&str, &[&str])] = &[
@@ -129,7 +129,7 @@ pub(super) fn warnings(spec: &Value) -> impl Iterator<Item = String> {
 }
 
 /// Validates the volume source of a spec. `volume` is the name of the PersistentVolume.
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, volume: &str, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, volume: &str, errors: &mut FieldErrors) {
     let mut count = 0;
     for (name, required) in SOURCES.iter().filter(|(name, _)| spec.value[*name].is_object()) {
         count += 1;
@@ -140,7 +140,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, volume: &str, errors: &
             continue;
         }
         let path = spec.field(if *name == "gcePersistentDisk" { "persistentDisk" } else { name }).path;
-        let source = JsonFieldPathAndValue::new(path, &spec.value[*name]);
+        let source = FieldRef::new(path, &spec.value[*name]);
         require(&source, required, errors);
         validate_source(name, &source, volume, errors);
         if *name == "local" && !spec.field("nodeAffinity").is_set() {
@@ -152,7 +152,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, volume: &str, errors: &
     }
 }
 
-fn require(parent: &JsonFieldPathAndValue<'_>, fields: &[&str], errors: &mut FieldErrors) {
+fn require(parent: &FieldRef<'_>, fields: &[&str], errors: &mut FieldErrors) {
     if parent.is_set() {
         errors.extend(
             fields.iter().map(|field| parent.field(field)).filter(|at| at.is_empty()).map(|at| at.required("")),
@@ -160,20 +160,20 @@ fn require(parent: &JsonFieldPathAndValue<'_>, fields: &[&str], errors: &mut Fie
     }
 }
 
-fn check_if_given(at: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn check_if_given(at: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     if !at.is_empty() {
         at.check(rule, errors);
     }
 }
 
 /// Validates a partition or logical unit number. The message names `first` as the lowest value.
-fn validate_byte(at: &JsonFieldPathAndValue<'_>, first: u8, errors: &mut FieldErrors) {
+fn validate_byte(at: &FieldRef<'_>, first: u8, errors: &mut FieldErrors) {
     if at.int().is_some_and(|number| !(0..=255).contains(&number)) {
         errors.push(at.invalid(format!("must be between {first} and 255, inclusive")));
     }
 }
 
-fn validate_source(name: &str, source: &JsonFieldPathAndValue<'_>, volume: &str, errors: &mut FieldErrors) {
+fn validate_source(name: &str, source: &FieldRef<'_>, volume: &str, errors: &mut FieldErrors) {
     match name {
         "hostPath" | "nfs" => validate_shared_volume_source(name, source, errors),
         "awsElasticBlockStore" | "gcePersistentDisk" => validate_byte(&source.field("partition"), 1, errors),
@@ -213,7 +213,7 @@ fn validate_source(name: &str, source: &JsonFieldPathAndValue<'_>, volume: &str,
     }
 }
 
-fn validate_csi(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_csi(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_csi_driver_name(&source.field("driver"), errors);
     require(source, &["volumeHandle"], errors);
     // Kubernetes does not validate `nodeStageSecretRef`.
@@ -228,7 +228,7 @@ fn validate_csi(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_azure_disk(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_azure_disk(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (field, values) in
         [("cachingMode", ["None", "ReadOnly", "ReadWrite"]), ("kind", ["Dedicated", "Managed", "Shared"])]
     {
@@ -250,7 +250,7 @@ fn validate_azure_disk(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
 }
 
-fn validate_fibre_channel(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_fibre_channel(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [targets, ids, lun] = ["targetWWNs", "wwids", "lun"].map(|field| source.field(field));
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => errors.push(targets.required("must specify either targetWWNs or wwids, but not both")),
@@ -263,7 +263,7 @@ fn validate_fibre_channel(source: &JsonFieldPathAndValue<'_>, errors: &mut Field
     }
 }
 
-fn validate_flocker(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_flocker(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = source.field("datasetName");
     match (name.is_empty(), source.field("datasetUUID").is_empty()) {
         (true, true) => errors.push(source.required("one of datasetName and datasetUUID is required")),
@@ -276,7 +276,7 @@ fn validate_flocker(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
     }
 }
 
-fn validate_iscsi(source: &JsonFieldPathAndValue<'_>, volume: &str, errors: &mut FieldErrors) {
+fn validate_iscsi(source: &FieldRef<'_>, volume: &str, errors: &mut FieldErrors) {
     let [portal, iqn, initiator, secret] =
         ["targetPortal", "iqn", "initiatorName", "secretRef"].map(|field| source.field(field));
     if initiator.is_set() && volume.len() + 1 + portal.text().len() > 64 {
@@ -297,7 +297,7 @@ fn validate_iscsi(source: &JsonFieldPathAndValue<'_>, volume: &str, errors: &mut
     }
 }
 
-fn validate_quobyte(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_quobyte(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     const MESSAGE: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = source.field("registry");
     let tenant = source.field("tenant");

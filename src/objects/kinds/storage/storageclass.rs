@@ -7,8 +7,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use crate::kinds::core::pod::deprecated_node_label;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MAX_PARAMETERS: usize = 512;
 /// Maximum total size of a StorageClass's parameters, in bytes.
@@ -47,7 +47,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<StorageClass>(),
+        typed: KindCodec::of::<StorageClass>(),
         default: |object| {
             meta::set_if_absent(object, &["reclaimPolicy"], json!("Delete"));
             meta::set_if_absent(object, &["volumeBindingMode"], json!("Immediate"));
@@ -60,7 +60,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     validate_provisioner(&new.field("provisioner"), errors);
     validate_parameters(&new.field("parameters"), errors);
     new.field("reclaimPolicy").one_of(&["Delete", "Retain"], false, errors);
@@ -78,12 +78,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 /// Validates that an update keeps these top-level fields of a class.
-pub(super) fn forbid_updates(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    fields: &[&str],
-    errors: &mut FieldErrors,
-) {
+pub(super) fn forbid_updates(new: &FieldRef<'_>, old: &FieldRef<'_>, fields: &[&str], errors: &mut FieldErrors) {
     for field in fields {
         let new = new.field(field);
         let old = old.field(field);
@@ -94,7 +89,7 @@ pub(super) fn forbid_updates(
 }
 
 /// Validates the name of a class's provisioner or driver.
-pub(super) fn validate_provisioner(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_provisioner(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(""));
     } else {
@@ -102,7 +97,7 @@ pub(super) fn validate_provisioner(at: &JsonFieldPathAndValue<'_>, errors: &mut 
     }
 }
 
-fn validate_topologies(topologies: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_topologies(topologies: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut terms = BTreeSet::new();
     for term in topologies.items() {
         let expressions = term.field("matchLabelExpressions");
@@ -124,13 +119,13 @@ fn validate_topologies(topologies: &JsonFieldPathAndValue<'_>, errors: &mut Fiel
 }
 
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let terms = JsonFieldPathAndValue::root(new).field("allowedTopologies").items();
+    let terms = FieldRef::root(new).field("allowedTopologies").items();
     let keys = terms.flat_map(|term| term.field("matchLabelExpressions").items()).map(|one| one.field("key"));
     keys.filter_map(|key| Some(format!("{}: {}", key.path, deprecated_node_label(key.text())?))).collect()
 }
 
 /// Validates the parameters of a class.
-pub(super) fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_parameters(parameters: &FieldRef<'_>, errors: &mut FieldErrors) {
     if parameters.len() > MAX_PARAMETERS {
         return errors.push(parameters.too_long(MAX_PARAMETERS));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
+use crate::{FieldErrors, FieldRef, meta, names, quantity};
 
 /// Provisioner and `csi.driver` name of volumes that are directories in a node's data directory. `volumeHandle` is the
 /// directory name.
@@ -29,14 +29,14 @@ const ACCESS_MODES: &[(&str, &str)] =
 pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// Validates a spec's access modes. `none` is the error detail for missing access modes.
-pub(super) fn validate_access_modes(spec: &JsonFieldPathAndValue<'_>, none: &str, errors: &mut FieldErrors) {
+pub(super) fn validate_access_modes(spec: &FieldRef<'_>, none: &str, errors: &mut FieldErrors) {
     const SUPPORTED: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
     let modes = spec.field("accessModes");
     if modes.is_empty() {
         errors.push(modes.required(none));
     }
     for mode in modes.items() {
-        JsonFieldPathAndValue::new(modes.path.clone(), mode.value).supported(SUPPORTED, errors);
+        FieldRef::new(modes.path.clone(), mode.value).supported(SUPPORTED, errors);
     }
     let has = |mode: &str| meta::list(modes.value, &[]).iter().any(|one| one == mode);
     if has("ReadWriteOncePod") && SUPPORTED.iter().filter(|mode| has(mode)).count() > 1 {
@@ -45,7 +45,7 @@ pub(super) fn validate_access_modes(spec: &JsonFieldPathAndValue<'_>, none: &str
 }
 
 /// Validates a spec's `storageClassName` and `volumeMode`.
-pub(super) fn validate_class_and_mode(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_class_and_mode(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let class = spec.field("storageClassName");
     let mode = spec.field("volumeMode");
     if !class.is_empty() {
@@ -57,16 +57,12 @@ pub(super) fn validate_class_and_mode(spec: &JsonFieldPathAndValue<'_>, errors: 
 }
 
 /// Validates that an update keeps a spec's `volumeMode`, which Kubernetes reports without its parent field.
-pub(super) fn validate_mode_unchanged(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
-    JsonFieldPathAndValue::new("volumeMode", &new.value["volumeMode"]).immutable(&old.field("volumeMode"), errors);
+pub(super) fn validate_mode_unchanged(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    FieldRef::new("volumeMode", &new.value["volumeMode"]).immutable(&old.field("volumeMode"), errors);
 }
 
 /// Validates that a size is not negative. Upstream: `validateBasicResource`.
-pub(super) fn validate_size(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_size(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let bytes = quantity::value(at.text());
     if bytes < 0 {
         errors.push(at.invalid_value(bytes, "must be a valid resource quantity"));

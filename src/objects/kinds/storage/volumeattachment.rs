@@ -7,10 +7,8 @@ use serde_json::{Value, json};
 use super::volume::{csi_fields, volume_fields};
 use super::{persistentvolume, sources};
 use crate::kinds::core::pod::validate_csi_driver_name;
-use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table,
-};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, table};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const VOLUME_NAME: &[&str] = &["spec", "source", "persistentVolumeName"];
 const MAX_METADATA_BYTES: usize = 256 << 10;
@@ -40,7 +38,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<VolumeAttachment>(),
+        typed: KindCodec::of::<VolumeAttachment>(),
         default: |object| object.pointer_mut("/spec/source/inlineVolumeSpec").into_iter().for_each(sources::default),
         validate,
         create: |object| meta::set(object, &["status"], json!({"attached": false})),
@@ -78,7 +76,7 @@ fn update(new: &mut Value, old: &Value, target: UpdateTargetSubresource) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     let spec = new.field("spec");
     let attacher = spec.field("attacher");
@@ -108,7 +106,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_status(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     let metadata = status.field("attachmentMetadata");
     if metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>() > MAX_METADATA_BYTES {
         errors.push(metadata.too_long(MAX_METADATA_BYTES));

@@ -3,8 +3,8 @@
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
 use super::storageclass::{forbid_updates, validate_parameters, validate_provisioner};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
+use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -21,7 +21,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<VolumeAttributesClass>(),
+        typed: KindCodec::of::<VolumeAttributesClass>(),
         validate,
         row: |object, now| {
             vec![table::name(object), meta::text(object, &["driverName"]).into(), table::age(object, now)]
@@ -31,7 +31,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     validate_provisioner(&new.field("driverName"), errors);
     let parameters = new.field("parameters");
     validate_parameters(&parameters, errors);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, FieldRef};
 
 const INVALID_IP_MESSAGE: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 
@@ -29,7 +29,7 @@ fn parse_number(text: &str) -> Option<u8> {
 }
 
 /// Validates that the field is an unambiguous IP address. Upstream: `IsValidIPForLegacyField`.
-pub(crate) fn validate_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_ip(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     errors.extend(ip_problem(at.text()).map(|message| at.invalid_value(at.text(), message)));
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn ip_problem(text: &str) -> Option<&'static str> {
 
 /// Validates an endpoint's IP address, which must not be unspecified, loopback or link-local. Upstream:
 /// `ValidateEndpointIP`.
-pub(crate) fn validate_endpoint_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_endpoint_ip(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_ip(at, errors);
     let Ok(ip) = at.text().parse::<IpAddr>() else { return };
     let link_local = match ip {
@@ -66,7 +66,7 @@ pub(crate) fn validate_endpoint_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut 
 }
 
 /// Returns the warning for an IP address that is not in its standard form. Upstream: `GetWarningsForIP`.
-pub(crate) fn ip_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
+pub(crate) fn ip_warning(at: &FieldRef<'_>) -> Option<String> {
     let path = &at.path;
     let text = at.text();
     let standard = parse_ip(text)?.to_canonical().to_string();
@@ -79,7 +79,7 @@ pub(crate) fn ip_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
 }
 
 /// Returns the warning for a CIDR that is not in its standard form. Upstream: `GetWarningsForCIDR`.
-pub(crate) fn cidr_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
+pub(crate) fn cidr_warning(at: &FieldRef<'_>) -> Option<String> {
     let path = &at.path;
     let text = at.text();
     let network = parse_cidr(text)?;
@@ -96,7 +96,7 @@ pub(crate) fn cidr_warning(at: &JsonFieldPathAndValue<'_>) -> Option<String> {
 /// Returns whether the API accepts `text` as the IP address of an endpoint.
 pub fn is_endpoint_address(text: &str) -> bool {
     let mut errors = FieldErrors::default();
-    validate_endpoint_ip(&JsonFieldPathAndValue::root(&text.into()), &mut errors);
+    validate_endpoint_ip(&FieldRef::root(&text.into()), &mut errors);
     errors.is_empty()
 }
 
@@ -114,11 +114,7 @@ fn is_ipv4_mapped(ip: IpAddr) -> bool {
 
 /// Parses a CIDR field. Reports an error if it is malformed or has host bits set, unless it is in `known`, the values
 /// of the old object.
-pub(crate) fn validate_cidr(
-    at: &JsonFieldPathAndValue<'_>,
-    known: &BTreeSet<&str>,
-    errors: &mut FieldErrors,
-) -> Option<IpNet> {
+pub(crate) fn validate_cidr(at: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) -> Option<IpNet> {
     let parsed = parse_cidr(at.text());
     let has_leading_zeros =
         |(ip, length): (&str, &str)| ip.parse::<IpAddr>().is_err() || (length.len() > 1 && length.starts_with('0'));

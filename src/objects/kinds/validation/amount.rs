@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::quantity::{self, Quantity};
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Rounds the quantities of the `ResourceList` at `path` up to thousandths and writes them in canonical form. Upstream:
 /// `SetDefaults_ResourceList`.
@@ -17,7 +17,7 @@ pub(crate) fn canonicalize(object: &mut Value, path: &[&str]) {
 }
 
 /// Parses a quantity field, reporting an error if it is malformed.
-pub(crate) fn validate_quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
+pub(crate) fn validate_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
     match Quantity::parse(at.text()) {
         Ok(quantity) => Some(quantity),
         Err(error) => {
@@ -28,14 +28,14 @@ pub(crate) fn validate_quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut Fie
 }
 
 /// Validates that the field is a quantity greater than zero, such as a volume size.
-pub(crate) fn validate_positive_quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_positive_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if validate_quantity(at, errors).is_some_and(|amount| amount.is_zero() || amount.is_negative()) {
         errors.push(at.invalid("must be greater than zero"));
     }
 }
 
 /// Validates that the field is a non-negative integer or a percentage.
-pub(crate) fn validate_int_or_percent(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_int_or_percent(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     match at.value {
         Value::String(text) => errors.extend(names::percent(text).into_iter().map(|message| at.invalid(message))),
         _ => at.non_negative(errors),
@@ -43,20 +43,20 @@ pub(crate) fn validate_int_or_percent(at: &JsonFieldPathAndValue<'_>, errors: &m
 }
 
 /// Validates that a percentage field is at most 100%.
-pub(crate) fn validate_at_most_100_percent(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_at_most_100_percent(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if percentage(at).is_some_and(|n| n > 100) {
         errors.push(at.invalid("must not be greater than 100%"));
     }
 }
 
 /// Returns whether an integer or percentage is zero. As in Kubernetes, so is a text that is neither.
-pub(crate) fn is_zero(at: &JsonFieldPathAndValue<'_>) -> bool {
+pub(crate) fn is_zero(at: &FieldRef<'_>) -> bool {
     match at.value {
         Value::String(text) => percentage(at).or_else(|| text.parse().ok()).unwrap_or(0) == 0,
         _ => at.int() == Some(0),
     }
 }
 
-fn percentage(at: &JsonFieldPathAndValue<'_>) -> Option<u64> {
+fn percentage(at: &FieldRef<'_>) -> Option<u64> {
     at.text().strip_suffix('%')?.parse().ok()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 const MAX_REASON_BYTES: usize = 1024;
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
@@ -12,7 +12,7 @@ const REASON_MESSAGE: &str = "a condition reason must start with alphabetic char
     '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
 /// Validates a list of conditions. Upstream: `ValidateConditions`.
-pub(crate) fn validate(conditions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {
         let [kind, generation, time, reason, message] =

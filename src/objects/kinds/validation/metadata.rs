@@ -4,19 +4,14 @@ use std::collections::BTreeSet;
 
 use super::status;
 use crate::kinds::Kind;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 /// Finalizer names that need no domain prefix.
 pub(crate) const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 /// Maximum number of labels on an object. Every selector that is matched against the object scans its labels.
 const MAX_LABELS: usize = 1000;
 
-pub(crate) fn validate(
-    kind: &Kind,
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let metadata = new.field("metadata");
     validate_name(kind, &metadata, old, errors);
     validate_namespace(kind, &metadata, errors);
@@ -24,9 +19,8 @@ pub(crate) fn validate(
         errors.push(metadata.field("generation").invalid("must be greater than or equal to 0"));
     }
     names::check_labels(&metadata.field("labels"), errors);
-    let count = |object: &JsonFieldPathAndValue<'_>| {
-        object.fields(&["metadata", "labels"]).value.as_object().map_or(0, |all| all.len())
-    };
+    let count =
+        |object: &FieldRef<'_>| object.fields(&["metadata", "labels"]).value.as_object().map_or(0, |all| all.len());
     if count(new) > MAX_LABELS.max(old.map_or(0, count)) {
         errors
             .push(metadata.field("labels").invalid_value(count(new), format!("must have at most {MAX_LABELS} items")));
@@ -42,7 +36,7 @@ pub(crate) fn validate(
 }
 
 /// Validates the `metadata` of a resource that is embedded in a custom object. It needs no name.
-pub(crate) fn validate_embedded(metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_embedded(metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = metadata.field("name");
     let namespace = metadata.field("namespace");
     errors.extend(names::path_segment(name.text()).into_iter().map(|message| name.invalid(message)));
@@ -73,7 +67,7 @@ fn requires_finalizer_domain(kind: &Kind) -> bool {
 
 /// Validates `generateName` with the rule for names. Upstream: `maskTrailingDash`.
 pub(crate) fn validate_generate_name(
-    base: &JsonFieldPathAndValue<'_>,
+    base: &FieldRef<'_>,
     rule: impl Fn(&str) -> Vec<String>,
     errors: &mut FieldErrors,
 ) {
@@ -89,12 +83,7 @@ pub(crate) fn validate_generate_name(
     }
 }
 
-fn validate_name(
-    kind: &Kind,
-    metadata: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_name(kind: &Kind, metadata: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let base = metadata.field("generateName");
     if old.is_none_or(|old| meta::text(old.value, &["metadata", "generateName"]) != base.text()) {
         validate_generate_name(&base, |name| kind.check_name(name), errors);
@@ -107,7 +96,7 @@ fn validate_name(
     errors.extend(kind.check_name(name.text()).into_iter().map(|message| name.invalid(message)));
 }
 
-fn validate_namespace(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_namespace(kind: &Kind, metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
     let namespace = metadata.field("namespace");
     match (kind.namespaced, namespace.is_empty()) {
         (true, true) => errors.push(namespace.required("")),
@@ -119,11 +108,11 @@ fn validate_namespace(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors:
     }
 }
 
-fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_owner_references(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in at.items() {
         // The paths of these errors have no index.
-        let fields = JsonFieldPathAndValue::new(at.path.as_str(), owner.value);
+        let fields = FieldRef::new(at.path.as_str(), owner.value);
         let api_version = fields.field("apiVersion");
         let version = api_version.text().split_once('/').map_or(api_version.text(), |(_, version)| version);
         if version.is_empty() || version.contains('/') {
@@ -150,13 +139,13 @@ fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
 }
 
 /// Validates that a finalizer is a standard one or has a domain prefix, and reports an error at `at`.
-pub(crate) fn validate_finalizer_domain(name: &str, at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_finalizer_domain(name: &str, at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
         errors.push(at.invalid_value(name, "name is neither a standard finalizer name nor is it fully qualified"));
     }
 }
 
-fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, requires_domain: bool, errors: &mut FieldErrors) {
+fn validate_finalizers(at: &FieldRef<'_>, requires_domain: bool, errors: &mut FieldErrors) {
     for finalizer in at.items() {
         let text = finalizer.text();
         errors.extend(names::qualified_name(text).into_iter().map(|message| at.invalid_value(text, message)));
@@ -170,7 +159,7 @@ fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, requires_domain: bool, er
     }
 }
 
-fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     if old.field("deletionTimestamp").is_set() {
         let before: BTreeSet<&str> = old.field("finalizers").items().map(|f| f.value.as_str().unwrap_or("")).collect();
         let finalizers = new.field("finalizers");

@@ -2,7 +2,7 @@
 
 use super::amount;
 use crate::quantity::Quantity;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Standard resources that count objects and must therefore be integers.
 const COUNTS: &[&str] = &[
@@ -31,7 +31,7 @@ pub(crate) fn is_standard(name: &str) -> bool {
 }
 
 /// Validates the name of a resource and reports errors at `at`. Upstream: `validateResourceName`.
-pub(crate) fn validate_name(name: &str, at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_name(name: &str, at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut messages = names::qualified_name(name);
     if messages.is_empty() && !name.contains('/') && !is_standard(name) {
         messages.push("must be a standard resource type or fully qualified".to_owned());
@@ -40,7 +40,7 @@ pub(crate) fn validate_name(name: &str, at: &JsonFieldPathAndValue<'_>, errors: 
 }
 
 /// Validates the amount `at` of the resource `name`. Upstream: `ValidateResourceQuantityValue`.
-pub(crate) fn validate_amount(name: &str, at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_amount(name: &str, at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let Some(amount) = amount::validate_quantity(at, errors) else { return };
     if amount.is_negative() {
         errors.push(at.invalid("must be greater than or equal to 0"));
@@ -59,7 +59,7 @@ pub(crate) fn as_computed(amount: Quantity, text: &str) -> Quantity {
 }
 
 /// Returns whether Kubernetes warns that an amount is no whole number of bytes, as it also does if that overflows.
-pub(crate) fn is_fractional(at: &JsonFieldPathAndValue<'_>) -> bool {
+pub(crate) fn is_fractional(at: &FieldRef<'_>) -> bool {
     Quantity::parse(at.text()).is_ok_and(|amount| !amount.is_whole() || as_computed(amount, at.text()).is_capped())
 }
 

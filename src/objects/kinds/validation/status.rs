@@ -4,14 +4,14 @@
 //! writable, so only the errors that a write introduces are reported.
 
 use super::address;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Validates `new` with `rules` and reports the errors that the stored object `old` does not have as well.
 pub(crate) fn report_new(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
+    new: &FieldRef<'_>,
+    old: &FieldRef<'_>,
     errors: &mut FieldErrors,
-    rules: impl Fn(&JsonFieldPathAndValue<'_>, &mut FieldErrors),
+    rules: impl Fn(&FieldRef<'_>, &mut FieldErrors),
 ) {
     let mut found = FieldErrors::default();
     rules(new, &mut found);
@@ -25,10 +25,10 @@ pub(crate) fn report_new(
 
 /// Validates a new object with `rules`, and an updated one like [`report_new`].
 pub(crate) fn ratchet(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
+    new: &FieldRef<'_>,
+    old: Option<&FieldRef<'_>>,
     errors: &mut FieldErrors,
-    rules: impl Fn(&JsonFieldPathAndValue<'_>, &mut FieldErrors),
+    rules: impl Fn(&FieldRef<'_>, &mut FieldErrors),
 ) {
     match old {
         Some(old) => report_new(new, old, errors, rules),
@@ -37,7 +37,7 @@ pub(crate) fn ratchet(
 }
 
 /// Validates the address of one entry of `status.loadBalancer.ingress` of a Service or an Ingress.
-pub(crate) fn validate_load_balancer_address(ingress: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_load_balancer_address(ingress: &FieldRef<'_>, errors: &mut FieldErrors) {
     let ip = ingress.field("ip");
     let hostname = ingress.field("hostname");
     if !ip.is_empty() {

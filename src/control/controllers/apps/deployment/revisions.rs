@@ -6,7 +6,7 @@
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
 use objects::meta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType, TypedApiObject};
+use objects::typed::{self, DecodeError, TypedApiObject, TypedJson};
 
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::template_hash::{self, HASH_LABEL, without_hash_label};

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::storage::persistentvolumeclaim;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{JsonFieldPathAndValue, meta, names};
+use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, spec_changed, table};
+use crate::{FieldRef, meta, names};
 
 /// Maximum number of claim templates about which a client is warned.
 const MAX_CLAIM_WARNINGS: usize = 50;
@@ -35,7 +35,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     scale: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<StatefulSet>(),
+        typed: KindCodec::of::<StatefulSet>(),
         // The name is the prefix of its pods' hostnames, so it must be a DNS label.
         validate_name: names::label,
         default,
@@ -76,10 +76,10 @@ fn default(object: &mut Value) {
 
 fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut all = template::template_warnings(new, old, &["spec", "template"]);
-    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let spec = FieldRef::root(new).field("spec");
     let claims = spec.field("volumeClaimTemplates").items().take(MAX_CLAIM_WARNINGS);
     all.extend(claims.flat_map(|claim| {
-        persistentvolumeclaim::spec_warnings(&JsonFieldPathAndValue::new(claim.path.clone(), claim.field("spec").value))
+        persistentvolumeclaim::spec_warnings(&FieldRef::new(claim.path.clone(), claim.field("spec").value))
     }));
     if spec.field("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
         let advice = "a negative value retains all historical revisions; a value >= 0 is recommended";

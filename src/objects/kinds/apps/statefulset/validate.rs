@@ -8,7 +8,7 @@ use crate::kinds::apps::template;
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::kinds::validation::amount;
 use crate::kinds::validation::status::ratchet;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const MUTABLE_FIELDS: &[&str] = &[
     "replicas",
@@ -21,11 +21,7 @@ const MUTABLE_FIELDS: &[&str] = &[
 ];
 const IMMUTABLE_SPEC_MESSAGE: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
 
-pub(super) fn validate(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
     let spec = new.field("spec");
     let Some(old) = old else { return validate_service_and_claims(&spec, errors) };
@@ -39,7 +35,7 @@ pub(super) fn validate(
     }
 }
 
-fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let management = spec.field("podManagementPolicy");
     match management.text() {
         "" => errors.push(management.required("")),
@@ -58,18 +54,14 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     errors.extend((!selector.is_set()).then(|| selector.required("")));
     if template::validate_selector(spec, "StatefulSet", errors) {
         let effective = effective_template(spec);
-        template::validate_long_running(
-            &JsonFieldPathAndValue::new(spec.field("template").path, &effective),
-            "StatefulSet",
-            errors,
-        );
+        template::validate_long_running(&FieldRef::new(spec.field("template").path, &effective), "StatefulSet", errors);
     } else {
         errors.push(selector.invalid(""));
     }
 }
 
 /// Validates `serviceName` and `volumeClaimTemplates`. Both are immutable, so this runs only on create.
-fn validate_service_and_claims(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_service_and_claims(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let service = spec.field("serviceName");
     if !service.is_empty() {
         errors.extend(names::label(service.text()).into_iter().map(|message| service.invalid(message)));
@@ -79,7 +71,7 @@ fn validate_service_and_claims(spec: &JsonFieldPathAndValue<'_>, errors: &mut Fi
     }
 }
 
-fn validate_update_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_update_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
     let rolling = strategy.field("rollingUpdate");
     match strategy.field("type").text() {
         "OnDelete" if rolling.is_set() => {
@@ -101,7 +93,7 @@ fn validate_update_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut F
 
 /// Returns the pod template as the controller uses it: each claim template adds a volume or replaces that of the same
 /// name, and the hostname and subdomain are the controller's.
-fn effective_template(spec: &JsonFieldPathAndValue<'_>) -> Value {
+fn effective_template(spec: &FieldRef<'_>) -> Value {
     let mut template = spec.field("template").value.clone();
     for field in ["hostname", "subdomain"] {
         meta::remove(&mut template, &["spec", field]);

@@ -12,11 +12,10 @@ use serde_json::{Value, json};
 use crate::kinds::apps::template;
 use crate::kinds::validation::status::ratchet;
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed,
-    table,
+    BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, UpdateTargetSubresource, spec_changed, table,
 };
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 pub(crate) use policy::default as default_policy;
 pub(crate) use spec::validate as validate_spec;
@@ -47,7 +46,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     orphans_by_default: true,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Job>(),
+        typed: KindCodec::of::<Job>(),
         default,
         validate,
         validate_update: |new, old, target, errors| {
@@ -136,7 +135,7 @@ fn generate_selector(job: &mut Value) {
 /// Returns the warnings about a Job or CronJob whose Job spec is at `path`. Upstream: `WarningsForJobSpec`.
 pub(crate) fn warnings(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
     let mut all = Vec::from_iter(template::name_warning(new, old));
-    let job = JsonFieldPathAndValue::root(new).fields(path);
+    let job = FieldRef::root(new).fields(path);
     let exceeds = |field: &str, limit: i64| job.field(field).int().is_some_and(|number| number > limit);
     if old.is_none_or(|old| meta::generation(old) != meta::generation(new))
         && job.field("completionMode").text() == "Indexed"
@@ -153,11 +152,10 @@ pub(crate) fn warnings(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<S
     all
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     // A Job that has lacked the prefixed labels need not have them.
-    let had = |old: &JsonFieldPathAndValue<'_>, label: &str| {
-        old.fields(&["spec", "template", "metadata", "labels"]).key(label).is_set()
-    };
+    let had =
+        |old: &FieldRef<'_>, label: &str| old.fields(&["spec", "template", "metadata", "labels"]).key(label).is_set();
     let needs_prefixed_labels = old.is_none_or(|old| had(old, CONTROLLER_UID) && had(old, JOB_NAME));
     ratchet(new, old, errors, |job, errors| validate_content(job, needs_prefixed_labels, errors));
     if let Some(old) = old {
@@ -165,7 +163,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_content(job: &JsonFieldPathAndValue<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
+fn validate_content(job: &FieldRef<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
     let spec = job.field("spec");
     validate_spec(&spec, errors);
     validate_selector(job, needs_prefixed_labels, errors);
@@ -179,7 +177,7 @@ fn validate_content(job: &JsonFieldPathAndValue<'_>, needs_prefixed_labels: bool
     }
 }
 
-fn validate_selector(job: &JsonFieldPathAndValue<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
+fn validate_selector(job: &FieldRef<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
     let spec = job.field("spec");
     let at = spec.field("selector");
     errors.extend((!at.is_set()).then(|| at.required("")));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::kinds::core::pod;
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
@@ -21,7 +21,7 @@ pub(crate) fn default(object: &mut Value, rules: &[&str]) {
     }
 }
 
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let failure = spec.field("podFailurePolicy");
     let rules = failure.field("rules");
     rules.max_items(MAX_RULES, errors);
@@ -45,7 +45,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     }
 }
 
-fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_failure_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     let action = rule.field("action");
     action.one_of(&["Count", "FailIndex", "FailJob", "Ignore"], true, errors);
     if action.text() == "FailIndex" && !spec.field("backoffLimitPerIndex").is_set() {
@@ -71,7 +71,7 @@ fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
     }
 }
 
-fn validate_exit_codes(spec: &JsonFieldPathAndValue<'_>, codes: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut FieldErrors) {
     let operator = codes.field("operator");
     operator.one_of(&["In", "NotIn"], true, errors);
     let container = codes.field("containerName");
@@ -102,7 +102,7 @@ fn validate_exit_codes(spec: &JsonFieldPathAndValue<'_>, codes: &JsonFieldPathAn
     }
 }
 
-fn validate_pod_conditions(conditions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_pod_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
     conditions.max_items(MAX_PATTERNS, errors);
     for pattern in conditions.items() {
         let kind = pattern.field("type");
@@ -111,7 +111,7 @@ fn validate_pod_conditions(conditions: &JsonFieldPathAndValue<'_>, errors: &mut 
     }
 }
 
-fn validate_success_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_success_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     let indexes = rule.field("succeededIndexes");
     let count = rule.field("succeededCount");
     let completions = spec.field("completions").int().unwrap_or(0);
@@ -142,7 +142,7 @@ fn validate_success_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
 
 /// The reason why a list of a Job's completion indexes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum JobCompletionIndexListError {
+pub(crate) enum IndexListError {
     /// This index is not below the number of completions.
     #[error("too large index: {0:?}")]
     TooLarge(String),
@@ -160,7 +160,7 @@ pub(crate) enum JobCompletionIndexListError {
 }
 
 /// Counts the indexes in an interval list such as `0,2-4`.
-fn number_of_indexes(text: &str, completions: i64) -> Result<i64, JobCompletionIndexListError> {
+fn number_of_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
     Ok(parse_indexes(text, completions)?.iter().map(|(first, last)| last - first + 1).sum())
 }
 
@@ -168,23 +168,23 @@ fn number_of_indexes(text: &str, completions: i64) -> Result<i64, JobCompletionI
 ///
 /// # Errors
 /// Fails unless the indexes are ascending and below `completions`.
-pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, JobCompletionIndexListError> {
+pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, IndexListError> {
     let index = |text: &str| match text.parse::<i64>() {
-        Ok(index) if index >= completions => Err(JobCompletionIndexListError::TooLarge(text.to_owned())),
+        Ok(index) if index >= completions => Err(IndexListError::TooLarge(text.to_owned())),
         Ok(index) => Ok(index),
-        Err(_) => Err(JobCompletionIndexListError::NotANumber(text.to_owned())),
+        Err(_) => Err(IndexListError::NotANumber(text.to_owned())),
     };
     let mut intervals = Vec::new();
     let mut previous = -1;
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         if interval.matches('-').count() > 1 {
-            return Err(JobCompletionIndexListError::MalformedInterval(interval.to_owned()));
+            return Err(IndexListError::MalformedInterval(interval.to_owned()));
         }
         let mut first = None;
         for current in interval.split('-').map(index) {
             let current = current?;
             if current <= previous {
-                return Err(JobCompletionIndexListError::NotIncreasing { previous, current });
+                return Err(IndexListError::NotIncreasing { previous, current });
             }
             (first, previous) = (first.or(Some(current)), current);
         }

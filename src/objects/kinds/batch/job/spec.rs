@@ -2,7 +2,7 @@
 
 use super::policy;
 use crate::kinds::core::pod;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
 pub(super) const MAX_INDEXED: i64 = 100_000;
@@ -12,7 +12,7 @@ pub(super) const MAX_INDEXED_FOR_HIGH_COMPLETIONS: i64 = 10_000;
 const MAX_MANAGED_BY_BYTES: usize = 63;
 const INDEXED_ONLY: &str = "requires indexed completion mode";
 
-pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in [
         "parallelism",
         "completions",
@@ -31,7 +31,7 @@ pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     validate_restart_policy(spec, errors);
 }
 
-fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_indexed(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mode = spec.field("completionMode");
     pod::validate_optional_enum(&mode, &["NonIndexed", "Indexed"], errors);
     let per_index = spec.field("backoffLimitPerIndex");
@@ -42,7 +42,7 @@ fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
     if mode.text() != "Indexed" {
         let is_known = !mode.is_set() || mode.text() == "NonIndexed";
         let indexed = [per_index, failed].into_iter().filter(|_| is_known).chain([spec.field("successPolicy")]);
-        errors.extend(indexed.filter(JsonFieldPathAndValue::is_set).map(|at| at.invalid(INDEXED_ONLY)));
+        errors.extend(indexed.filter(FieldRef::is_set).map(|at| at.invalid(INDEXED_ONLY)));
         return;
     }
     let completions = spec.field("completions");
@@ -75,7 +75,7 @@ fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
     }
 }
 
-fn validate_managed_by(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_managed_by(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !at.is_set() {
         return;
     }
@@ -89,7 +89,7 @@ fn validate_managed_by(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Validates that a Job's pods have `restartPolicy` `OnFailure` or `Never`, because otherwise they would never finish.
-fn validate_restart_policy(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_restart_policy(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let at = spec.fields(&["template", "spec", "restartPolicy"]);
     match at.text() {
         "" | "Always" => errors.push(at.required("valid values: \"OnFailure\", \"Never\"")),

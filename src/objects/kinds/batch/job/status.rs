@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use super::policy::parse_indexes;
 use crate::kinds::validation::status::report_new;
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta};
 
 const CRITERIA_MET: &str = "SuccessCriteriaMet";
 
-pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     report_new(new, old, errors, |job, errors| {
         validate_counts(&job.field("status"), errors);
         validate_conditions(&job.field("status"), errors);
@@ -55,16 +55,16 @@ pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndVa
     }
 }
 
-fn count(status: &JsonFieldPathAndValue<'_>, name: &str) -> i64 {
+fn count(status: &FieldRef<'_>, name: &str) -> i64 {
     meta::int(status.value, &[name]).unwrap_or(0)
 }
 
-fn is_true(status: &JsonFieldPathAndValue<'_>, kind: &str) -> bool {
+fn is_true(status: &FieldRef<'_>, kind: &str) -> bool {
     let is_match = |one| meta::text(one, &["type"]) == kind && meta::text(one, &["status"]) == "True";
     meta::list(status.value, &["conditions"]).iter().any(is_match)
 }
 
-fn validate_counts(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_counts(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.field(name).non_negative(errors);
     }
@@ -90,7 +90,7 @@ fn validate_counts(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
     errors.extend((!uids.is_empty()).then(|| uncounted.invalid("must be empty for finished job")));
 }
 
-fn validate_conditions(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_conditions(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut reject = |why: String| errors.push(status.field("conditions").error(FieldErrorType::Invalid, why));
     for success in ["Complete", CRITERIA_MET].into_iter().filter(|kind| is_true(status, kind)) {
         for failure in ["Failed", "FailureTarget"].into_iter().filter(|kind| is_true(status, kind)) {
@@ -114,12 +114,7 @@ fn validate_conditions(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
 }
 
-fn validate_indexes(
-    spec: &JsonFieldPathAndValue<'_>,
-    status: &JsonFieldPathAndValue<'_>,
-    before: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_indexes(spec: &FieldRef<'_>, status: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
     let completions = spec.field("completions").int();
     let parse = |name: &str| completions.map(|all| parse_indexes(status.field(name).text(), all));
     let has_changed = |name: &str| status.field(name).value != before.field(name).value;

@@ -2,7 +2,7 @@
 //! resources may change only while the Job is suspended and has no active pods.
 
 use crate::kinds::core::pod;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 const IMMUTABLE: &[&str] =
     &["selector", "completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"];
@@ -16,7 +16,7 @@ const MUTABLE_SCHEDULING_FIELDS: &[&[&str]] = &[
     &["spec", "schedulingGates"],
 ];
 
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let before = old.field("spec");
     validate_completions(spec, &before, errors);
     for field in IMMUTABLE {
@@ -28,7 +28,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
     let template = spec.field("template");
     let mut same = before.field("template").value.clone();
     if !is_suspended_and_inactive(old) {
-        template.immutable(&JsonFieldPathAndValue::new("", &same), errors);
+        template.immutable(&FieldRef::new("", &same), errors);
         return;
     }
     for path in MUTABLE_SCHEDULING_FIELDS {
@@ -45,13 +45,13 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
             }
         }
     }
-    template.immutable(&JsonFieldPathAndValue::root(&same), errors);
+    template.immutable(&FieldRef::root(&same), errors);
 }
 
 /// Returns whether the Job is suspended and has no active pods.
-fn is_suspended_and_inactive(job: &JsonFieldPathAndValue<'_>) -> bool {
+fn is_suspended_and_inactive(job: &FieldRef<'_>) -> bool {
     let status = job.field("status");
-    let is_suspended = |condition: JsonFieldPathAndValue<'_>| {
+    let is_suspended = |condition: FieldRef<'_>| {
         condition.field("type").text() == "Suspended" && condition.field("status").text() == "True"
     };
     job.fields(&["spec", "suspend"]).bool()
@@ -60,11 +60,7 @@ fn is_suspended_and_inactive(job: &JsonFieldPathAndValue<'_>) -> bool {
 }
 
 /// Validates a change of `completions`, which is allowed only for an Indexed Job and together with `parallelism`.
-fn validate_completions(
-    spec: &JsonFieldPathAndValue<'_>,
-    before: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_completions(spec: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
     let new = spec.field("completions");
     let old = before.field("completions");
     if new.value == old.value {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::pod_fields;
 use super::{HeaderFields, pod_references};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// Pod annotation. If `"true"`, the pod runs only under a fencing lease and is not replaced before that lease has
 /// expired. The default is `"false"`.
@@ -48,11 +48,7 @@ pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
     }
 }
 
-pub(super) fn validate(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let all = new.fields(&["metadata", "annotations"]);
     let [once, seconds, mirror] = IMMUTABLE.map(|name| all.key(name));
     if let Some(old) = old {
@@ -89,7 +85,7 @@ pub(super) fn validate(
 
 /// Validates a mirror pod. It may not reference other API objects, because the node that creates it would gain access
 /// to them.
-fn validate_mirror_pod(pod: &JsonFieldPathAndValue<'_>, mirror: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_mirror_pod(pod: &FieldRef<'_>, mirror: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = pod.field("spec");
     if mirror.is_empty() {
         errors.push(mirror.required(""));
@@ -122,11 +118,7 @@ mod tests {
         let new = pod(annotations);
         let old = before.map(pod);
         let mut errors = FieldErrors::default();
-        validate(
-            &JsonFieldPathAndValue::root(&new),
-            old.as_ref().map(JsonFieldPathAndValue::root).as_ref(),
-            &mut errors,
-        );
+        validate(&FieldRef::root(&new), old.as_ref().map(FieldRef::root).as_ref(), &mut errors);
         let messages: String = errors.iter().map(ToString::to_string).collect();
         assert!(messages.contains(expected) && messages.is_empty() == expected.is_empty(), "{messages}");
     }

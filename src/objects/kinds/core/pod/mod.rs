@@ -21,15 +21,15 @@ use serde_json::{Value, json};
 
 use crate::kinds::validation::status::report_new;
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TypeErasedKindCodec,
+    BuiltinKind, HeaderFields, KindCodec, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo,
     UPDATE_SUBRESOURCE_VERBS, UpdateTargetSubresource, spec_changed,
 };
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 pub(crate) use defaults::default_template;
-pub use references::{PodReferencedObjectNames, pod_references};
+pub use references::{PodReferences, pod_references};
 pub use requests::{ResourceQuantities, amounts, pod_amounts};
 pub(crate) use resize::reset_all_except_resources as keep_all_but_resources;
 pub(crate) use scheduling::{copy_node_affinity, validate_node_selector};
@@ -116,7 +116,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     graceful_deletion: true,
     columns: cells::COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Pod>(),
+        typed: KindCodec::of::<Pod>(),
         default: defaults::default_pod,
         validate,
         validate_update,
@@ -141,7 +141,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             Some(_) => Vec::new(),
             None => {
                 let of_name = name_warning(new, "the Pod's hostname");
-                of_name.into_iter().chain(warnings::warnings(&JsonFieldPathAndValue::root(new))).collect()
+                of_name.into_iter().chain(warnings::warnings(&FieldRef::root(new))).collect()
             }
         },
         generation: Some(spec_changed),
@@ -153,7 +153,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let pod_spec = new.field("spec");
     let all = new.fields(&["metadata", "annotations"]);
     match old {
@@ -175,7 +175,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     annotations::validate(new, old, errors);
 }
 
-fn validate_content(pod: &JsonFieldPathAndValue<'_>, includes_spec: bool, errors: &mut FieldErrors) {
+fn validate_content(pod: &FieldRef<'_>, includes_spec: bool, errors: &mut FieldErrors) {
     profiles::validate(&pod.fields(&["metadata", "annotations"]), &pod.field("spec"), errors);
     if includes_spec {
         spec::validate(&pod.field("spec"), Some(meta::name(pod.value)), errors);
@@ -183,10 +183,9 @@ fn validate_content(pod: &JsonFieldPathAndValue<'_>, includes_spec: bool, errors
 }
 
 /// Validates a pod template. Upstream: `ValidatePodTemplateSpec`, whose paths leave out `metadata`.
-pub(crate) fn validate_template(template: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let [labels, all] = ["labels", "annotations"].map(|field| {
-        JsonFieldPathAndValue::new(template.field(field).path, template.fields(&["metadata", field]).value)
-    });
+pub(crate) fn validate_template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let [labels, all] = ["labels", "annotations"]
+        .map(|field| FieldRef::new(template.field(field).path, template.fields(&["metadata", field]).value));
     let pod_spec = template.field("spec");
     names::check_labels(&labels, errors);
     names::check_annotations(&all, errors);
@@ -196,12 +195,7 @@ pub(crate) fn validate_template(template: &JsonFieldPathAndValue<'_>, errors: &m
     spec::ephemeral::forbid(&pod_spec, "ephemeral containers not allowed in pod template", errors);
 }
 
-fn validate_update(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    target: UpdateTargetSubresource,
-    errors: &mut FieldErrors,
-) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdateTargetSubresource, errors: &mut FieldErrors) {
     let pod_spec = new.field("spec");
     let before = old.field("spec");
     match target {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::annotations::{DELETION_COST, MIRROR};
 use super::spec::{self, CONTAINER_LISTS, volumes};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 pub(super) const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(super) const SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
@@ -45,11 +45,7 @@ pub(super) fn prepare(pod: &mut Value) {
 }
 
 /// Validates the annotations of a pod or template. Upstream: `ValidatePodSpecificAnnotations`.
-pub(crate) fn validate(
-    annotations: &JsonFieldPathAndValue<'_>,
-    pod_spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate(annotations: &FieldRef<'_>, pod_spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut containers = None;
     for (key, at) in annotations.entries() {
         let text = at.text();
@@ -60,15 +56,13 @@ pub(crate) fn validate(
             errors.extend((!is_plain || text.parse::<i32>().is_err()).then(|| at.invalid("must be a 32bit integer")));
         } else if key == TOLERATIONS && !text.is_empty() {
             match serde_json::from_str::<Vec<Value>>(text).map(Value::from) {
-                Ok(list) => {
-                    spec::validate_tolerations(&JsonFieldPathAndValue::new(annotations.field(key).path, &list), errors)
-                }
+                Ok(list) => spec::validate_tolerations(&FieldRef::new(annotations.field(key).path, &list), errors),
                 Err(error) => errors.push(annotations.invalid_value(key, error.to_string())),
             }
         } else if key == SECCOMP_POD || key.starts_with(SECCOMP_PREFIX) {
             let at = annotations.field(key);
             if let Some(path) = text.strip_prefix("localhost/") {
-                volumes::validate_descending_path(&JsonFieldPathAndValue::new(at.path, &path.into()), errors);
+                volumes::validate_descending_path(&FieldRef::new(at.path, &path.into()), errors);
             } else if !matches!(text, "runtime/default" | "docker/default" | "unconfined") {
                 errors.push(at.invalid("must be a valid seccomp profile"));
             }
@@ -85,11 +79,7 @@ pub(crate) fn validate(
 }
 
 /// Validates that an update changes no AppArmor annotation.
-pub(super) fn validate_change(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (key, before) in old.entries().filter(|(key, _)| key.starts_with(APP_ARMOR_PREFIX)) {
         if new.key(key).value != before.value {
             errors.push(before.forbidden("may not remove or update AppArmor annotations"));
@@ -100,11 +90,7 @@ pub(super) fn validate_change(
 }
 
 /// Validates that the seccomp and AppArmor annotations of a new pod or a template agree with its fields.
-pub(crate) fn validate_agreement(
-    annotations: &JsonFieldPathAndValue<'_>,
-    pod_spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate_agreement(annotations: &FieldRef<'_>, pod_spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if annotations.is_empty() {
         return;
     }
@@ -121,12 +107,7 @@ pub(crate) fn validate_agreement(
     }
 }
 
-fn validate_profile_agrees(
-    annotation: &JsonFieldPathAndValue<'_>,
-    profile: &JsonFieldPathAndValue<'_>,
-    kind: &str,
-    errors: &mut FieldErrors,
-) {
+fn validate_profile_agrees(annotation: &FieldRef<'_>, profile: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     let (field, what) = match (profile.field("type").text(), annotation.text()) {
         _ if !annotation.is_set() => return,
         ("Unconfined", "unconfined") | ("RuntimeDefault", "runtime/default" | "docker/default") => return,

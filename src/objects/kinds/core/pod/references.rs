@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::{JsonFieldPathAndValue, meta};
+use crate::{FieldRef, meta};
 
 /// The names of the Secrets, ConfigMaps and PersistentVolumeClaims a pod uses, and of its RuntimeClass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PodReferencedObjectNames {
+pub struct PodReferences {
     /// Names of the Secrets used by volumes, environment variables and `imagePullSecrets`.
     pub secrets: BTreeSet<String>,
     /// Names of the ConfigMaps used by volumes and environment variables.
@@ -22,9 +22,9 @@ pub struct PodReferencedObjectNames {
 }
 
 /// Collects the objects that a pod references in its volumes, environment, image pull secrets and `runtimeClassName`.
-pub fn pod_references(pod: &Value) -> PodReferencedObjectNames {
-    let mut found = PodReferencedObjectNames { claims: claims(pod), ..PodReferencedObjectNames::default() };
-    let spec = JsonFieldPathAndValue::root(pod).field("spec");
+pub fn pod_references(pod: &Value) -> PodReferences {
+    let mut found = PodReferences { claims: claims(pod), ..PodReferences::default() };
+    let spec = FieldRef::root(pod).field("spec");
     for volume in spec.field("volumes").items() {
         found.add_secret(&volume.fields(&["secret", "secretName"]));
         found.add_config_map(&volume.fields(&["configMap", "name"]));
@@ -64,14 +64,14 @@ pub(super) fn claims(pod: &Value) -> BTreeSet<String> {
     names.filter(|name| !name.is_empty()).collect()
 }
 
-impl PodReferencedObjectNames {
-    fn add_secret(&mut self, name: &JsonFieldPathAndValue<'_>) {
+impl PodReferences {
+    fn add_secret(&mut self, name: &FieldRef<'_>) {
         if !name.text().is_empty() {
             self.secrets.insert(name.text().to_owned());
         }
     }
 
-    fn add_config_map(&mut self, name: &JsonFieldPathAndValue<'_>) {
+    fn add_config_map(&mut self, name: &FieldRef<'_>) {
         if !name.text().is_empty() {
             self.config_maps.insert(name.text().to_owned());
         }

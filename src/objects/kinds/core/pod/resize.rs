@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::qos_class;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 const LISTS: &[&str] = &["containers", "initContainers"];
 /// Container fields that the `/resize` subresource writes.
@@ -37,7 +37,7 @@ fn name_of(container: &Value) -> &str {
 }
 
 /// Validates the resize of the pod `old` to `new`.
-pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let before = old.field("spec");
     if qos_class(spec.value) != qos_class(before.value) {
@@ -64,12 +64,7 @@ pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndVa
     }
 }
 
-fn validate_same_containers(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    list: &str,
-    errors: &mut FieldErrors,
-) {
+fn validate_same_containers(new: &FieldRef<'_>, old: &FieldRef<'_>, list: &str, errors: &mut FieldErrors) {
     if new.len() != old.len() {
         errors.push(new.forbidden(format!("{list} may not be added or removed on resize")));
         return;
@@ -82,11 +77,7 @@ fn validate_same_containers(
 }
 
 /// Validates that a resize removes none of a container's requests or limits.
-fn validate_no_removed_resources(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_no_removed_resources(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (list, what) in [("requests", "resource requests"), ("limits", "resource limits")] {
         let now = new.fields(&["resources", list]);
         let before = old.fields(&["resources", list]);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::HeaderFields;
 use super::pod_fields;
 use super::spec::validate_optional_enum;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
+use crate::{FieldErrors, FieldRef, meta, names, selector};
 
 pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -19,7 +19,7 @@ const MAX_TERMS: usize = 32;
 /// selector.
 const MAX_LABEL_KEYS: usize = 64;
 
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let nodes = spec.fields(&["affinity", "nodeAffinity"]);
     if nodes.field(REQUIRED).is_set() {
         validate_node_selector(&nodes.field(REQUIRED), errors);
@@ -48,16 +48,13 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     }
     let mut seen = BTreeSet::new();
     for gate in spec.field("schedulingGates").items() {
-        let name = JsonFieldPathAndValue::new(gate.path.clone(), gate.field("name").value);
+        let name = FieldRef::new(gate.path.clone(), gate.field("name").value);
         name.check(names::qualified_name, errors);
         errors.extend((!seen.insert(name.text())).then(|| gate.duplicate(name.text())));
     }
 }
 
-fn limited_items<'a>(
-    list: &JsonFieldPathAndValue<'a>,
-    errors: &mut FieldErrors,
-) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
+fn limited_items<'a>(list: &FieldRef<'a>, errors: &mut FieldErrors) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
     errors.extend(
         (list.len() > MAX_TERMS)
             .then(|| list.invalid_value(list.len(), format!("must have at most {MAX_TERMS} items"))),
@@ -65,7 +62,7 @@ fn limited_items<'a>(
     list.items()
 }
 
-fn validate_weight(preferred: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_weight(preferred: &FieldRef<'_>, errors: &mut FieldErrors) {
     let weight = preferred.field("weight");
     if !weight.int().is_some_and(|weight| (1..=100).contains(&weight)) {
         errors.push(weight.invalid_value(weight.int().unwrap_or(0), "must be in the range 1-100"));
@@ -73,7 +70,7 @@ fn validate_weight(preferred: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
 }
 
 /// Validates a required node selector. Upstream: `ValidateNodeSelector`.
-pub(crate) fn validate_node_selector(selector: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_node_selector(selector: &FieldRef<'_>, errors: &mut FieldErrors) {
     let terms = selector.field("nodeSelectorTerms");
     if terms.is_empty() {
         errors.push(terms.required("must have at least one node selector term"));
@@ -82,9 +79,8 @@ pub(crate) fn validate_node_selector(selector: &JsonFieldPathAndValue<'_>, error
 }
 
 /// Validates a node selector term. Only a required one must have valid label values.
-fn validate_node_selector_term(term: &JsonFieldPathAndValue<'_>, is_required: bool, errors: &mut FieldErrors) {
-    let unknown =
-        |operator: &JsonFieldPathAndValue<'_>| operator.invalid_value(operator.text(), "not a valid selector operator");
+fn validate_node_selector_term(term: &FieldRef<'_>, is_required: bool, errors: &mut FieldErrors) {
+    let unknown = |operator: &FieldRef<'_>| operator.invalid_value(operator.text(), "not a valid selector operator");
     for requirement in term.field("matchExpressions").items() {
         let [key, operator, values] = ["key", "operator", "values"].map(|field| requirement.field(field));
         errors.extend(match operator.text() {
@@ -118,12 +114,12 @@ fn validate_node_selector_term(term: &JsonFieldPathAndValue<'_>, is_required: bo
     }
 }
 
-fn validate_pod_affinity_term(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_pod_affinity_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in ["labelSelector", "namespaceSelector"] {
         selector::validate(&term.field(field), errors);
     }
     for name in term.field("namespaces").items() {
-        JsonFieldPathAndValue::new(term.field("namespace").path, name.value).check(names::label, errors);
+        FieldRef::new(term.field("namespace").path, name.value).check(names::label, errors);
     }
     validate_label_keys(term, errors);
     let key = term.field("topologyKey");
@@ -132,7 +128,7 @@ fn validate_pod_affinity_term(term: &JsonFieldPathAndValue<'_>, errors: &mut Fie
 }
 
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`, which [`prepare`] has already merged into a pod's selector.
-fn validate_label_keys(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_label_keys(term: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [matched, mismatched, selector] =
         ["matchLabelKeys", "mismatchLabelKeys", "labelSelector"].map(|field| term.field(field));
     for keys in [&matched, &mismatched].into_iter().filter(|keys| !keys.is_empty()) {
@@ -158,7 +154,7 @@ fn validate_label_keys(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     errors.extend(both.map(|key| key.invalid("exists in both matchLabelKeys and mismatchLabelKeys")));
 }
 
-fn validate_spread_constraint(constraint: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_spread_constraint(constraint: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [skew, key, when, domains] =
         ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|field| constraint.field(field));
     for (at, absent) in [(&skew, 0), (&domains, 1)] {
@@ -180,12 +176,7 @@ fn validate_spread_constraint(constraint: &JsonFieldPathAndValue<'_>, errors: &m
 
 /// Validates scheduling changes in a pod update: gates may be removed, and a gated pod may narrow its node selection.
 /// The fields that are validated here are reverted in `rest`, which the caller compares with the old spec.
-pub(super) fn validate_change(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    rest: &mut Value,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, rest: &mut Value, errors: &mut FieldErrors) {
     let gates: BTreeSet<&str> = old.field("schedulingGates").items().map(|gate| gate.field("name").text()).collect();
     for name in new.field("schedulingGates").items().map(|gate| gate.field("name")) {
         if !gates.contains(name.text()) {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::spec::{names_of, security};
 use crate::kinds::validation::address;
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 /// The lists of container statuses, in the order of the lists of containers.
 const CONTAINER_STATUS_LISTS: [&str; 3] = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
@@ -39,12 +39,11 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
 }
 
 /// Validates a pod's status by itself.
-pub(super) fn validate(pod: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(pod: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = pod.field("status");
     for condition in status.field("conditions").items() {
         validate_generation(&condition, errors);
-        JsonFieldPathAndValue::new(condition.field("Type").path, condition.field("type").value)
-            .check(names::qualified_name, errors);
+        FieldRef::new(condition.field("Type").path, condition.field("type").value).check(names::qualified_name, errors);
     }
     validate_generation(&status, errors);
     let nominated = status.field("nominatedNodeName");
@@ -74,14 +73,14 @@ pub(super) fn validate(pod: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
     }
 }
 
-fn validate_generation(owner: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_generation(owner: &FieldRef<'_>, errors: &mut FieldErrors) {
     let generation = owner.field("observedGeneration");
     if generation.int().is_some_and(|generation| generation < 0) {
         errors.push(generation.invalid("must be a non-negative integer"));
     }
 }
 
-fn validate_addresses(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_addresses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [pod_ip, pod_ips, host_ip, host_ips] = ["podIP", "podIPs", "hostIP", "hostIPs"].map(|name| status.field(name));
     // Defaulting makes them equal, but a kubelet's report is not defaulted.
     if !pod_ip.is_empty() && pod_ips.items().next().is_none_or(|first| first.field("ip").value != pod_ip.value) {
@@ -96,7 +95,7 @@ fn validate_addresses(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
         let mut families = BTreeSet::new();
         let mut malformed = None;
         for (index, item) in list.items().enumerate() {
-            let ip = JsonFieldPathAndValue::new(item.path.clone(), item.field("ip").value);
+            let ip = FieldRef::new(item.path.clone(), item.field("ip").value);
             address::validate_ip(&ip, errors);
             match ip.text().parse::<IpAddr>() {
                 Ok(ip) => drop(families.insert(ip.is_ipv4())),
@@ -117,11 +116,7 @@ fn validate_addresses(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
 }
 
 /// Validates that the QoS class stays, and that no container leaves the terminated state unless it may restart.
-pub(super) fn validate_change(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let status = new.field("status");
     let before = old.field("status");
     let spec = old.field("spec");

@@ -4,10 +4,10 @@
 
 use serde_json::Value;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 /// The condition under which an unsupported pod field is rejected.
-enum UnsupportedPodFieldCondition {
+enum RejectCondition {
     /// The field has a non-zero value.
     Set,
     /// The field is present, even if it is empty.
@@ -18,11 +18,11 @@ enum UnsupportedPodFieldCondition {
     Keys(&'static str),
 }
 
-use UnsupportedPodFieldCondition::{Keys, Not, Present, Set};
+use RejectCondition::{Keys, Not, Present, Set};
 
 /// An unsupported pod field: its path in the spec (`[]` means every list item), when it is rejected, and the error
 /// message.
-type UnsupportedPodField = (&'static str, UnsupportedPodFieldCondition, &'static str);
+type UnsupportedPodField = (&'static str, RejectCondition, &'static str);
 
 const OTHER_VOLUME: &str = "no node has a driver for it; use a persistentVolumeClaim or a CSI driver";
 const NO_HUGE_PAGES: &str = "Docker cannot limit huge pages";
@@ -77,9 +77,9 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
 ];
 
 /// Rejects the unsupported fields of a pod spec. Container entries also apply to init and ephemeral containers.
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (path, when, reason) in UNSUPPORTED_FIELDS {
-        let mut reject = |at: &JsonFieldPathAndValue<'_>| {
+        let mut reject = |at: &FieldRef<'_>| {
             if applies(when, at) {
                 errors.push(at.forbidden(*reason));
             }
@@ -95,7 +95,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 }
 
 /// Calls `f` for each field that the path matches.
-fn visit(at: &JsonFieldPathAndValue<'_>, path: &str, f: &mut dyn FnMut(&JsonFieldPathAndValue<'_>)) {
+fn visit(at: &FieldRef<'_>, path: &str, f: &mut dyn FnMut(&FieldRef<'_>)) {
     let Some((first, rest)) = path.split_once('.') else { return f(&at.field(path)) };
     if let Some(list) = first.strip_suffix("[]") {
         return at.field(list).items().for_each(|item| visit(&item, rest, f));
@@ -106,7 +106,7 @@ fn visit(at: &JsonFieldPathAndValue<'_>, path: &str, f: &mut dyn FnMut(&JsonFiel
     }
 }
 
-fn applies(when: &UnsupportedPodFieldCondition, at: &JsonFieldPathAndValue<'_>) -> bool {
+fn applies(when: &RejectCondition, at: &FieldRef<'_>) -> bool {
     match when {
         Set => !is_unset(at.value),
         Present => at.is_set(),
@@ -397,7 +397,7 @@ mod tests {
             (container(json!({"volumeDevices": [{"name": "a"}]})), Some("spec.containers[0].volumeDevices")),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
+            validate(&FieldRef::new("spec", &spec), &mut errors);
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected.into_iter().collect::<Vec<_>>(), "{spec}");
         }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 const IMMUTABLE_SPEC_MESSAGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     for list in ["containers", "initContainers"] {
         if new.field(list).len() != old.field(list).len() {
             return errors.push(new.field(list).forbidden("pod updates may not add or remove containers"));
@@ -46,7 +46,7 @@ fn restore_images(pod_spec: &mut Value, old: &Value, list: &str) {
     }
 }
 
-fn validate_tolerations(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_tolerations(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let [now, before] = [new, old].map(|list| {
         let identities =
             list.items().map(|one| ["key", "operator", "value", "effect"].map(|name| one.field(name).text()));
@@ -109,7 +109,7 @@ mod tests {
             (&tolerates, &written, "existing toleration can not be modified"),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&JsonFieldPathAndValue::new("spec", new), &JsonFieldPathAndValue::new("spec", old), &mut errors);
+            validate(&FieldRef::new("spec", new), &FieldRef::new("spec", old), &mut errors);
             let all: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
             assert!(
                 all.len() == usize::from(!expected.is_empty()) && all.join(" ").contains(expected),

@@ -11,7 +11,7 @@ use super::scheduling::{NODE_TERMS, POD_AFFINITY_FIELDS, PREFERRED, REQUIRED};
 use super::spec::containers;
 use crate::kinds::validation::address::ip_warning;
 use crate::kinds::validation::resources::is_fractional;
-use crate::{JsonFieldPathAndValue, meta, names};
+use crate::{FieldRef, meta, names};
 
 /// Maximum number of warnings about one pod spec.
 const MAX_WARNINGS: usize = 100;
@@ -65,11 +65,11 @@ pub(crate) fn name_warning(object: &Value, usage: &str) -> Option<String> {
 }
 
 /// Returns the warnings about a Pod, whose path is empty, or about a pod template.
-pub(crate) fn warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
+pub(crate) fn warnings(pod: &FieldRef<'_>) -> Vec<String> {
     if find_warnings(&pod.without_paths()).is_empty() { Vec::new() } else { find_warnings(pod) }
 }
 
-fn find_warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
+fn find_warnings(pod: &FieldRef<'_>) -> Vec<String> {
     let spec = pod.field("spec");
     let mut found = PodWarnings::default();
     check_scheduling(&spec, &mut found);
@@ -103,7 +103,7 @@ fn find_warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
     found.0.into_iter().chain(addresses.filter_map(|at| ip_warning(&at))).take(MAX_WARNINGS).collect()
 }
 
-fn check_scheduling(spec: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_scheduling(spec: &FieldRef<'_>, found: &mut PodWarnings) {
     for (key, at) in spec.field("nodeSelector").entries() {
         if let Some(advice) = deprecated_node_label(key) {
             found.add(&at.path, advice);
@@ -132,13 +132,13 @@ fn check_scheduling(spec: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
     }
 }
 
-fn check_label_key(key: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_label_key(key: &FieldRef<'_>, found: &mut PodWarnings) {
     if let Some(advice) = deprecated_node_label(key.text()) {
         found.add(&key.path, format_args!("{} is {advice}", key.text()));
     }
 }
 
-fn check_annotations(pod: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_annotations(pod: &FieldRef<'_>, found: &mut PodWarnings) {
     let annotations = pod.fields(&["metadata", "annotations"]);
     let spec = pod.field("spec");
     if annotations.is_empty() {
@@ -167,7 +167,7 @@ fn check_annotations(pod: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
     }
 }
 
-fn check_volume(volume: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_volume(volume: &FieldRef<'_>, found: &mut PodWarnings) {
     let name = volume.field("name").text();
     for list in ["requests", "limits"] {
         check_byte_amounts(&volume.fields(&["ephemeral", "volumeClaimTemplate", "spec", "resources", list]), found);
@@ -218,7 +218,7 @@ fn describe_source(kind: &str, source: &Value) -> String {
     }
 }
 
-fn check_byte_amounts(resources: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_byte_amounts(resources: &FieldRef<'_>, found: &mut PodWarnings) {
     for (name, at) in resources.entries() {
         if matches!(name, "memory" | "ephemeral-storage" | "storage") && is_fractional(&at) {
             found.add(&at.path, format_args!("fractional byte value {:?} is invalid, must be an integer", at.text()));
@@ -226,7 +226,7 @@ fn check_byte_amounts(resources: &JsonFieldPathAndValue<'_>, found: &mut PodWarn
     }
 }
 
-fn check_env(container: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
+fn check_env(container: &FieldRef<'_>, found: &mut PodWarnings) {
     let mut seen = BTreeSet::new();
     for variable in container.field("env").items() {
         let [name, value] = ["name", "value"].map(|field| meta::text(variable.value, &[field]));
@@ -242,8 +242,8 @@ fn check_env(container: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
     }
 }
 
-fn check_ports(spec: &JsonFieldPathAndValue<'_>, found: &mut PodWarnings) {
-    let mut by_number = BTreeMap::<(i64, &str), Vec<JsonFieldPathAndValue<'_>>>::new();
+fn check_ports(spec: &FieldRef<'_>, found: &mut PodWarnings) {
+    let mut by_number = BTreeMap::<(i64, &str), Vec<FieldRef<'_>>>::new();
     let mut by_name = BTreeMap::<&str, String>::new();
     for port in containers(spec).flat_map(|container| container.field("ports").items()) {
         let [name, protocol, ip] = ["name", "protocol", "hostIP"].map(|field| meta::text(port.value, &[field]));

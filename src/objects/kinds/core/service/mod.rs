@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use crate::kinds::apps::template;
 use crate::kinds::validation::{address, status};
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
+    BuiltinKind, HeaderFields, KindCodec, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn,
     UpdateTargetSubresource, table,
 };
 use crate::quota::ObjectQuotaUsage;
-use crate::{JsonFieldPathAndValue, meta, names};
+use crate::{FieldRef, meta, names};
 
 pub use validate::validate_cluster_ips;
 
@@ -61,7 +61,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[service_fields::CLUSTER_IP, service_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypeErasedKindCodec::of::<Service>(),
+        typed: KindCodec::of::<Service>(),
         validate_name: names::label,
         default,
         validate: validate::validate,
@@ -150,7 +150,7 @@ fn default(object: &mut Value) {
 
 /// Upstream: `GetWarningsForService`.
 fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
-    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let spec = FieldRef::root(new).field("spec");
     let has = |field: &str| !spec.field(field).is_empty();
     let is_headless = spec.field("clusterIP").text() == "None";
     let is_external = service_type(new) == "ExternalName";

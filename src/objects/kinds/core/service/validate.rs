@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{TOPOLOGY_HINTS_ANNOTATION, TOPOLOGY_MODE_ANNOTATION, is_externally_accessible, needs_health_check};
 use crate::kinds::validation::{address, status};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameZone", "PreferSameNode"];
@@ -14,11 +14,7 @@ const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameZone", "PreferSameNod
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const MAX_AFFINITY_TIMEOUT_SECONDS: i64 = 86_400;
 
-pub(super) fn validate(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     status::ratchet(new, old, errors, validate_topology_annotations);
     let spec = new.field("spec");
     let kind = spec.field("type");
@@ -26,7 +22,7 @@ pub(super) fn validate(
     let ips = cluster_ips(new.value);
     let is_external = kind.text() == "ExternalName";
     let is_headless = ips == ["None"];
-    let first_ip = JsonFieldPathAndValue::new("spec.clusterIPs[0]", spec.field("clusterIPs").value);
+    let first_ip = FieldRef::new("spec.clusterIPs[0]", spec.field("clusterIPs").value);
     if let Some(old) = old.filter(|old| !is_external && old.fields(&["spec", "type"]).text() != "ExternalName") {
         let before = cluster_ips(old.value);
         if !before.is_empty() && before.first() != ips.first() {
@@ -53,7 +49,7 @@ pub(super) fn validate(
 }
 
 /// Validates the status of a Service. Upstream: `ValidateLoadBalancerStatus`.
-pub(super) fn validate_status(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_status(service: &FieldRef<'_>, errors: &mut FieldErrors) {
     let all = service.fields(&["status", "loadBalancer", "ingress"]);
     if !all.is_empty() && service.fields(&["spec", "type"]).text() != "LoadBalancer" {
         return errors.push(all.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
@@ -69,7 +65,7 @@ pub(super) fn validate_status(service: &JsonFieldPathAndValue<'_>, errors: &mut 
     }
 }
 
-fn validate_topology_annotations(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_topology_annotations(service: &FieldRef<'_>, errors: &mut FieldErrors) {
     let annotations = service.fields(&["metadata", "annotations"]);
     let mode = annotations.key(TOPOLOGY_MODE_ANNOTATION);
     let hints = annotations.key(TOPOLOGY_HINTS_ANNOTATION);
@@ -91,7 +87,7 @@ fn cluster_ips(service: &Value) -> Vec<&str> {
 /// Validates that `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` of a Service are well formed and agree.
 /// Admission checks which families the cluster has. Upstream: `ValidateServiceClusterIPsRelatedFields`.
 pub fn validate_cluster_ips(service: &Value, errors: &mut FieldErrors) {
-    let spec = JsonFieldPathAndValue::root(service).field("spec");
+    let spec = FieldRef::root(service).field("spec");
     let [list, families, policy] = ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|name| spec.field(name));
     let ips = cluster_ips(service);
     match (spec.field("clusterIP").text(), ips.first()) {
@@ -109,7 +105,7 @@ pub fn validate_cluster_ips(service: &Value, errors: &mut FieldErrors) {
     if policy.is_set() {
         policy.supported(&["PreferDualStack", "RequireDualStack", "SingleStack"], errors);
     }
-    let item = |index: usize| JsonFieldPathAndValue::new(format!("{}[{index}]", list.path), list.value);
+    let item = |index: usize| FieldRef::new(format!("{}[{index}]", list.path), list.value);
     let is_headless = ips.first() == Some(&"None");
     if is_headless && ips.len() > 1 {
         errors.push(list.invalid("'None' must be the first and only value"));
@@ -139,7 +135,7 @@ pub fn validate_cluster_ips(service: &Value, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_external_name(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_external_name(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         let at = spec.field(field);
         if !at.is_empty() || at.value.is_string() || (field == "clusterIPs" && !spec.field("clusterIP").is_empty()) {
@@ -153,7 +149,7 @@ fn validate_external_name(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldEr
     }
 }
 
-fn validate_ports(ports: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+fn validate_ports(ports: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     let mut seen_names = BTreeSet::new();
     let mut seen = BTreeSet::new();
     let mut node_ports = BTreeSet::new();
@@ -191,7 +187,7 @@ fn validate_ports(ports: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut Fi
     }
 }
 
-fn validate_target_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_target_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     let messages = match at.value {
         Value::String(name) => names::port_name(name),
         value => names::port(value.as_i64().unwrap_or(0)),
@@ -199,7 +195,7 @@ fn validate_target_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
     errors.extend(messages.into_iter().map(|message| at.invalid(message)));
 }
 
-fn validate_policies(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_policies(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     spec.field("sessionAffinity").one_of(&["ClientIP", "None"], true, errors);
     let timeout = spec.fields(&["sessionAffinityConfig", "clientIP", "timeoutSeconds"]);
     if spec.field("sessionAffinity").text() == "ClientIP"
@@ -217,11 +213,7 @@ fn validate_policies(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
 }
 
 /// Validates `externalIPs`, `externalTrafficPolicy` and `healthCheckNodePort`.
-fn validate_external_traffic(
-    service: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_external_traffic(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let spec = service.field("spec");
     let known = old.into_iter().flat_map(|old| old.fields(&["spec", "externalIPs"]).items());
     let known: BTreeSet<&str> = known.map(|ip| ip.text()).collect();
@@ -253,15 +245,10 @@ fn validate_external_traffic(
 }
 
 /// Validates the fields that only a Service of type LoadBalancer may set.
-fn validate_load_balancer(
-    service: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_load_balancer(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     const LOAD_BALANCER_ONLY_MESSAGE: &str = "may only be used when `type` is 'LoadBalancer'";
     let spec = service.field("spec");
-    let is_load_balancer =
-        |service: &JsonFieldPathAndValue<'_>| service.fields(&["spec", "type"]).text() == "LoadBalancer";
+    let is_load_balancer = |service: &FieldRef<'_>| service.fields(&["spec", "type"]).text() == "LoadBalancer";
     let class = spec.field("loadBalancerClass");
     let ranges = source_ranges(service);
     if is_load_balancer(service) {
@@ -277,26 +264,26 @@ fn validate_load_balancer(
         let all = [&ranges, &spec.field("allocateLoadBalancerNodePorts"), &class];
         errors.extend(all.into_iter().filter(|at| at.is_set()).map(|at| at.forbidden(LOAD_BALANCER_ONLY_MESSAGE)));
     }
-    let known: Vec<JsonFieldPathAndValue<'_>> = old.map(source_ranges).into_iter().collect();
+    let known: Vec<FieldRef<'_>> = old.map(source_ranges).into_iter().collect();
     let known: BTreeSet<&str> = known.iter().flat_map(cidrs).map(|(_, network)| network).collect();
     for (path, network) in cidrs(&ranges) {
-        address::validate_cidr(&JsonFieldPathAndValue::new(path, &network.into()), &known, errors);
+        address::validate_cidr(&FieldRef::new(path, &network.into()), &known, errors);
     }
 }
 
 /// Returns the field or annotation that holds the load balancer's source ranges. The path is capitalized as in
 /// Kubernetes' errors.
-fn source_ranges<'a>(service: &JsonFieldPathAndValue<'a>) -> JsonFieldPathAndValue<'a> {
+fn source_ranges<'a>(service: &FieldRef<'a>) -> FieldRef<'a> {
     let ranges = service.fields(&["spec", "loadBalancerSourceRanges"]);
     if ranges.is_empty() {
         service.fields(&["metadata", "annotations"]).key(SOURCE_RANGES_ANNOTATION)
     } else {
-        JsonFieldPathAndValue::new("spec.LoadBalancerSourceRanges", ranges.value)
+        FieldRef::new("spec.LoadBalancerSourceRanges", ranges.value)
     }
 }
 
 /// Returns the trimmed CIDRs in a list or comma-separated annotation, each with its field path.
-fn cidrs<'a>(ranges: &JsonFieldPathAndValue<'a>) -> Vec<(String, &'a str)> {
+fn cidrs<'a>(ranges: &FieldRef<'a>) -> Vec<(String, &'a str)> {
     let listed = ranges.items().map(|network| (network.path.clone(), network.text().trim()));
     let written = ranges.text().split(',').map(|network| (ranges.path.clone(), network.trim()));
     listed.chain(written.filter(|_| !ranges.text().trim().is_empty())).collect()

@@ -10,13 +10,13 @@ use serde_json::{Map, Value};
 use crate::crd::normalize_number;
 use crate::crd::path::FieldPath;
 use crate::crd::prune::MAX_UNKNOWN_FIELDS;
-use crate::kinds::decode::{self, TypeErasedKindCodec};
+use crate::kinds::decode::{self, KindCodec};
 use crate::schema::{
     ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor, kind_or_metadata,
 };
 use crate::{FieldError, FieldErrorType, meta};
 
-pub(super) const CODEC: TypeErasedKindCodec = TypeErasedKindCodec { prune, schema: register_schema };
+pub(super) const CODEC: KindCodec = KindCodec { prune, schema: register_schema };
 
 /// Fields whose empty or false value Go keeps, because they are pointers or have no `omitempty`.
 const FIELDS_WITH_MEANINGFUL_ZERO: &[&str] = &[

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::crd::{self, ApiApprovalState, formats};
 use crate::kinds::admission::client_config::default_client_config;
 use crate::kinds::{BuiltinKind, KindStrategy, UpdateTargetSubresource};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 pub(crate) const KIND: BuiltinKind = BuiltinKind {
     group: crd::GROUP,
@@ -84,7 +84,7 @@ fn record_storage_version(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let name = new.fields(&["metadata", "name"]);
     let spec = new.field("spec");
     let expected = format!("{}.{}", spec.fields(&["names", "plural"]).text(), spec.field("group").text());
@@ -109,7 +109,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_stored_versions(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_stored_versions(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     let stored = object.fields(STORED_VERSIONS);
     if stored.is_empty() {
         return errors.push(stored.invalid("must have at least one stored version"));
@@ -131,13 +131,9 @@ fn validate_stored_versions(object: &JsonFieldPathAndValue<'_>, errors: &mut Fie
     }
 }
 
-fn validate_approval(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_approval(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     const KEY: &str = crd::API_APPROVAL_ANNOTATION;
-    let state = |object: &JsonFieldPathAndValue<'_>| crd::api_approval_state(meta::annotation(object.value, KEY));
+    let state = |object: &FieldRef<'_>| crd::api_approval_state(meta::annotation(object.value, KEY));
     if !crd::is_protected_group(new.fields(&["spec", "group"]).text()) || old.map(state) == Some(state(new)) {
         return;
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::crd::path::FieldPath;
 use crate::crd::validate::SchemaValidator;
 use crate::crd::{StructuralSchema, extensions, prune};
-use crate::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, aggregate, cel, meta};
+use crate::{FieldError, FieldErrorType, FieldErrors, FieldRef, aggregate, cel, meta};
 
 /// Maximum sum of the size classes of the different patterns in one definition, in bytes. Most count as 16 KiB.
 const MAX_PATTERN_BYTES: usize = 64 << 20;
@@ -139,13 +139,7 @@ pub(super) struct SchemaChecker<'a> {
 
 impl<'a> SchemaChecker<'a> {
     /// Validates one `openAPIV3Schema`. `old` has the schemas of the stored definition.
-    pub fn validate(
-        &mut self,
-        root: &JsonFieldPathAndValue<'a>,
-        has_status: bool,
-        old: &[&Value],
-        errors: &mut FieldErrors,
-    ) {
+    pub fn validate(&mut self, root: &FieldRef<'a>, has_status: bool, old: &[&Value], errors: &mut FieldErrors) {
         let schema = root.value;
         let path = FieldPath::Root(&root.path);
         if !root.is_set() {

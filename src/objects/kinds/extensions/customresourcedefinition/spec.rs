@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::schema::SchemaChecker;
 use crate::kinds::admission::client_config::{validate_client_config, validate_review_versions};
-use crate::{FieldErrors, JsonFieldPathAndValue, ServedKindSet, meta, names};
+use crate::{FieldErrors, FieldRef, ServedKindSet, meta, names};
 
 const MAX_SELECTABLE_FIELDS: usize = 8;
 const MAX_DEPRECATION_WARNING_BYTES: usize = 256;
@@ -22,11 +22,7 @@ const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"
 const COLUMN_FORMATS: &[&str] = &["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
 /// Validates a new or changed spec. `old` is the whole stored definition.
-pub(super) fn validate(
-    spec: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate(spec: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     validate_group(spec, errors);
     spec.field("scope").one_of(&["Cluster", "Namespaced"], true, errors);
     let versions = spec.field("versions");
@@ -55,7 +51,7 @@ pub(super) fn validate(
     spec.fields(&["names", "plural"]).immutable(&old.fields(&["names", "plural"]), errors);
 }
 
-fn validate_group(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_group(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let group = spec.field("group");
     let plural = spec.fields(&["names", "plural"]);
     let messages = names::subdomain(group.text());
@@ -80,7 +76,7 @@ fn is_builtin_resource(group: &str, plural: &str) -> bool {
         || kinds.reviews().any(|review| (review.group, review.plural) == (group, plural))
 }
 
-fn validate_label(name: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_label(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     let messages = names::dns1035_label(name.text());
     if !messages.is_empty() {
         errors.push(name.invalid_value(name.text(), messages.join(",")));
@@ -88,7 +84,7 @@ fn validate_label(name: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates the names that are set in `spec.names` or `status.acceptedNames`.
-pub(super) fn validate_names(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_names(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     for name in [at.field("plural"), at.field("singular")].iter().filter(|name| !name.is_empty()) {
         validate_label(name, errors);
     }
@@ -104,7 +100,7 @@ pub(super) fn validate_names(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     at.field("categories").items().for_each(|name| validate_label(&name, errors));
 }
 
-fn validate_versions(versions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_versions(versions: &FieldRef<'_>, errors: &mut FieldErrors) {
     let schemas = versions.items().map(|version| version.fields(&["schema", "openAPIV3Schema"]));
     errors.extend(schemas.filter(|schema| !schema.is_set()).map(|schema| schema.required("")));
     for version in versions.items() {
@@ -119,11 +115,11 @@ fn validate_versions(versions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
         errors.push(versions.invalid("must have exactly one version marked as storage version"));
     }
     if let Some(first) = versions.items().next().map(|version| version.field("name")).filter(|name| !name.is_empty()) {
-        validate_label(&JsonFieldPathAndValue::new("spec.version", first.value), errors);
+        validate_label(&FieldRef::new("spec.version", first.value), errors);
     }
 }
 
-fn validate_deprecation_warning(version: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_deprecation_warning(version: &FieldRef<'_>, errors: &mut FieldErrors) {
     let warning = version.field("deprecationWarning");
     let Some(text) = warning.value.as_str() else { return };
     if !version.field("deprecated").bool() {
@@ -143,27 +139,18 @@ fn validate_deprecation_warning(version: &JsonFieldPathAndValue<'_>, errors: &mu
 }
 
 /// Returns the field `name` of each version, or only one value at `spec.<shared_name>` if all versions agree.
-fn version_settings<'a>(
-    spec: &JsonFieldPathAndValue<'a>,
-    name: &str,
-    shared_name: &str,
-) -> Vec<JsonFieldPathAndValue<'a>> {
-    let all: Vec<JsonFieldPathAndValue<'a>> =
-        spec.field("versions").items().map(|version| version.field(name)).collect();
+fn version_settings<'a>(spec: &FieldRef<'a>, name: &str, shared_name: &str) -> Vec<FieldRef<'a>> {
+    let all: Vec<FieldRef<'a>> = spec.field("versions").items().map(|version| version.field(name)).collect();
     match all.split_first() {
         Some((first, rest)) if rest.iter().all(|other| other.value == first.value) => {
-            vec![JsonFieldPathAndValue::new(format!("{}.{shared_name}", spec.path), first.value)]
+            vec![FieldRef::new(format!("{}.{shared_name}", spec.path), first.value)]
         }
         _ => all,
     }
 }
 
 /// Validates the schemas, subresources, printer columns and selectable fields of all versions.
-fn validate_version_settings(
-    spec: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_version_settings(spec: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let versions = meta::list(spec.value, &["versions"]);
     let old_versions = old.map(|old| meta::list(old.value, &["spec", "versions"])).unwrap_or_default();
     let old_schemas: Vec<&Value> = old_versions.iter().map(|version| &version["schema"]["openAPIV3Schema"]).collect();
@@ -187,7 +174,7 @@ fn validate_version_settings(
     }
 }
 
-fn validate_scale(scale: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_scale(scale: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !scale.is_set() {
         return;
     }
@@ -209,7 +196,7 @@ fn validate_scale(scale: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_column(column: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_column(column: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = column.field("name");
     let cell_type = column.field("type");
     let format = column.field("format");
@@ -225,7 +212,7 @@ fn validate_column(column: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
     if !format.is_empty() && !COLUMN_FORMATS.contains(&format.text()) {
         errors.push(format.invalid(one_of(COLUMN_FORMATS)));
     }
-    let path = JsonFieldPathAndValue::new(format!("{}.JSONPath", column.path), &column.value["jsonPath"]);
+    let path = FieldRef::new(format!("{}.JSONPath", column.path), &column.value["jsonPath"]);
     if path.is_empty() {
         errors.push(path.required(""));
     } else if !path.text().starts_with('.') {
@@ -233,7 +220,7 @@ fn validate_column(column: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors)
     }
 }
 
-fn validate_selectable_fields(fields: &JsonFieldPathAndValue<'_>, schema: &Value, errors: &mut FieldErrors) {
+fn validate_selectable_fields(fields: &FieldRef<'_>, schema: &Value, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for path in fields.items().map(|field| field.field("jsonPath")) {
         let text = path.text();
@@ -273,18 +260,13 @@ fn validate_selectable_fields(fields: &JsonFieldPathAndValue<'_>, schema: &Value
 }
 
 /// Validates `spec.conversion`. `established` is the stored definition if it is established.
-fn validate_conversion(
-    spec: &JsonFieldPathAndValue<'_>,
-    established: Option<&JsonFieldPathAndValue<'_>>,
-    errors: &mut FieldErrors,
-) {
+fn validate_conversion(spec: &FieldRef<'_>, established: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     const ONLY_FOR_WEBHOOK: &str = "should not be set when strategy is not set to Webhook";
     let conversion = spec.field("conversion");
     let strategy = conversion.field("strategy");
     let webhook = &conversion.value["webhook"];
-    let config = JsonFieldPathAndValue::new("spec.conversion.webhookClientConfig", &webhook["clientConfig"]);
-    let versions =
-        JsonFieldPathAndValue::new("spec.conversion.conversionReviewVersions", &webhook["conversionReviewVersions"]);
+    let config = FieldRef::new("spec.conversion.webhookClientConfig", &webhook["clientConfig"]);
+    let versions = FieldRef::new("spec.conversion.conversionReviewVersions", &webhook["conversionReviewVersions"]);
     strategy.one_of(&["None", "Webhook"], conversion.is_set(), errors);
     if strategy.text() != "Webhook" {
         errors.extend([config, versions].iter().filter(|at| at.is_set()).map(|at| at.forbidden(ONLY_FOR_WEBHOOK)));

@@ -1,7 +1,7 @@
 //! Validation of a pod's hostname, subdomain, host aliases and DNS configuration.
 
 use crate::kinds::validation::address;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 /// Maximum length of a hostname in the Linux kernel, in bytes.
 const MAX_HOSTNAME_BYTES: usize = 64;
@@ -10,7 +10,7 @@ const MAX_SEARCH_PATHS: usize = 32;
 /// Maximum length of the DNS search list in bytes, including the spaces between entries.
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
 
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     super::validate_optional(&spec.field("subdomain"), names::label, errors);
     validate_hostname_override(spec, errors);
     for alias in spec.field("hostAliases").items() {
@@ -22,7 +22,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     validate_dns_config(spec, errors);
 }
 
-fn validate_hostname_override(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_hostname_override(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let name = spec.field("hostnameOverride");
     if !name.is_set() {
         return;
@@ -38,7 +38,7 @@ fn validate_hostname_override(spec: &JsonFieldPathAndValue<'_>, errors: &mut Fie
     }
 }
 
-fn validate_dns_config(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_dns_config(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let config = spec.field("dnsConfig");
     let servers = config.field("nameservers");
     let searches = config.field("searches");
@@ -133,7 +133,7 @@ mod tests {
             ),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
+            validate(&FieldRef::new("spec", &spec), &mut errors);
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

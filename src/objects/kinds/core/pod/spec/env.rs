@@ -3,7 +3,7 @@
 use super::PodSpecScope;
 use super::volumes::validate_no_backsteps;
 use crate::quantity::{self, Quantity};
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, FieldRef, names};
 
 const ENV_FIELDS: &[&str] = &[
     "metadata.name",
@@ -31,7 +31,7 @@ const RESOURCES: &[&str] = &[
 const DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
 /// Validates a container's `env` and `envFrom`. Upstream: `ValidateEnv` and `ValidateEnvFrom`.
-pub(super) fn validate(container: &JsonFieldPathAndValue<'_>, scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(container: &FieldRef<'_>, scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
     for variable in container.field("env").items() {
         super::validate_required(&variable.field("name"), names::env_name, errors);
         let source = variable.field("valueFrom");
@@ -83,7 +83,7 @@ fn name_prefix(text: &str) -> Vec<String> {
     }
 }
 
-fn validate_file_key_ref(reference: &JsonFieldPathAndValue<'_>, scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
+fn validate_file_key_ref(reference: &FieldRef<'_>, scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
     if !reference.is_set() {
         return;
     }
@@ -102,7 +102,7 @@ fn validate_file_key_ref(reference: &JsonFieldPathAndValue<'_>, scope: &PodSpecS
 }
 
 /// Validates a downward API `fieldRef`. It may name a path in `known`, or a single label or annotation.
-pub(super) fn validate_field_ref(reference: &JsonFieldPathAndValue<'_>, known: &[&str], errors: &mut FieldErrors) {
+pub(super) fn validate_field_ref(reference: &FieldRef<'_>, known: &[&str], errors: &mut FieldErrors) {
     if !reference.is_set() {
         return;
     }
@@ -130,11 +130,7 @@ pub(super) fn validate_field_ref(reference: &JsonFieldPathAndValue<'_>, known: &
 }
 
 /// Validates a downward API `resourceFieldRef`. In a volume (`in_volume`), it must name its container.
-pub(super) fn validate_resource_field_ref(
-    reference: &JsonFieldPathAndValue<'_>,
-    in_volume: bool,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_resource_field_ref(reference: &FieldRef<'_>, in_volume: bool, errors: &mut FieldErrors) {
     if !reference.is_set() {
         return;
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{PodSpecScope, names_of, not_found, validate_container};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, FieldRef, meta};
 
 const LIST: &str = "ephemeralContainers";
 const FORBIDDEN_MESSAGE: &str = "cannot be set for an Ephemeral Container";
@@ -43,7 +43,7 @@ pub(super) fn validate(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
 }
 
 /// Reports an error with the message `why` if the spec has any ephemeral container.
-pub(crate) fn forbid(spec: &JsonFieldPathAndValue<'_>, why: &str, errors: &mut FieldErrors) {
+pub(crate) fn forbid(spec: &FieldRef<'_>, why: &str, errors: &mut FieldErrors) {
     let list = spec.field(LIST);
     if !list.is_empty() {
         errors.push(list.forbidden(why));
@@ -51,11 +51,7 @@ pub(crate) fn forbid(spec: &JsonFieldPathAndValue<'_>, why: &str, errors: &mut F
 }
 
 /// Validates that a write to `/ephemeralcontainers` only adds containers.
-pub(crate) fn validate_change(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(crate) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let list = new.field(LIST);
     // A patch may reorder the list, so containers are compared by name.
     let by_name: BTreeMap<&str, &Value> = list.items().map(|one| (one.field("name").text(), one.value)).collect();
@@ -108,7 +104,7 @@ mod tests {
         ] {
             let mut errors = FieldErrors::default();
             let spec = spec(full(container));
-            validate(&PodSpecScope::validate(&JsonFieldPathAndValue::root(&spec), None, &mut errors), &mut errors);
+            validate(&PodSpecScope::validate(&FieldRef::root(&spec), None, &mut errors), &mut errors);
             assert_eq!(summarize_errors(errors), want);
         }
     }
@@ -128,7 +124,7 @@ mod tests {
             [(&none, &one, None), (&one, &two, None), (&two, &one, Some(list)), (&one, &other, Some(list))]
         {
             let mut errors = FieldErrors::default();
-            validate_change(&JsonFieldPathAndValue::root(new), &JsonFieldPathAndValue::root(old), &mut errors);
+            validate_change(&FieldRef::root(new), &FieldRef::root(old), &mut errors);
             assert_eq!(
                 summarize_errors(errors),
                 want.map(str::to_owned).into_iter().collect::<Vec<_>>(),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{PodSpecScope, names_of, validate_container, validate_optional_enum, validate_unique_host_ports};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const ONLY_SIDECARS: &str = "may not be set for init containers without restartPolicy=Always";
 /// Maximum value of a pod's `activeDeadlineSeconds`.
@@ -59,17 +59,13 @@ fn validate_init_containers(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) 
             validate_hooks_and_probes(&container, spec, errors);
         } else {
             let forbidden = ["lifecycle"].into_iter().chain(PROBES).map(|field| container.field(field));
-            errors.extend(forbidden.filter(JsonFieldPathAndValue::is_set).map(|at| at.forbidden(ONLY_SIDECARS)));
+            errors.extend(forbidden.filter(FieldRef::is_set).map(|at| at.forbidden(ONLY_SIDECARS)));
         }
     }
 }
 
 /// Validates the lifecycle hooks, stop signal and probes of an app container or sidecar.
-fn validate_hooks_and_probes(
-    container: &JsonFieldPathAndValue<'_>,
-    spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_hooks_and_probes(container: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let hooks = container.field("lifecycle");
     for hook in ["postStart", "preStop"].map(|hook| hooks.field(hook)) {
         if hook.is_set() {
@@ -90,12 +86,7 @@ fn validate_hooks_and_probes(
     }
 }
 
-fn validate_probe(
-    probe: &JsonFieldPathAndValue<'_>,
-    field: &str,
-    spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_probe(probe: &FieldRef<'_>, field: &str, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_handler(probe, &["exec", "httpGet", "tcpSocket", "grpc"], spec, errors);
     for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         probe.field(field).non_negative(errors);
@@ -115,12 +106,7 @@ fn validate_probe(
 }
 
 /// Validates that a probe or hook has exactly one valid handler.
-fn validate_handler(
-    at: &JsonFieldPathAndValue<'_>,
-    kinds: &[&str],
-    spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_handler(at: &FieldRef<'_>, kinds: &[&str], spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut given = kinds.iter().map(|kind| (*kind, at.field(kind))).filter(|(_, action)| action.is_set());
     match given.next() {
         Some((kind, first)) => validate_action(kind, &first, spec, errors),
@@ -129,12 +115,7 @@ fn validate_handler(
     errors.extend(given.map(|(_, extra)| extra.forbidden("may not specify more than 1 handler type")));
 }
 
-fn validate_action(
-    kind: &str,
-    action: &JsonFieldPathAndValue<'_>,
-    spec: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_action(kind: &str, action: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     match kind {
         "exec" if action.field("command").is_empty() => errors.push(action.field("command").required("")),
         "httpGet" => validate_http_get(action, errors),
@@ -151,7 +132,7 @@ fn validate_action(
     }
 }
 
-fn validate_http_get(get: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_http_get(get: &FieldRef<'_>, errors: &mut FieldErrors) {
     if get.field("path").is_empty() {
         errors.push(get.field("path").required(""));
     }
@@ -169,7 +150,7 @@ fn validate_http_get(get: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 }
 
 /// Validates a port that is given by number or by name.
-fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_port(port: &FieldRef<'_>, errors: &mut FieldErrors) {
     match port.value {
         Value::String(_) => port.check(names::port_name, errors),
         Value::Number(_) => {
@@ -180,7 +161,7 @@ fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a container's `restartPolicy` and `restartPolicyRules`.
-fn validate_restart_policy(container: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_restart_policy(container: &FieldRef<'_>, errors: &mut FieldErrors) {
     let policy = container.field("restartPolicy");
     let rules = container.field("restartPolicyRules");
     validate_optional_enum(&policy, &["Always", "Never", "OnFailure"], errors);
@@ -220,7 +201,7 @@ mod tests {
             }
         }
         let mut errors = FieldErrors::default();
-        validate(&PodSpecScope::validate(&JsonFieldPathAndValue::root(&spec), None, &mut errors), &mut errors);
+        validate(&PodSpecScope::validate(&FieldRef::root(&spec), None, &mut errors), &mut errors);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.len(), expected.len(), "{members}: {errors:#?}");
         for (error, expected) in errors.iter().zip(expected) {

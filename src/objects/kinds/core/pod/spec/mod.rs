@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{scheduling, unsupported};
-use crate::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldError, FieldErrorType, FieldErrors, FieldRef, meta, names};
 
 /// Maximum number of app, init and ephemeral containers in one pod. Some of the kubelet's work is quadratic in this
 /// number.
@@ -26,7 +26,7 @@ pub(super) const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "
 
 /// The parts of a pod spec that its containers refer to.
 struct PodSpecScope<'a> {
-    spec: JsonFieldPathAndValue<'a>,
+    spec: FieldRef<'a>,
     /// The valid volumes by name.
     volumes: BTreeMap<&'a str, &'a Value>,
     /// The names in `resourceClaims`.
@@ -35,7 +35,7 @@ struct PodSpecScope<'a> {
 
 impl<'a> PodSpecScope<'a> {
     /// Validates the volumes and resource claims of a spec, and collects their names.
-    fn validate(spec: &JsonFieldPathAndValue<'a>, pod_name: Option<&str>, errors: &mut FieldErrors) -> Self {
+    fn validate(spec: &FieldRef<'a>, pod_name: Option<&str>, errors: &mut FieldErrors) -> Self {
         let volumes = volumes::validate(&spec.field("volumes"), pod_name, errors);
         let claims = resources::validate_pod_claims(&spec.field("resourceClaims"), errors);
         Self { spec: spec.clone(), volumes, claims }
@@ -44,11 +44,11 @@ impl<'a> PodSpecScope<'a> {
 
 /// Validates the spec of the Pod `pod_name`, or of a pod template for `None`. If the spec is valid, it also rejects the
 /// fields that the kubelet does not support.
-pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
+pub(crate) fn validate(spec: &FieldRef<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
     spec.validate_with(errors, &|spec, errors| validate_fields(spec, pod_name, errors));
 }
 
-fn validate_fields(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
+fn validate_fields(spec: &FieldRef<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
     let known_errors = errors.len();
     let scope = PodSpecScope::validate(spec, pod_name, errors);
     validate_containers(&scope, errors);
@@ -86,10 +86,10 @@ fn validate_fields(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, err
 }
 
 /// Validates the rules from which pod templates are exempt.
-fn validate_for_pod(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_for_pod(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if spec.field("serviceAccountName").is_empty() {
         let sources = spec.field("volumes").items().flat_map(|volume| volume.fields(&["projected", "sources"]).items());
-        let tokens = sources.map(|source| source.field("serviceAccountToken")).filter(JsonFieldPathAndValue::is_set);
+        let tokens = sources.map(|source| source.field("serviceAccountToken")).filter(FieldRef::is_set);
         errors.extend(tokens.map(|token| token.forbidden("must not be specified when serviceAccountName is not set")));
     }
     for image in containers(spec).map(|container| container.field("image")) {
@@ -100,47 +100,45 @@ fn validate_for_pod(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 }
 
 /// Iterates over the init, app and ephemeral containers of a pod spec.
-pub(super) fn containers<'a>(
-    spec: &JsonFieldPathAndValue<'a>,
-) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
+pub(super) fn containers<'a>(spec: &FieldRef<'a>) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
     CONTAINER_LISTS.map(|list| spec.field(list)).into_iter().flat_map(|list| list.items())
 }
 
 /// Returns the names of the items in a list of the pod spec, such as `containers`.
-pub(super) fn names_of<'a>(spec: &JsonFieldPathAndValue<'a>, list: &str) -> BTreeSet<&'a str> {
+pub(super) fn names_of<'a>(spec: &FieldRef<'a>, list: &str) -> BTreeSet<&'a str> {
     meta::list(spec.value, &[list]).iter().map(|item| meta::text(item, &["name"])).collect()
 }
 
-fn require(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn require(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(""));
     }
 }
 
-fn validate_required(at: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn validate_required(at: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     require(at, errors);
     validate_optional(at, rule, errors);
 }
 
-fn validate_optional(at: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn validate_optional(at: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     if !at.is_empty() {
         at.check(rule, errors);
     }
 }
 
 /// Validates an enumeration that is a pointer in Go: it may be absent, but not empty.
-pub(crate) fn validate_optional_enum(at: &JsonFieldPathAndValue<'_>, supported: &[&str], errors: &mut FieldErrors) {
+pub(crate) fn validate_optional_enum(at: &FieldRef<'_>, supported: &[&str], errors: &mut FieldErrors) {
     if at.is_set() {
         at.supported(supported, errors);
     }
 }
 
-fn not_found(name: &JsonFieldPathAndValue<'_>) -> FieldError {
+fn not_found(name: &FieldRef<'_>) -> FieldError {
     name.error(FieldErrorType::NotFound, "").with_value(name.text().into())
 }
 
 /// Validates a list of tolerations. Upstream: `ValidateTolerations`.
-pub(crate) fn validate_tolerations(list: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_tolerations(list: &FieldRef<'_>, errors: &mut FieldErrors) {
     for toleration in list.items() {
         let [key, operator, value, effect] = ["key", "operator", "value", "effect"].map(|name| toleration.field(name));
         validate_optional(&key, names::qualified_name, errors);
@@ -168,7 +166,7 @@ pub(crate) fn validate_tolerations(list: &JsonFieldPathAndValue<'_>, errors: &mu
 }
 
 /// Validates the fields that interact with the namespaces of the host.
-fn validate_host_namespaces(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_host_namespaces(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     if spec.field("shareProcessNamespace").bool() && spec.field("hostPID").bool() {
         let at = spec.fields(&["securityContext", "shareProcessNamespace"]);
         errors.push(at.invalid_value(true, "ShareProcessNamespace and HostPID cannot both be enabled"));
@@ -192,7 +190,7 @@ fn validate_host_namespaces(spec: &JsonFieldPathAndValue<'_>, errors: &mut Field
     }
 }
 
-fn uses_host_users(spec: &JsonFieldPathAndValue<'_>) -> bool {
+fn uses_host_users(spec: &FieldRef<'_>) -> bool {
     spec.value.get("hostUsers").and_then(Value::as_bool).unwrap_or(true)
 }
 
@@ -214,7 +212,7 @@ fn validate_containers(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
 
 /// Validates the fields that app, init and ephemeral containers have in common, and adds the name to `used_names`.
 fn validate_container<'a>(
-    container: &JsonFieldPathAndValue<'a>,
+    container: &FieldRef<'a>,
     scope: &PodSpecScope<'_>,
     used_names: &mut BTreeSet<&'a str>,
     errors: &mut FieldErrors,
@@ -234,7 +232,7 @@ fn validate_container<'a>(
     }
 }
 
-fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let [name, number, host] = ["name", "containerPort", "hostPort"].map(|field| port.field(field));
@@ -250,11 +248,7 @@ fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_unique_host_ports(
-    ports: &JsonFieldPathAndValue<'_>,
-    seen: &mut BTreeSet<String>,
-    errors: &mut FieldErrors,
-) {
+fn validate_unique_host_ports(ports: &FieldRef<'_>, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
     for port in ports.items() {
         let host = port.field("hostPort");
         let Some(number) = host.int().filter(|n| *n != 0) else { continue };

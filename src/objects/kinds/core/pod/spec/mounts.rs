@@ -6,17 +6,13 @@ use serde_json::Value;
 
 use super::volumes::validate_descending_path;
 use super::{not_found, require, validate_optional_enum};
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, FieldRef};
 
 const PROPAGATIONS: &[&str] = &["Bidirectional", "HostToContainer", "None"];
 const RECURSIVE: &[&str] = &["Disabled", "Enabled", "IfPossible"];
 
 /// Validates a container's `volumeMounts` and `volumeDevices`. `volumes` holds the pod's valid volumes.
-pub(super) fn validate(
-    container: &JsonFieldPathAndValue<'_>,
-    volumes: &BTreeMap<&str, &Value>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate(container: &FieldRef<'_>, volumes: &BTreeMap<&str, &Value>, errors: &mut FieldErrors) {
     let mounts = container.field("volumeMounts");
     let devices = container.field("volumeDevices");
     let privileged = container.fields(&["securityContext", "privileged"]).bool();
@@ -64,12 +60,7 @@ pub(super) fn validate(
 }
 
 /// Validates that each mount or device names a volume and has a path of its own.
-fn validate_targets(
-    list: &JsonFieldPathAndValue<'_>,
-    path_field: &str,
-    volumes: &BTreeMap<&str, &Value>,
-    errors: &mut FieldErrors,
-) {
+fn validate_targets(list: &FieldRef<'_>, path_field: &str, volumes: &BTreeMap<&str, &Value>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
         let name = item.field("name");
@@ -83,8 +74,8 @@ fn validate_targets(
 
 /// Validates that no item of `list` has the name or the path of an item of `others`. Each comes with its path field.
 fn validate_disjoint(
-    list: (&JsonFieldPathAndValue<'_>, &str),
-    others: (&JsonFieldPathAndValue<'_>, &str),
+    list: (&FieldRef<'_>, &str),
+    others: (&FieldRef<'_>, &str),
     others_name: &str,
     errors: &mut FieldErrors,
 ) {
@@ -96,11 +87,7 @@ fn validate_disjoint(
     }
 }
 
-fn validate_recursive_read_only(
-    mount: &JsonFieldPathAndValue<'_>,
-    mode: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_recursive_read_only(mount: &FieldRef<'_>, mode: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_optional_enum(mode, RECURSIVE, errors);
     if !matches!(mode.text(), "Enabled" | "IfPossible") {
         return;
@@ -156,7 +143,7 @@ mod tests {
             crate::patch::merge(&mut mount, &json!({"name": "v", "mountPath": "/m"})).expect("an object");
             let container: Value = json!({"volumeMounts": [mount], "securityContext": {"privileged": privileged}});
             let mut errors = FieldErrors::default();
-            validate(&JsonFieldPathAndValue::new("c", &container), &[("v", &Value::Null)].into(), &mut errors);
+            validate(&FieldRef::new("c", &container), &[("v", &Value::Null)].into(), &mut errors);
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

@@ -7,19 +7,15 @@ use serde_json::json;
 use super::PodSpecScope;
 use crate::kinds::validation::resources;
 use crate::quantity::Quantity;
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrorType, FieldErrors, FieldRef, names};
 
 const HUGE_PAGES: &str = "hugepages-";
 
 /// A validator of a resource's name. Its first argument is the map entry.
-type ResourceNameRule = fn(&JsonFieldPathAndValue<'_>, &str, &mut FieldErrors);
+type ResourceNameRule = fn(&FieldRef<'_>, &str, &mut FieldErrors);
 
 /// Validates a container's `resources` and `resizePolicy`.
-pub(super) fn validate_container(
-    container: &JsonFieldPathAndValue<'_>,
-    scope: &PodSpecScope<'_>,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_container(container: &FieldRef<'_>, scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
     let requirements = container.field("resources");
     validate_amounts(&requirements, validate_container_resource_name, errors);
     validate_claim_names(&requirements.field("claims"), &scope.claims, errors);
@@ -28,7 +24,7 @@ pub(super) fn validate_container(
     for policy in policies.items() {
         // Kubernetes reports these errors without the list index.
         let [resource, restart] = ["resourceName", "restartPolicy"]
-            .map(|field| JsonFieldPathAndValue::new(policies.path.clone(), policy.field(field).value));
+            .map(|field| FieldRef::new(policies.path.clone(), policy.field(field).value));
         errors.extend((!seen.insert(resource.text())).then(|| policy.duplicate(resource.text())));
         resource.one_of(&["cpu", "memory"], true, errors);
         restart.one_of(&["NotRequired", "RestartContainer"], true, errors);
@@ -50,22 +46,14 @@ pub(super) fn validate_pod_level(scope: &PodSpecScope<'_>, errors: &mut FieldErr
 }
 
 /// Validates the overhead of a pod or RuntimeClass. Kubernetes reports its errors as those of limits.
-pub(crate) fn validate_overhead(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_overhead(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !at.is_empty() {
         let requirements = json!({"limits": at.value});
-        validate_amounts(
-            &JsonFieldPathAndValue::new(at.path.clone(), &requirements),
-            validate_container_resource_name,
-            errors,
-        );
+        validate_amounts(&FieldRef::new(at.path.clone(), &requirements), validate_container_resource_name, errors);
     }
 }
 
-fn validate_amounts(
-    requirements: &JsonFieldPathAndValue<'_>,
-    validate_name: ResourceNameRule,
-    errors: &mut FieldErrors,
-) {
+fn validate_amounts(requirements: &FieldRef<'_>, validate_name: ResourceNameRule, errors: &mut FieldErrors) {
     let limits = requirements.field("limits");
     let requests = requirements.field("requests");
     let mut has_huge_pages = false;
@@ -105,7 +93,7 @@ fn is_native(name: &str) -> bool {
 }
 
 /// Validates the name of a resource that a container may request. Upstream: `validateContainerResourceName`.
-pub(crate) fn validate_container_resource_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate_container_resource_name(at: &FieldRef<'_>, name: &str, errors: &mut FieldErrors) {
     resources::validate_name(name, at, errors);
     let is_standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
     if !name.contains('/') && !is_standard {
@@ -117,7 +105,7 @@ pub(crate) fn validate_container_resource_name(at: &JsonFieldPathAndValue<'_>, n
     }
 }
 
-fn validate_pod_resource_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) {
+fn validate_pod_resource_name(at: &FieldRef<'_>, name: &str, errors: &mut FieldErrors) {
     let known_errors = errors.len();
     resources::validate_name(name, at, errors);
     if errors.len() == known_errors && !matches!(name, "cpu" | "memory") && !name.starts_with(HUGE_PAGES) {
@@ -126,10 +114,7 @@ fn validate_pod_resource_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors
 }
 
 /// Validates a pod's `resourceClaims` and returns their names.
-pub(super) fn validate_pod_claims<'a>(
-    claims: &JsonFieldPathAndValue<'a>,
-    errors: &mut FieldErrors,
-) -> BTreeSet<&'a str> {
+pub(super) fn validate_pod_claims<'a>(claims: &FieldRef<'a>, errors: &mut FieldErrors) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     for claim in claims.items() {
         let name = claim.field("name");
@@ -151,7 +136,7 @@ pub(super) fn validate_pod_claims<'a>(
     seen
 }
 
-fn validate_claim_names(claims: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn validate_claim_names(claims: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for claim in claims.items() {
         let name = claim.field("name").text();

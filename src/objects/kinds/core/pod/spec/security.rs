@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{containers, validate_optional_enum, volumes};
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, FieldRef};
 
 /// Maximum user ID and group ID.
 const MAX_ID: i64 = i32::MAX as i64;
@@ -16,7 +16,7 @@ const MAX_PROFILE_BYTES: usize = 4095;
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 
 /// Validates the pod-level `securityContext` of a pod spec.
-pub(super) fn validate_pod_context(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_pod_context(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let context = spec.field("securityContext");
     for field in ["fsGroup", "runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
@@ -31,11 +31,7 @@ pub(super) fn validate_pod_context(spec: &JsonFieldPathAndValue<'_>, errors: &mu
 }
 
 /// Validates a container's `securityContext`.
-pub(super) fn validate_container_context(
-    context: &JsonFieldPathAndValue<'_>,
-    uses_host_users: bool,
-    errors: &mut FieldErrors,
-) {
+pub(super) fn validate_container_context(context: &FieldRef<'_>, uses_host_users: bool, errors: &mut FieldErrors) {
     for field in ["runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
     }
@@ -59,14 +55,14 @@ pub(super) fn validate_container_context(
 }
 
 /// Validates a user ID or group ID.
-pub(crate) fn validate_id(id: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_id(id: &FieldRef<'_>, errors: &mut FieldErrors) {
     if id.int().is_some_and(|id| !(0..=MAX_ID).contains(&id)) {
         errors.push(id.invalid(format!("must be between 0 and {MAX_ID}, inclusive")));
     }
 }
 
 /// Validates the seccomp and AppArmor profiles of a security context.
-fn validate_profiles(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (field, kind) in [("seccompProfile", "seccomp"), ("appArmorProfile", "AppArmor")] {
         let profile = context.field(field);
         if !profile.is_set() {
@@ -99,7 +95,7 @@ fn validate_profiles(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
 }
 
 /// Validates `spec.os`, and that a Linux pod has no Windows options.
-pub(super) fn validate_os(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_os(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     let os = spec.field("os");
     match os.field("name").text() {
         "" if os.is_set() => errors.push(os.field("name").required("")),
@@ -108,13 +104,13 @@ pub(super) fn validate_os(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldEr
             let owners = std::iter::once(spec.clone()).chain(containers(spec));
             let options = owners.map(|owner| owner.fields(&["securityContext", "windowsOptions"]));
             let why = "windows options cannot be set for a linux pod";
-            errors.extend(options.filter(JsonFieldPathAndValue::is_set).map(|at| at.forbidden(why)));
+            errors.extend(options.filter(FieldRef::is_set).map(|at| at.forbidden(why)));
         }
         other => errors.push(os.unsupported(&["linux", "windows"]).with_value(other.into())),
     }
 }
 
-fn validate_sysctls(spec: &JsonFieldPathAndValue<'_>, sysctls: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_sysctls(spec: &FieldRef<'_>, sysctls: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for sysctl in sysctls.items() {
         let name = sysctl.field("name");
@@ -245,12 +241,8 @@ mod tests {
         ] {
             let spec = json!({"securityContext": pod, "hostNetwork": expected.contains("hostNetwork")});
             let mut errors = FieldErrors::default();
-            validate_pod_context(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
-            validate_container_context(
-                &JsonFieldPathAndValue::new("container.securityContext", &container),
-                true,
-                &mut errors,
-            );
+            validate_pod_context(&FieldRef::new("spec", &spec), &mut errors);
+            validate_container_context(&FieldRef::new("container.securityContext", &container), true, &mut errors);
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

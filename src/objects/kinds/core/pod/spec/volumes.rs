@@ -8,7 +8,7 @@ use super::env::{validate_field_ref, validate_resource_field_ref};
 use super::{require, validate_required};
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::quantity::Quantity;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, FieldRef, meta, names};
 
 const HOST_PATH_TYPES: &[&str] =
     &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
@@ -57,7 +57,7 @@ const SOURCES: &[(&str, &[&str])] = &[
 /// Validates the volumes of the Pod `pod_name` or of a template, and returns the valid ones by name. Upstream:
 /// `ValidateVolumes`.
 pub(super) fn validate<'a>(
-    volumes: &JsonFieldPathAndValue<'a>,
+    volumes: &FieldRef<'a>,
     pod_name: Option<&str>,
     errors: &mut FieldErrors,
 ) -> BTreeMap<&'a str, &'a Value> {
@@ -98,7 +98,7 @@ pub(super) fn validate<'a>(
 }
 
 fn validate_source(
-    volume: &JsonFieldPathAndValue<'_>,
+    volume: &FieldRef<'_>,
     kind: &str,
     required: &[&str],
     pod_name: Option<&str>,
@@ -133,7 +133,7 @@ fn validate_source(
                 let name = secret.field("name");
                 require(&name, errors);
                 super::validate_optional(
-                    &JsonFieldPathAndValue::new(source.field("name").path, name.value),
+                    &FieldRef::new(source.field("name").path, name.value),
                     names::subdomain,
                     errors,
                 );
@@ -160,7 +160,7 @@ fn validate_source(
 }
 
 /// Validates the `hostPath` or `nfs` source of a pod's volume or of a PersistentVolume.
-pub(crate) fn validate_shared_volume_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_shared_volume_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let path = source.field("path");
     if kind == "nfs" {
         require(&source.field("server"), errors);
@@ -177,7 +177,7 @@ pub(crate) fn validate_shared_volume_source(kind: &str, source: &JsonFieldPathAn
 }
 
 /// Validates the name of a CSI driver. Upstream: `ValidateCSIDriverName`.
-pub(crate) fn validate_csi_driver_name(name: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_csi_driver_name(name: &FieldRef<'_>, errors: &mut FieldErrors) {
     require(name, errors);
     if name.text().len() > MAX_DRIVER_NAME_BYTES {
         errors.push(name.too_long(MAX_DRIVER_NAME_BYTES));
@@ -186,7 +186,7 @@ pub(crate) fn validate_csi_driver_name(name: &JsonFieldPathAndValue<'_>, errors:
 }
 
 /// Validates the claim template of an ephemeral volume, whose metadata may have only labels and annotations.
-fn validate_claim_template(template: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_claim_template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
     if !template.is_set() {
         return errors.push(template.required(""));
     }
@@ -202,7 +202,7 @@ fn validate_claim_template(template: &JsonFieldPathAndValue<'_>, errors: &mut Fi
 }
 
 /// Validates the sources of a projected volume. No two of them may list the same file.
-fn validate_projections(projected: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_projections(projected: &FieldRef<'_>, errors: &mut FieldErrors) {
     let mut paths = BTreeSet::new();
     for entry in projected.field("sources").items() {
         let mut count = 0;
@@ -232,22 +232,18 @@ fn validate_projections(projected: &JsonFieldPathAndValue<'_>, errors: &mut Fiel
     }
 }
 
-fn validate_token_projection(
-    projected: &JsonFieldPathAndValue<'_>,
-    source: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
+fn validate_token_projection(projected: &FieldRef<'_>, source: &FieldRef<'_>, errors: &mut FieldErrors) {
     let seconds = source.field("expirationSeconds");
     match seconds.int().unwrap_or(0) {
         ..MIN_TOKEN_SECONDS => errors.push(seconds.invalid("may not specify a duration less than 10 minutes")),
         MIN_TOKEN_SECONDS..=MAX_TOKEN_SECONDS => {}
         _ => errors.push(seconds.invalid("may not specify a duration larger than 2^32 seconds")),
     }
-    validate_file_path(&JsonFieldPathAndValue::new(projected.field("path").path, source.field("path").value), errors);
+    validate_file_path(&FieldRef::new(projected.field("path").path, source.field("path").value), errors);
 }
 
 /// Validates the key-to-path items of a ConfigMap or Secret volume.
-fn validate_key_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_key_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     for item in source.field("items").items() {
         require(&item.field("key"), errors);
         validate_file_path(&item.field("path"), errors);
@@ -256,8 +252,8 @@ fn validate_key_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
 }
 
 /// Validates the items of a downward API volume. Kubernetes reports their errors at the source.
-fn validate_downward_api_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    for item in source.field("items").items().map(|item| JsonFieldPathAndValue::new(source.path.clone(), item.value)) {
+fn validate_downward_api_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for item in source.field("items").items().map(|item| FieldRef::new(source.path.clone(), item.value)) {
         validate_file_path(&item.field("path"), errors);
         let field = item.field("fieldRef");
         let resource = item.field("resourceFieldRef");
@@ -275,7 +271,7 @@ fn validate_downward_api_items(source: &JsonFieldPathAndValue<'_>, errors: &mut 
 }
 
 /// Validates the path of a file in a volume. Names that begin with `..` are reserved for the kubelet's atomic updates.
-fn validate_file_path(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_file_path(path: &FieldRef<'_>, errors: &mut FieldErrors) {
     require(path, errors);
     validate_descending_path(path, errors);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
@@ -284,7 +280,7 @@ fn validate_file_path(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
 }
 
 /// Validates that a path is relative and contains no `..`. Upstream: `validateLocalDescendingPath`.
-pub(crate) fn validate_descending_path(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_descending_path(path: &FieldRef<'_>, errors: &mut FieldErrors) {
     if path.text().starts_with('/') {
         errors.push(path.invalid("must be a relative path"));
     }
@@ -292,13 +288,13 @@ pub(crate) fn validate_descending_path(path: &JsonFieldPathAndValue<'_>, errors:
 }
 
 /// Validates that no element of a path is `..`.
-pub(crate) fn validate_no_backsteps(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_no_backsteps(path: &FieldRef<'_>, errors: &mut FieldErrors) {
     if path.text().split('/').any(|part| part == "..") {
         errors.push(path.invalid("must not contain '..'"));
     }
 }
 
-fn validate_file_mode(mode: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_file_mode(mode: &FieldRef<'_>, errors: &mut FieldErrors) {
     if mode.int().is_some_and(|mode| !(0..=MAX_FILE_MODE).contains(&mode)) {
         errors.push(mode.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
     }
