@@ -15,7 +15,7 @@ use nix::sched::{CloneFlags, unshare};
 use rpc::pb::{self, feed_item::Item};
 use tokio::sync::watch;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::kernel::{monitor::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::problems::ProxyProblemReporter;
@@ -78,7 +78,7 @@ pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
     let pod =
         Arc::new(rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports });
     let inputs = NftablesRuleInputs {
-        view: ProxyClusterNetworkState::default().updated(feed)?,
+        view: NetworkState::default().updated(feed)?,
         pods: [(String::new(), pod)].into(),
         ..NftablesRuleInputs::default()
     };
@@ -143,7 +143,7 @@ async fn in_pod<T: Send + 'static>(
     blocking(|| isolated(async move || shell(&plug).and_then(|()| work()))).await
 }
 
-fn set_endpoints(view: &mut ProxyClusterNetworkState, service: u32, count: u32) {
+fn set_endpoints(view: &mut NetworkState, service: u32, count: u32) {
     let addresses = (0..count).map(|at| std::net::Ipv4Addr::from(0x0af5_0000 + service * ENDPOINTS + at).to_string());
     view.set(&format!("slice/bench/s{service}/1"), Some(Item::Slice(slice(addresses))));
 }
@@ -193,8 +193,8 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
     })
 }
 
-fn synthetic_network_state(services: u32) -> ProxyClusterNetworkState {
-    let mut view = ProxyClusterNetworkState::default();
+fn synthetic_network_state(services: u32) -> NetworkState {
+    let mut view = NetworkState::default();
     for at in 0..services {
         view.set(
             &format!("service/bench/s{at}"),

@@ -2,7 +2,7 @@
 
 use rpc::link::interface_prefix;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::mesh::PodNetworkMode;
 use crate::tables::NodeNetworkConfig;
 
@@ -21,7 +21,7 @@ pub struct Config {
 
 /// Derives this node's network configuration. Returns `None` until the feed holds the cluster's ranges and the node's
 /// pod CIDR.
-pub fn network_config(config: &Config, view: &ProxyClusterNetworkState) -> Option<NodeNetworkConfig> {
+pub fn network_config(config: &Config, view: &NetworkState) -> Option<NodeNetworkConfig> {
     let cluster = view.cluster()?;
     Some(NodeNetworkConfig {
         node: config.node_name.clone(),

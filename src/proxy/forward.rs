@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::sockets;
 
 const MAX_CONNECTIONS: usize = 8192;
@@ -45,11 +45,7 @@ impl RecentlyFailedServers {
     }
 }
 
-pub(crate) async fn serve_api(
-    view: watch::Receiver<ProxyClusterNetworkState>,
-    connections: TaskTracker,
-    listener: TcpListener,
-) {
+pub(crate) async fn serve_api(view: watch::Receiver<NetworkState>, connections: TaskTracker, listener: TcpListener) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
         let views = view.clone();

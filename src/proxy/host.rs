@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::channels::publish_pod_network;
 use crate::config::network_config;
 use crate::dataplane::supervisor::DataplaneListenStatus;
-use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
+use crate::feed::network_state::{NetworkState, parse_valid};
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::kernel::monitor::NftablesMonitor;
 use crate::kernel::nft::NftRunner;
@@ -34,7 +34,7 @@ pub struct HostNetwork {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub feed_is_current: watch::Receiver<bool>,
     /// Where the dataplane listens.
@@ -194,11 +194,7 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
 }
 
 /// Gives the kubelet the MTU and the current DNS address for pods.
-async fn publish_pod_settings(
-    link: Arc<KubeletKubeProxyChannels>,
-    mut views: watch::Receiver<ProxyClusterNetworkState>,
-    mtu: u32,
-) {
+async fn publish_pod_settings(link: Arc<KubeletKubeProxyChannels>, mut views: watch::Receiver<NetworkState>, mtu: u32) {
     let mut dns = None;
     views.mark_changed();
     while views.changed().await.is_ok() {

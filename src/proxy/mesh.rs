@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::digest::digest;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::tables::NodeNetworkConfig;
 
 /// UDP port of VXLAN tunnels. It is the Linux default, which flannel also uses; Docker's overlay networks use 4789.
@@ -99,12 +99,7 @@ pub struct PodRoutePlan {
 
 /// Computes the routes to other machines' pods. `own` is this node's address, and `networks` holds the machine's
 /// addresses with their prefix lengths, without those of the cluster's own interfaces.
-pub fn plan(
-    config: &NodeNetworkConfig,
-    view: &ProxyClusterNetworkState,
-    own: IpAddr,
-    networks: &[IpNet],
-) -> PodRoutePlan {
+pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: IpAddr, networks: &[IpNet]) -> PodRoutePlan {
     let mut plan = PodRoutePlan::default();
     for (name, node) in view.nodes("").filter(|(name, _)| config.mode != PodNetworkMode::None && *name != config.node) {
         let (Ok(machine), Ok(subnet)) = (node.address.parse::<IpAddr>(), node.subnet.parse::<IpNet>()) else {
@@ -184,7 +179,7 @@ mod tests {
 
     #[test]
     fn each_mode_selects_routes_or_tunnels_and_never_shadows_a_host_network() {
-        let mut view = ProxyClusterNetworkState::default();
+        let mut view = NetworkState::default();
         for (at, address) in ["192.0.2.1", "192.0.2.2", "198.51.100.1", "192.0.2.3"].into_iter().enumerate() {
             let node =
                 pb::NodeNetwork { address: address.into(), subnet: format!("10.244.{at}.0/24"), ..Default::default() };

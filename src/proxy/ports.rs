@@ -8,7 +8,7 @@
 //! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1`. It also serves
 //! health check ports.
 //!
-//! `NodePortAvailabilityTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the
+//! `PortTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the
 //! dataplane and binds them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey, parse_valid};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
 use crate::problems::ProxyProblemReporter;
 use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
@@ -45,7 +45,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceNodeOrHealthCheckPort {
+pub struct ServiceHostPort {
     /// Transport protocol of the host port.
     pub protocol: Protocol,
     /// Port number on the host.
@@ -55,9 +55,9 @@ pub struct ServiceNodeOrHealthCheckPort {
 }
 
 /// The ports that the dataplane holds, by Service. No entry is empty.
-pub type NodePortsByService = imbl::OrdMap<String, BTreeSet<ServiceNodeOrHealthCheckPort>>;
+pub type NodePorts = imbl::OrdMap<String, BTreeSet<ServiceHostPort>>;
 
-impl ServiceNodeOrHealthCheckPort {
+impl ServiceHostPort {
     fn bind(self, shared: bool) -> io::Result<Socket> {
         let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
         sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
@@ -71,12 +71,12 @@ impl ServiceNodeOrHealthCheckPort {
 }
 
 /// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
-pub struct NodePortAvailabilityTracker {
+pub struct PortTracker {
     link: Arc<KubeletKubeProxyChannels>,
-    node_ports: watch::Sender<NodePortsByService>,
+    node_ports: watch::Sender<NodePorts>,
     problems: ProxyProblemReporter,
     node: String,
-    view: ProxyClusterNetworkState,
+    view: NetworkState,
     /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
     waiting: BTreeSet<String>,
     claims: HostPortClaims,
@@ -88,11 +88,11 @@ pub struct NodePortAvailabilityTracker {
     has_reconciled: bool,
 }
 
-impl NodePortAvailabilityTracker {
+impl PortTracker {
     /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
     pub fn new(
         link: Arc<KubeletKubeProxyChannels>,
-        node_ports: watch::Sender<NodePortsByService>,
+        node_ports: watch::Sender<NodePorts>,
         problems: ProxyProblemReporter,
         node: String,
     ) -> Self {
@@ -119,7 +119,7 @@ impl NodePortAvailabilityTracker {
     }
 
     /// Updates the set of free node ports from `view`, and returns the ports that a pod or another program uses.
-    pub fn reconcile(&mut self, view: &ProxyClusterNetworkState) -> BTreeSet<(Protocol, u16)> {
+    pub fn reconcile(&mut self, view: &NetworkState) -> BTreeSet<(Protocol, u16)> {
         let changes = view.changes_since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
         services.extend(
@@ -177,7 +177,7 @@ impl NodePortAvailabilityTracker {
     }
 
     /// Returns the name of a pod that asks for the port.
-    fn claimant(&self, port: ServiceNodeOrHealthCheckPort) -> Option<&str> {
+    fn claimant(&self, port: ServiceHostPort) -> Option<&str> {
         let word = protocol_name(port.protocol);
         let mut claims = self.claims.values();
         let claim =
@@ -187,7 +187,7 @@ impl NodePortAvailabilityTracker {
 
     /// Returns the name of another Service that has this port on the node's address, as an external or load balancer
     /// IP.
-    fn service_on_node_address(&self, port: ServiceNodeOrHealthCheckPort) -> Option<&str> {
+    fn service_on_node_address(&self, port: ServiceHostPort) -> Option<&str> {
         let address = self.view.node(&self.node)?.address.parse().ok()?;
         let is_same = |one: &pb::Port| one.protocol() == port.protocol && one.port == u32::from(port.number);
         self.view.lookup(ServiceIndexKey::Address(address)).find_map(|(name, item)| match item {
@@ -200,14 +200,14 @@ impl NodePortAvailabilityTracker {
 
     /// Returns true for the Ingress proxy's own port numbers, and false for node ports that were allocated to its
     /// Service.
-    fn is_ingress_port(&self, service: &str, port: ServiceNodeOrHealthCheckPort) -> bool {
+    fn is_ingress_port(&self, service: &str, port: ServiceHostPort) -> bool {
         self.view.service(service).is_some_and(|service| service.builtin() == Builtin::Ingress)
             && port.target.is_some_and(|target| target.port() == port.number)
     }
 
     /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free. `is_held` says that the
     /// dataplane holds it.
-    fn ingress_port_owner(&mut self, port: ServiceNodeOrHealthCheckPort, is_held: bool) -> Option<String> {
+    fn ingress_port_owner(&mut self, port: ServiceHostPort, is_held: bool) -> Option<String> {
         if is_held {
             self.ingress_held_at = Some(Instant::now());
         }
@@ -257,23 +257,20 @@ impl NodePortAvailabilityTracker {
         problems.raise(NodeProblemType::IngressPort, reason, message);
     }
 
-    fn desired_ports(&self, name: &str) -> Vec<ServiceNodeOrHealthCheckPort> {
+    fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {
         let service = self.view.service(name).filter(|service| !service.foreign);
         let Some((service, address)) = service.and_then(|one| Some((one, parse_valid(&one.cluster_ips).next()?)))
         else {
             return Vec::new();
         };
         let health = u16::try_from(service.health_port).ok().filter(|number| *number != 0);
-        let mut all = Vec::from_iter(health.map(|number| ServiceNodeOrHealthCheckPort {
-            protocol: Protocol::Tcp,
-            number,
-            target: None,
-        }));
+        let mut all =
+            Vec::from_iter(health.map(|number| ServiceHostPort { protocol: Protocol::Tcp, number, target: None }));
         for port in &service.ports {
             let protocol = port.protocol();
             let leads_to = u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port));
             if protocol != Protocol::Sctp {
-                all.extend(node_ports(&self.view, service, port).map(|number| ServiceNodeOrHealthCheckPort {
+                all.extend(node_ports(&self.view, service, port).map(|number| ServiceHostPort {
                     protocol,
                     number,
                     target: leads_to,
@@ -290,7 +287,7 @@ impl NodePortAvailabilityTracker {
     }
 
     /// Checks that no other program has the port. `is_ours`: the dataplane holds it already.
-    fn probe(&self, port: ServiceNodeOrHealthCheckPort, is_ours: bool) -> io::Result<()> {
+    fn probe(&self, port: ServiceHostPort, is_ours: bool) -> io::Result<()> {
         if let Some(pod) = self.claimant(port) {
             return Err(io::Error::other(format!("pod {pod} has it as a host port")));
         }
@@ -305,9 +302,9 @@ impl NodePortAvailabilityTracker {
 /// What the servers of node ports read and write.
 pub struct Channels {
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// The ports to hold.
-    pub node_ports: watch::Receiver<NodePortsByService>,
+    pub node_ports: watch::Receiver<NodePorts>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// Tracks the open connections.
@@ -318,9 +315,9 @@ pub struct Channels {
 pub struct NodePortServers {
     channels: Channels,
     node: String,
-    applied: NodePortsByService,
+    applied: NodePorts,
     /// The task that serves each bound port, by Service.
-    servers: BTreeMap<String, BTreeMap<ServiceNodeOrHealthCheckPort, AbortOnDropHandle<()>>>,
+    servers: BTreeMap<String, BTreeMap<ServiceHostPort, AbortOnDropHandle<()>>>,
     /// The sockets of the TCP servers, which own them, by address.
     listeners: BTreeMap<SocketAddr, Weak<OwnedFd>>,
     /// Services of which a port could not be bound; the next call of `reconcile` retries them.
@@ -391,7 +388,7 @@ impl NodePortServers {
         }))
     }
 
-    fn hold(&mut self, service: &str, port: ServiceNodeOrHealthCheckPort) -> io::Result<AbortOnDropHandle<()>> {
+    fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
         let socket = port.bind(true)?;
@@ -428,7 +425,7 @@ impl NodePortServers {
 }
 
 /// Builds the response of a Service's health check node port, in the same format as kube-proxy.
-fn health_check_response(view: &ProxyClusterNetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
+fn health_check_response(view: &NetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
     let local =
         view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
     let local = local + usize::from(view.service(service).is_some_and(|one| one.builtin() != rpc::pb::Builtin::None));

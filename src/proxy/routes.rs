@@ -6,7 +6,7 @@ use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::watch;
 
 use crate::channels::publish;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::problems::ProxyProblemReporter;
 
@@ -18,7 +18,7 @@ const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Channels {
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// This machine's public WireGuard key, to be sent to a master; empty without WireGuard.
     pub wireguard_key: watch::Sender<String>,
     /// The Node's problem conditions.

@@ -15,7 +15,7 @@ use crate::dataplane::protocol::DataplaneHandoverState;
 use crate::dataplane::supervisor::{self, DataplaneSupervisor};
 use crate::dataplane::systemd;
 use crate::dns::DnsCounters;
-use crate::feed::checkpoint::ProxyNetworkConfigCheckpoint;
+use crate::feed::checkpoint::FeedCheckpoint;
 use crate::host::HostNetwork;
 use crate::problems::ProxyProblemReporter;
 use crate::traffic::IngressTrafficCounters;
@@ -41,7 +41,7 @@ pub fn run(
     Box::pin(async move {
         systemd::warn_if_store_is_missing();
         let data_dir = config.data_dir.clone();
-        let checkpoint = blocking(move || ProxyNetworkConfigCheckpoint::open(&data_dir)).await?;
+        let checkpoint = blocking(move || FeedCheckpoint::open(&data_dir)).await?;
 
         let reader = checkpoint.clone();
         let loading = blocking(move || reader.load());
@@ -150,13 +150,7 @@ impl Components {
         Self { feed, dataplane, host }
     }
 
-    fn start(
-        self,
-        tasks: &Tasks,
-        supervisor: DataplaneSupervisor,
-        checkpoint: ProxyNetworkConfigCheckpoint,
-        wait_for_feed: bool,
-    ) {
+    fn start(self, tasks: &Tasks, supervisor: DataplaneSupervisor, checkpoint: FeedCheckpoint, wait_for_feed: bool) {
         let Self { feed, dataplane, host } = self;
 
         let view = feed.view.subscribe();

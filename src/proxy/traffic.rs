@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::channels::publish;
-use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
@@ -30,7 +30,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The quantities that are counted for each Service and pod. The first three are in the order of [`COUNTERS`].
 #[derive(Clone, Copy)]
-pub enum ServiceTrafficMetricKind {
+pub enum TrafficMetric {
     /// Number of new connections.
     Connections,
     /// Bytes that the pod received.
@@ -43,20 +43,20 @@ pub enum ServiceTrafficMetricKind {
     LatencyMicros,
 }
 
-/// For each `ServiceTrafficMetricKind`, its Prometheus name and the divisor that converts a count to the exported unit.
+/// For each `TrafficMetric`, its Prometheus name and the divisor that converts a count to the exported unit.
 const METRICS: [(&str, f64); 5] =
     [("connections", 1.0), ("received_bytes", 1.0), ("sent_bytes", 1.0), ("requests", 1.0), ("request_seconds", 1e6)];
 
 /// A map keyed by Service name and pod name.
-type ByServiceAndPod<T> = BTreeMap<(String, String), T>;
+type EndpointMap<T> = BTreeMap<(String, String), T>;
 
-/// The atomic counters of one Service and pod, indexed by `ServiceTrafficMetricKind`.
+/// The atomic counters of one Service and pod, indexed by `TrafficMetric`.
 #[derive(Default)]
-pub struct ServicePodTrafficCounters([AtomicU64; 5]);
+pub struct EndpointCounters([AtomicU64; 5]);
 
-impl ServicePodTrafficCounters {
+impl EndpointCounters {
     /// Adds `amount` to one counter.
-    pub fn add(&self, count: ServiceTrafficMetricKind, amount: u64) {
+    pub fn add(&self, count: TrafficMetric, amount: u64) {
         self.0[count as usize].fetch_add(amount, Ordering::Relaxed);
     }
 }
@@ -64,7 +64,7 @@ impl ServicePodTrafficCounters {
 /// The Ingress proxy's traffic counters, by Service and pod.
 #[derive(Default)]
 pub struct IngressTrafficCounters {
-    by_pod: Mutex<ByServiceAndPod<Arc<ServicePodTrafficCounters>>>,
+    by_pod: Mutex<EndpointMap<Arc<EndpointCounters>>>,
     /// Asks the supervisor to fetch the dataplane's counts.
     pub collection_requested: Notify,
     collected: Notify,
@@ -72,7 +72,7 @@ pub struct IngressTrafficCounters {
 
 impl IngressTrafficCounters {
     /// Returns the counters of a Service's pod, and creates them if necessary.
-    pub fn counters(&self, service: &str, pod: &str) -> Arc<ServicePodTrafficCounters> {
+    pub fn counters(&self, service: &str, pod: &str) -> Arc<EndpointCounters> {
         self.by_pod.lock().entry((service.into(), pod.into())).or_default().clone()
     }
 
@@ -80,11 +80,11 @@ impl IngressTrafficCounters {
     pub fn add_collected(&self, flows: Vec<pb::Flow>) {
         for flow in flows {
             let counters = self.counters(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
-            counters.add(ServiceTrafficMetricKind::Connections, flow.connections);
-            counters.add(ServiceTrafficMetricKind::ReceivedBytes, flow.received_bytes);
-            counters.add(ServiceTrafficMetricKind::SentBytes, flow.sent_bytes);
-            counters.add(ServiceTrafficMetricKind::Requests, flow.requests);
-            counters.add(ServiceTrafficMetricKind::LatencyMicros, flow.latency_us);
+            counters.add(TrafficMetric::Connections, flow.connections);
+            counters.add(TrafficMetric::ReceivedBytes, flow.received_bytes);
+            counters.add(TrafficMetric::SentBytes, flow.sent_bytes);
+            counters.add(TrafficMetric::Requests, flow.requests);
+            counters.add(TrafficMetric::LatencyMicros, flow.latency_us);
         }
         self.collected.notify_waiters();
     }
@@ -98,8 +98,8 @@ impl IngressTrafficCounters {
     }
 
     /// Returns the counts since the previous call, and resets the counters.
-    pub fn take(&self) -> ByServiceAndPod<[u64; 5]> {
-        let mut taken = ByServiceAndPod::new();
+    pub fn take(&self) -> EndpointMap<[u64; 5]> {
+        let mut taken = EndpointMap::new();
         self.by_pod.lock().retain(|flow, counters| {
             let in_use = Arc::strong_count(counters) > 1;
             taken.insert(flow.clone(), counters.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
@@ -113,7 +113,7 @@ impl IngressTrafficCounters {
 struct ServiceTrafficMeter {
     /// The kernel's counter values at the last reading.
     last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
-    totals: ByServiceAndPod<[u64; 5]>,
+    totals: EndpointMap<[u64; 5]>,
 }
 
 /// What the traffic meter reads and writes.
@@ -122,7 +122,7 @@ pub struct Channels {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// The Ingress proxy's request counters.
     pub requests: Arc<IngressTrafficCounters>,
     /// Whether the master has last said that someone reads the byte counts.
@@ -187,7 +187,7 @@ pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Fl
     }
 }
 
-fn service_and_pod(view: &ProxyClusterNetworkState, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
+fn service_and_pod(view: &NetworkState, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
     let has_port = |item: &Item| matches!(item, Item::Service(one) if one.ports.iter().any(|one| one.port == u32::from(frontend.port())));
     let by_address = view.lookup(ServiceIndexKey::Address(frontend.ip())).find(|(_, item)| has_port(item));
     let (service, _) = by_address.or_else(|| view.lookup(ServiceIndexKey::NodePort(frontend.port().into())).next())?;
@@ -199,17 +199,13 @@ impl ServiceTrafficMeter {
     fn read_kernel(
         &mut self,
         network: &NodeNetworkConfig,
-        view: &ProxyClusterNetworkState,
-        flows: &mut ByServiceAndPod<[u64; 5]>,
+        view: &NetworkState,
+        flows: &mut EndpointMap<[u64; 5]>,
     ) -> std::io::Result<()> {
         let mut now = BTreeMap::new();
         for (count, set) in COUNTERS.into_iter().enumerate() {
             for counter in netfilter::counters(&table_name(&network.bridge), set)? {
-                let value = if count == ServiceTrafficMetricKind::Connections as usize {
-                    counter.packets
-                } else {
-                    counter.bytes
-                };
+                let value = if count == TrafficMetric::Connections as usize { counter.packets } else { counter.bytes };
                 now.insert((count, counter.frontend, counter.backend), value);
             }
         }
@@ -235,7 +231,7 @@ impl ServiceTrafficMeter {
 
     /// Adds `flows` to the totals and renders them in Prometheus text format. The process's metrics recorder is not
     /// used, because it would keep the series of deleted pods forever.
-    fn update_and_render(&mut self, view: &ProxyClusterNetworkState, flows: &ByServiceAndPod<[u64; 5]>) -> String {
+    fn update_and_render(&mut self, view: &NetworkState, flows: &EndpointMap<[u64; 5]>) -> String {
         for (flow, counts) in flows {
             self.totals
                 .entry(flow.clone())

@@ -2,7 +2,7 @@
 //!
 //! The handshake is one version byte that carries the listening sockets (`SCM_RIGHTS`), then a
 //! [`DataplaneStateMessage`], then one byte for each listening socket of a node port. It is the only part that
-//! different builds exchange, so its fields are append-only. [`SupervisorToDataplaneMessage`] and
+//! different builds exchange, so its fields are append-only. [`SupervisorMessage`] and
 //! [`DataplaneActivityReport`] pass only between processes of one binary. Every message is protobuf behind a 32-bit
 //! length.
 
@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
 
 use super::listeners::DataplaneListeners;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
-use crate::ports::{NodePortsByService, ServiceNodeOrHealthCheckPort};
+use crate::ports::{NodePorts, ServiceHostPort};
 
 const HANDSHAKE_VERSION: u8 = 1;
 /// Twice the limit of a message of the feed.
@@ -53,9 +53,9 @@ struct DataplaneStateMessage {
     #[prost(message, required, tag = "3")]
     view: pb::FeedUpdate,
     #[prost(message, repeated, tag = "4")]
-    node_ports: Vec<ServiceNodePortsMessage>,
+    node_ports: Vec<ServicePortsMessage>,
     #[prost(message, required, tag = "5")]
-    floating: FloatingIpStateMessage,
+    floating: FloatingIpMessage,
     /// How many sockets follow this message.
     #[prost(uint64, tag = "6")]
     node_port_sockets: u64,
@@ -63,7 +63,7 @@ struct DataplaneStateMessage {
 
 /// All node ports of one Service; none when it has lost them.
 #[derive(Message)]
-pub struct ServiceNodePortsMessage {
+pub struct ServicePortsMessage {
     #[prost(string, tag = "1")]
     service: String,
     #[prost(message, repeated, tag = "2")]
@@ -83,7 +83,7 @@ struct NodePortMessage {
 
 /// The wire form of [`FloatingIpState`]. Addresses are IPv4 as numbers.
 #[derive(Message)]
-pub struct FloatingIpStateMessage {
+pub struct FloatingIpMessage {
     #[prost(fixed32, repeated, tag = "1")]
     held: Vec<u32>,
     #[prost(btree_map = "fixed32, string", tag = "2")]
@@ -93,13 +93,13 @@ pub struct FloatingIpStateMessage {
 /// A message from the supervisor with the changes since its previous one. The dataplane responds with one
 /// [`DataplaneActivityReport`].
 #[derive(Message)]
-pub struct SupervisorToDataplaneMessage {
+pub struct SupervisorMessage {
     /// The changes to the network state; absent if there are none.
     #[prost(message, optional, tag = "1")]
     pub view: Option<pb::FeedUpdate>,
     /// The Services whose node ports have changed.
     #[prost(message, repeated, tag = "2")]
-    pub node_ports: Vec<ServiceNodePortsMessage>,
+    pub node_ports: Vec<ServicePortsMessage>,
     /// Whether a master currently keeps the network state up to date.
     #[prost(bool, tag = "3")]
     pub feed_is_current: bool,
@@ -131,7 +131,7 @@ pub struct DataplaneActivityReport {
     pub dns_upstream_failures: u64,
     /// The state of the floating addresses; absent if it has not changed.
     #[prost(message, optional, tag = "6")]
-    pub floating: Option<FloatingIpStateMessage>,
+    pub floating: Option<FloatingIpMessage>,
 }
 
 /// One line for the supervisor's log.
@@ -153,9 +153,9 @@ pub struct DataplaneHandoverState {
     /// Identifies the executable file that the server runs.
     pub binary: String,
     /// The network state that the dataplane serves from.
-    pub view: ProxyClusterNetworkState,
+    pub view: NetworkState,
     /// The node ports that the dataplane holds.
-    pub node_ports: NodePortsByService,
+    pub node_ports: NodePorts,
     /// The floating addresses that this node holds or cannot use.
     pub floating: FloatingIpState,
     /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait
@@ -163,7 +163,7 @@ pub struct DataplaneHandoverState {
     pub node_port_sockets: Vec<Arc<OwnedFd>>,
 }
 
-impl From<&FloatingIpState> for FloatingIpStateMessage {
+impl From<&FloatingIpState> for FloatingIpMessage {
     fn from(floating: &FloatingIpState) -> Self {
         Self {
             held: floating.held.iter().map(|address| address.to_bits()).collect(),
@@ -172,8 +172,8 @@ impl From<&FloatingIpState> for FloatingIpStateMessage {
     }
 }
 
-impl From<FloatingIpStateMessage> for FloatingIpState {
-    fn from(status: FloatingIpStateMessage) -> Self {
+impl From<FloatingIpMessage> for FloatingIpState {
+    fn from(status: FloatingIpMessage) -> Self {
         Self {
             held: status.held.into_iter().map(Into::into).collect(),
             rejected: status.rejected.into_iter().map(|(address, why)| (address.into(), why)).collect(),
@@ -183,31 +183,31 @@ impl From<FloatingIpStateMessage> for FloatingIpState {
 }
 
 /// Returns the changes that turn `old` into `new`, at a cost proportional to their number.
-pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Vec<ServiceNodePortsMessage> {
-    let encode = |port: &ServiceNodeOrHealthCheckPort| NodePortMessage {
+pub fn diff_node_ports(old: &NodePorts, new: &NodePorts) -> Vec<ServicePortsMessage> {
+    let encode = |port: &ServiceHostPort| NodePortMessage {
         protocol: port.protocol.into(),
         number: port.number.into(),
         target: port.target.map(|target| target.to_string()).unwrap_or_default(),
     };
     let changes = old.diff(new).map(|change| match change {
         DiffItem::Add(service, ports) | DiffItem::Update { new: (service, ports), .. } => {
-            ServiceNodePortsMessage { service: service.clone(), ports: ports.iter().map(encode).collect() }
+            ServicePortsMessage { service: service.clone(), ports: ports.iter().map(encode).collect() }
         }
-        DiffItem::Remove(service, _) => ServiceNodePortsMessage { service: service.clone(), ports: Vec::new() },
+        DiffItem::Remove(service, _) => ServicePortsMessage { service: service.clone(), ports: Vec::new() },
     });
     changes.collect()
 }
 
 /// Applies the result of [`diff_node_ports`].
-pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePortsMessage>) {
+pub fn patch_node_ports(all: &mut NodePorts, changes: Vec<ServicePortsMessage>) {
     let decode = |port: &NodePortMessage| {
-        Some(ServiceNodeOrHealthCheckPort {
+        Some(ServiceHostPort {
             protocol: port.protocol(),
             number: port.number.try_into().ok()?,
             target: port.target.parse().ok(),
         })
     };
-    for ServiceNodePortsMessage { service, ports } in changes {
+    for ServicePortsMessage { service, ports } in changes {
         if ports.is_empty() {
             all.remove(&service);
         } else {
@@ -255,7 +255,7 @@ pub async fn send_handshake(
             node: state.node,
             binary: state.binary,
             view: state.view.to_update(),
-            node_ports: diff_node_ports(&NodePortsByService::new(), &state.node_ports),
+            node_ports: diff_node_ports(&NodePorts::new(), &state.node_ports),
             floating: (&state.floating).into(),
             node_port_sockets: count,
         };
@@ -293,7 +293,7 @@ pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Dataplane
     let decoded = blocking(move || {
         let DataplaneStateMessage { node, binary, view, node_ports: ports, floating, node_port_sockets } =
             DataplaneStateMessage::decode(&*bytes)?;
-        let view = ProxyClusterNetworkState::default().updated(view)?;
+        let view = NetworkState::default().updated(view)?;
         let mut state = DataplaneHandoverState { node, binary, view, floating: floating.into(), ..Default::default() };
         patch_node_ports(&mut state.node_ports, ports);
         io::Result::Ok((state, node_port_sockets))

@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
 use super::log::DataplaneLogBuffer;
 use super::protocol::{
-    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
+    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorMessage,
 };
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::channels::publish;
 use crate::dns::DnsCounters;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
-use crate::ports::{self, NodePortServers, NodePortsByService};
+use crate::ports::{self, NodePortServers, NodePorts};
 use crate::problems::ProxyProblemReporter;
 use crate::sockets::Drain;
 use crate::traffic::IngressTrafficCounters;
@@ -135,7 +135,7 @@ pub async fn serve(
             tokio::select! {
                 () = tokio::time::sleep(REPLACED_DRAIN_TIMEOUT) => return,
                 () = async { while next_signal().await != DataplaneStopReason::Terminated {} } => {}
-                () = async { while next_path_check(data_dir).await != ControlSocketPathState::Removed {} } => {}
+                () = async { while next_path_check(data_dir).await != SocketState::Removed {} } => {}
             }
         }
         tokio::time::sleep(STOP_DRAIN_TIMEOUT).await;
@@ -158,8 +158,8 @@ async fn expire_feed_is_current(feed_is_current: watch::Sender<bool>, confirmati
 /// The dataplane's side of the control socket. It responds to one supervisor at a time; dropping it closes the control
 /// socket and the node ports.
 struct DataplaneControlServer {
-    view: watch::Sender<ProxyClusterNetworkState>,
-    node_ports: watch::Sender<NodePortsByService>,
+    view: watch::Sender<NetworkState>,
+    node_ports: watch::Sender<NodePorts>,
     floating: watch::Sender<FloatingIpState>,
     requests: Arc<IngressTrafficCounters>,
     dns: Arc<DnsCounters>,
@@ -310,7 +310,7 @@ impl DataplaneControlServer {
         let mut floating = self.floating.subscribe();
         floating.mark_changed();
         loop {
-            let update: SupervisorToDataplaneMessage = protocol::receive(stream).await?;
+            let update: SupervisorMessage = protocol::receive(stream).await?;
             if let Some(changes) = update.view {
                 let view = self.view.borrow().clone();
                 self.view.send_replace(blocking(move || view.updated(changes)).await?);
@@ -372,9 +372,9 @@ async fn accept_supervisors(
                 }
             },
             state = next_path_check(data_dir) => match state {
-                ControlSocketPathState::Removed => return DataplaneStopReason::Terminated,
-                ControlSocketPathState::Inode(found) if found != inode => return DataplaneStopReason::Replaced,
-                ControlSocketPathState::Inode(_) | ControlSocketPathState::Unknown => {}
+                SocketState::Removed => return DataplaneStopReason::Terminated,
+                SocketState::Inode(found) if found != inode => return DataplaneStopReason::Replaced,
+                SocketState::Inode(_) | SocketState::Unknown => {}
             },
         }
     }
@@ -399,18 +399,18 @@ fn bind_control_socket(data_dir: &Path) -> io::Result<(std::os::unix::net::UnixL
 
 /// The state of the control socket's path.
 #[derive(PartialEq, Eq)]
-enum ControlSocketPathState {
+enum SocketState {
     Inode(u64),
     Removed,
     /// The path cannot be read because of a disk error, which is no reason to stop serving.
     Unknown,
 }
 
-async fn next_path_check(data_dir: &Path) -> ControlSocketPathState {
+async fn next_path_check(data_dir: &Path) -> SocketState {
     tokio::time::sleep(PATH_CHECK_INTERVAL).await;
     match tokio::fs::metadata(socket_path(data_dir)).await {
-        Ok(metadata) => ControlSocketPathState::Inode(metadata.ino()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => ControlSocketPathState::Removed,
-        Err(_) => ControlSocketPathState::Unknown,
+        Ok(metadata) => SocketState::Inode(metadata.ino()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => SocketState::Removed,
+        Err(_) => SocketState::Unknown,
     }
 }

@@ -23,15 +23,15 @@ use tokio::time::Instant;
 
 use super::listeners::DataplaneListeners;
 use super::protocol::{
-    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
+    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorMessage,
 };
 use super::{connect, log, send_signal, signal_until_exit, systemd};
 use crate::channels::publish;
 use crate::config::network_config;
 use crate::dns::DnsCounters;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
-use crate::ports::NodePortsByService;
+use crate::ports::NodePorts;
 use crate::problems::ProxyProblemReporter;
 use crate::tables::{DataplanePorts, gateway};
 use crate::traffic::IngressTrafficCounters;
@@ -61,11 +61,11 @@ pub struct Channels {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub feed_is_current: watch::Receiver<bool>,
     /// The node ports that the dataplane must hold.
-    pub node_ports: watch::Receiver<NodePortsByService>,
+    pub node_ports: watch::Receiver<NodePorts>,
     /// The state of the floating addresses, which the dataplane decides.
     pub floating: watch::Sender<FloatingIpState>,
     /// Where the dataplane listens.
@@ -99,8 +99,8 @@ struct DataplaneConnection {
     pid: Option<Pid>,
     /// False when the server must be replaced: it runs another binary, has other sockets, or does not respond.
     usable: bool,
-    view: ProxyClusterNetworkState,
-    node_ports: NodePortsByService,
+    view: NetworkState,
+    node_ports: NodePorts,
 }
 
 impl DataplaneSupervisor {
@@ -211,7 +211,7 @@ impl DataplaneSupervisor {
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
-        let moved = |view: &ProxyClusterNetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
+        let moved = |view: &NetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
         let result = server.follow(channels, moved).await.inspect_err(|_| record_failure(channels));
         let exited = result.as_ref().is_err_and(|error| {
             use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -325,17 +325,13 @@ fn start_time(pid: Pid) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-fn gateway_of(config: &Config, view: &ProxyClusterNetworkState) -> Option<IpAddr> {
+fn gateway_of(config: &Config, view: &NetworkState) -> Option<IpAddr> {
     network_config(config, view).map(|place| gateway(place.subnet))
 }
 
 impl DataplaneConnection {
     /// Sends every change, and heartbeats in between, until `is_done` or an error.
-    async fn follow(
-        &mut self,
-        channels: &Channels,
-        is_done: impl Fn(&ProxyClusterNetworkState) -> bool,
-    ) -> io::Result<()> {
+    async fn follow(&mut self, channels: &Channels, is_done: impl Fn(&NetworkState) -> bool) -> io::Result<()> {
         let mut views = channels.view.clone();
         let mut node_ports = channels.node_ports.clone();
         let mut collect_requests = false;
@@ -356,11 +352,11 @@ impl DataplaneConnection {
 
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
     /// because it can be slow.
-    async fn next_update(&mut self, channels: &Channels, collect_requests: bool) -> SupervisorToDataplaneMessage {
+    async fn next_update(&mut self, channels: &Channels, collect_requests: bool) -> SupervisorMessage {
         let view = channels.view.borrow().clone();
         let node_ports = channels.node_ports.borrow().clone();
         let old = std::mem::replace(&mut self.view, view.clone());
-        let update = SupervisorToDataplaneMessage {
+        let update = SupervisorMessage {
             view: blocking(move || view.update_since(&old)).await,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
             feed_is_current: *channels.feed_is_current.borrow(),
@@ -372,7 +368,7 @@ impl DataplaneConnection {
     }
 
     /// Sends one update and processes the report.
-    async fn exchange(&mut self, channels: &Channels, update: &SupervisorToDataplaneMessage) -> io::Result<()> {
+    async fn exchange(&mut self, channels: &Channels, update: &SupervisorMessage) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
         report.log.iter().for_each(log::emit);

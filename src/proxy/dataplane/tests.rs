@@ -12,18 +12,18 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::listeners::DataplaneListeners;
-use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, SupervisorToDataplaneMessage};
+use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, SupervisorMessage};
 use super::*;
 use crate::bench::{dns_query, service, slice};
-use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::ports::{NodePortsByService, ServiceNodeOrHealthCheckPort};
+use crate::feed::network_state::NetworkState;
+use crate::ports::{NodePorts, ServiceHostPort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A data dir whose path is too long for a socket address.
-struct LongPathDataDir(PathBuf);
+struct LongDataDir(PathBuf);
 
-impl LongPathDataDir {
+impl LongDataDir {
     fn new() -> Self {
         let path = std::env::temp_dir().join(format!("dataplane-{}-{}", rand::random::<u64>(), "x".repeat(120)));
         std::fs::create_dir_all(path.join("proxy")).expect("a directory");
@@ -54,14 +54,14 @@ impl LongPathDataDir {
     }
 }
 
-impl Drop for LongPathDataDir {
+impl Drop for LongDataDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-fn view(revision: u64, address: &str) -> ProxyClusterNetworkState {
-    let mut view = ProxyClusterNetworkState::default();
+fn view(revision: u64, address: &str) -> NetworkState {
+    let mut view = NetworkState::default();
     view.position = pb::FeedPosition { epoch: 1, revision, digest: 0 };
     view.set("service/a/web", Some(Item::Service(service(address))));
     view
@@ -78,7 +78,7 @@ async fn resolve(port: u16) -> String {
 
 #[tokio::test]
 async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and_state() {
-    let dir = LongPathDataDir::new();
+    let dir = LongDataDir::new();
     let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
     let old = view(1, "10.96.0.5");
     let new = view(2, "10.96.0.6");
@@ -86,7 +86,7 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
     let state = DataplaneHandoverState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
-    protocol::send(&mut stream, &SupervisorToDataplaneMessage { view: new.update_since(&old), ..Default::default() })
+    protocol::send(&mut stream, &SupervisorMessage { view: new.update_since(&old), ..Default::default() })
         .await
         .expect("sent");
     assert_eq!(protocol::receive::<DataplaneActivityReport>(&mut stream).await.expect("a report").dns_queries, 1);
@@ -104,7 +104,7 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
 
 #[tokio::test]
 async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
-    let dir = LongPathDataDir::new();
+    let dir = LongDataDir::new();
     let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
     let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let mut old_view = view(1, "10.96.0.5");
@@ -134,17 +134,14 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
 
 #[tokio::test]
 async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
-    let dir = LongPathDataDir::new();
+    let dir = LongDataDir::new();
     let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
     let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
     socket.listen(8).expect("listening");
     let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
-    let port = ServiceNodeOrHealthCheckPort {
-        protocol: pb::Protocol::Tcp,
-        number: address.port(),
-        target: backend.local_addr().ok(),
-    };
+    let port =
+        ServiceHostPort { protocol: pb::Protocol::Tcp, number: address.port(), target: backend.local_addr().ok() };
     let mut state = DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
     state.node_ports.insert("a/web".into(), [port].into());
 
@@ -158,13 +155,13 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
 
 #[test]
 fn patching_with_a_node_port_diff_yields_the_new_ports() {
-    let port = |number, leads_to: Option<SocketAddr>| ServiceNodeOrHealthCheckPort {
+    let port = |number, leads_to: Option<SocketAddr>| ServiceHostPort {
         protocol: pb::Protocol::Udp,
         number,
         target: leads_to,
     };
-    let all = |entries: &[(&str, ServiceNodeOrHealthCheckPort)]| {
-        NodePortsByService::from_iter(
+    let all = |entries: &[(&str, ServiceHostPort)]| {
+        NodePorts::from_iter(
             entries.iter().map(|(name, port)| (name.to_string(), std::collections::BTreeSet::from([*port]))),
         )
     };

@@ -23,11 +23,11 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio_util::codec::LengthDelimitedCodec;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::problems::ProxyProblemReporter;
 use crate::sockets::{self, Drain, FairConcurrencyLimiter};
 use upstream::UpstreamDnsResolver;
-use zone::{DnsZoneLookupResult, TTL_S};
+use zone::{LookupResult, TTL_S};
 
 /// Maximum size of a UDP DNS message, in bytes. It passes every tunnel without fragmentation.
 const MAX_DATAGRAM_BYTES: u16 = 1232;
@@ -58,7 +58,7 @@ struct PendingDnsResponse {
 
 impl PendingDnsResponse {
     /// Resolves a DNS query from the network state as far as possible. Returns `None` if `bytes` is not a query.
-    fn for_query(view: &ProxyClusterNetworkState, bytes: &[u8]) -> Option<Self> {
+    fn for_query(view: &NetworkState, bytes: &[u8]) -> Option<Self> {
         let request = Header::from_bytes(bytes)
             .ok()
             .filter(|header| header.metadata.message_type == MessageType::Query)?
@@ -78,7 +78,7 @@ impl PendingDnsResponse {
         Some(response)
     }
 
-    fn fill(&mut self, view: &ProxyClusterNetworkState, question: Message) -> ResponseCode {
+    fn fill(&mut self, view: &NetworkState, question: Message) -> ResponseCode {
         if question.edns.is_some() {
             self.max_datagram_bytes = question.max_payload().min(MAX_DATAGRAM_BYTES);
             self.message.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
@@ -92,9 +92,9 @@ impl PendingDnsResponse {
         }
         for _ in 0..MAX_CNAME_CHAIN {
             let (mut records, code) = match zone::find(view, &name, kind) {
-                DnsZoneLookupResult::Records(records) => (records, ResponseCode::NoError),
-                DnsZoneLookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
-                DnsZoneLookupResult::OutsideZone => {
+                LookupResult::Records(records) => (records, ResponseCode::NoError),
+                LookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
+                LookupResult::OutsideZone => {
                     self.unresolved = Some((name, kind));
                     return ResponseCode::ServFail;
                 }
@@ -144,7 +144,7 @@ impl PendingDnsResponse {
 #[derive(Clone)]
 pub struct Server {
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// The query and failure counters.

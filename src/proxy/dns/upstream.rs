@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::DnsCounters;
 use super::forwarder::DnsForwarder;
 use super::resolv_conf::UpstreamResolvConf;
-use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
+use crate::feed::network_state::{NetworkState, parse_valid};
 use crate::problems::ProxyProblemReporter;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
@@ -42,7 +42,7 @@ struct DnsForwardZones {
 
 /// Resolves names outside the cluster through the upstream servers configured for their domain.
 pub struct UpstreamDnsResolver {
-    view: watch::Receiver<ProxyClusterNetworkState>,
+    view: watch::Receiver<NetworkState>,
     problems: ProxyProblemReporter,
     counters: Arc<DnsCounters>,
     forwardings: tokio::sync::Mutex<DnsForwardZones>,
@@ -81,7 +81,7 @@ pub(super) fn is_expanded_cluster_name(name: &Name, searches: &[Name]) -> bool {
 impl UpstreamDnsResolver {
     /// Creates a resolver that loads its configuration at the first query.
     pub fn new(
-        view: watch::Receiver<ProxyClusterNetworkState>,
+        view: watch::Receiver<NetworkState>,
         problems: ProxyProblemReporter,
         counters: Arc<DnsCounters>,
     ) -> Self {

@@ -8,7 +8,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use rpc::pb::{self, feed_item::Item};
 
-use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey, parse_valid};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
 
 const DOMAIN: &str = "cluster.local.";
 /// TTL of the cluster's DNS records and of negative responses, in seconds.
@@ -18,7 +18,7 @@ const MAX_SRV_RECORDS: usize = 2048;
 
 /// The result of looking up a name in the cluster's DNS zone.
 #[derive(Debug, PartialEq)]
-pub enum DnsZoneLookupResult {
+pub enum LookupResult {
     /// The name exists. Holds its records of the requested type, or a CNAME; may be empty.
     Records(Vec<RData>),
     /// The name belongs to the cluster's zone but does not exist (NXDOMAIN).
@@ -47,27 +47,27 @@ fn name_of(service: &str, endpoint: Option<&pb::Endpoint>) -> Option<Name> {
 }
 
 /// Looks up the records of type `kind` for `name` in the cluster's zone.
-pub fn find(view: &ProxyClusterNetworkState, name: &Name, kind: RecordType) -> DnsZoneLookupResult {
+pub fn find(view: &NetworkState, name: &Name, kind: RecordType) -> LookupResult {
     let lower = name.to_lowercase();
     let labels = Vec::from_iter(lower.iter().map(|label| std::str::from_utf8(label).unwrap_or_default()));
     let records = match &labels[..] {
         [below @ .., "cluster", "local"] => records(view, below, kind),
         [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| ptr_records(view, network.addr())) {
             Some(pointers) => non_empty(pointers),
-            None => return DnsZoneLookupResult::OutsideZone,
+            None => return LookupResult::OutsideZone,
         },
-        _ => return DnsZoneLookupResult::OutsideZone,
+        _ => return LookupResult::OutsideZone,
     };
-    let Some(mut records) = records else { return DnsZoneLookupResult::NoSuchName };
+    let Some(mut records) = records else { return LookupResult::NoSuchName };
     records.retain(|record| kind == RecordType::ANY || [kind, RecordType::CNAME].contains(&record.record_type()));
-    DnsZoneLookupResult::Records(records)
+    LookupResult::Records(records)
 }
 
 fn non_empty(records: Vec<RData>) -> Option<Vec<RData>> {
     (!records.is_empty()).then_some(records)
 }
 
-fn records(view: &ProxyClusterNetworkState, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+fn records(view: &NetworkState, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
     match labels {
         [] => Some(vec![soa_record()?.data]),
         ["dns-version"] => Some(vec![RData::TXT(TXT::try_from("1.1.0".to_owned()).ok()?)]),
@@ -83,12 +83,7 @@ fn records(view: &ProxyClusterNetworkState, labels: &[&str], kind: RecordType) -
     }
 }
 
-fn service_records(
-    view: &ProxyClusterNetworkState,
-    name: &str,
-    below: &[&str],
-    kind: RecordType,
-) -> Option<Vec<RData>> {
+fn service_records(view: &NetworkState, name: &str, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
     let service = view.service(name)?;
     let addresses = |of: &dyn Fn(&pb::Endpoint) -> bool| {
         let ready = view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint));
@@ -123,7 +118,7 @@ fn service_records(
     }
 }
 
-fn srv_records(view: &ProxyClusterNetworkState, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
+fn srv_records(view: &NetworkState, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
     let server = |port, endpoint| Some(RData::SRV(SRV::new(0, 100, port, name_of(name, endpoint)?)));
     let ports = ports.iter().take(MAX_SRV_RECORDS);
     if !service.cluster_ips.is_empty() {
@@ -136,7 +131,7 @@ fn srv_records(view: &ProxyClusterNetworkState, name: &str, service: &pb::Servic
 }
 
 /// Returns the PTR records of `address`, or `None` if it is outside the cluster's pod and Service CIDRs.
-fn ptr_records(view: &ProxyClusterNetworkState, address: IpAddr) -> Option<Vec<RData>> {
+fn ptr_records(view: &NetworkState, address: IpAddr) -> Option<Vec<RData>> {
     let cluster = view.cluster()?;
     [&cluster.pods, &cluster.services]
         .iter()

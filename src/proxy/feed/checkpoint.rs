@@ -10,7 +10,7 @@ use rpc::pb;
 use rpc::pki::encryption::FileEncryptionKey;
 use tokio::sync::watch;
 
-use super::network_state::ProxyClusterNetworkState;
+use super::network_state::NetworkState;
 use crate::Error;
 
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,12 +19,12 @@ const CHECKPOINT_BYTES_PER_SECOND: u64 = 500_000;
 
 /// The on-disk checkpoint of the network feed. It is encrypted, because it contains the TLS keys of Ingresses.
 #[derive(Clone)]
-pub struct ProxyNetworkConfigCheckpoint {
+pub struct FeedCheckpoint {
     file: PathBuf,
     key: FileEncryptionKey,
 }
 
-impl ProxyNetworkConfigCheckpoint {
+impl FeedCheckpoint {
     /// Loads or creates the checkpoint's encryption key in `data_dir`.
     pub fn open(data_dir: &Path) -> Result<Self, Error> {
         let key = FileEncryptionKey::load_or_create(&data_dir.join("proxy/key"))
@@ -33,17 +33,17 @@ impl ProxyNetworkConfigCheckpoint {
     }
 
     /// Reads the checkpointed network state. Returns an empty state if the file is missing or corrupt. Blocks.
-    pub fn load(&self) -> ProxyClusterNetworkState {
-        let Ok(encrypted) = std::fs::read(&self.file) else { return ProxyClusterNetworkState::default() };
+    pub fn load(&self) -> NetworkState {
+        let Ok(encrypted) = std::fs::read(&self.file) else { return NetworkState::default() };
         let update = self.key.decrypt(&encrypted, "").ok().and_then(|plain| pb::FeedUpdate::decode(&*plain).ok());
-        update.and_then(|update| ProxyClusterNetworkState::default().updated(update).ok()).unwrap_or_else(|| {
+        update.and_then(|update| NetworkState::default().updated(update).ok()).unwrap_or_else(|| {
             tracing::error!(file = %self.file.display(), "the saved network feed is damaged; waiting for the masters");
-            ProxyClusterNetworkState::default()
+            NetworkState::default()
         })
     }
 
     /// Writes `view` to the checkpoint file and returns its size in bytes. Logs a failure and returns `None`.
-    pub async fn save(self, view: ProxyClusterNetworkState) -> Option<u64> {
+    pub async fn save(self, view: NetworkState) -> Option<u64> {
         let saved = blocking(move || -> Result<u64, BoxError> {
             let encrypted = self.key.encrypt(&view.to_update().encode_to_vec())?;
             base::fs::replace_private(&self.file, &encrypted).map_err(Error::context(self.file.display()))?;
@@ -53,7 +53,7 @@ impl ProxyNetworkConfigCheckpoint {
     }
 
     /// Checkpoints the network state whenever it changes, at a limited rate.
-    pub async fn run(self, mut views: watch::Receiver<ProxyClusterNetworkState>) {
+    pub async fn run(self, mut views: watch::Receiver<NetworkState>) {
         let mut saved = 0;
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
             saved = view.position.digest;

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::channels::{publish, publish_pod_network};
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub struct Follower {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The network state, which only the follower writes.
-    pub view: watch::Sender<ProxyClusterNetworkState>,
+    pub view: watch::Sender<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub is_current: watch::Sender<bool>,
     /// Whether the master has last said that someone reads the byte counts of Service traffic.

@@ -17,7 +17,7 @@ use crate::digest::digest;
 /// A snapshot of the cluster's Services, EndpointSlices, NetworkPolicies, Ingresses and nodes, as received from the
 /// network feed. Cloning is O(1).
 #[derive(Clone, Default)]
-pub struct ProxyClusterNetworkState {
+pub struct NetworkState {
     /// The position in the network feed that this state reflects.
     pub position: pb::FeedPosition,
     items: OrdMap<Arc<str>, Arc<Item>>,
@@ -87,7 +87,7 @@ macro_rules! kinds {
     };
 }
 
-impl ProxyClusterNetworkState {
+impl NetworkState {
     kinds! {
         nodes node: "node/" => Node(pb::NodeNetwork),
         services service: "service/" => Service(pb::Service),
@@ -160,8 +160,8 @@ impl ProxyClusterNetworkState {
     }
 
     /// Indexes the slices of a Service, for callers that need the targets of all its ports.
-    pub fn port_index<'a>(&'a self, service: &str) -> EndpointSlicePortIndex<'a> {
-        let mut index = EndpointSlicePortIndex::default();
+    pub fn port_index<'a>(&'a self, service: &str) -> PortIndex<'a> {
+        let mut index = PortIndex::default();
         for (_, slice) in self.slices(&format!("{service}/")) {
             for port in &slice.ports {
                 if let Ok(number @ 1..) = u16::try_from(port.port) {
@@ -222,7 +222,7 @@ impl ProxyClusterNetworkState {
     }
 
     /// Returns the incremental update that turns `old` into this view; `None` when they are equal.
-    pub fn update_since(&self, old: &ProxyClusterNetworkState) -> Option<pb::FeedUpdate> {
+    pub fn update_since(&self, old: &NetworkState) -> Option<pb::FeedUpdate> {
         let entries = Vec::from_iter(self.changes_since(old).0.into_iter().map(|key| pb::FeedEntry {
             item: pb::FeedItem { item: self.items.get(&key).map(|item| Item::clone(item)) }.encode_to_vec().into(),
             key: key.to_string(),
@@ -232,8 +232,8 @@ impl ProxyClusterNetworkState {
     }
 
     /// Returns the view with the later position; `other` when both have the same.
-    pub fn or_newer(self, other: ProxyClusterNetworkState) -> ProxyClusterNetworkState {
-        let order = |view: &ProxyClusterNetworkState| (view.position.epoch, view.position.revision);
+    pub fn or_newer(self, other: NetworkState) -> NetworkState {
+        let order = |view: &NetworkState| (view.position.epoch, view.position.revision);
         if order(&self) > order(&other) { self } else { other }
     }
 
@@ -250,19 +250,19 @@ impl ProxyClusterNetworkState {
     }
 
     /// Returns the keys that differ from `old`, in time proportional to their number.
-    pub fn changes_since(&self, old: &ProxyClusterNetworkState) -> ChangedNetworkObjectKeys {
+    pub fn changes_since(&self, old: &NetworkState) -> ChangedKeys {
         let keys = old.items.diff(&self.items).map(|change| match change {
             DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key.clone(),
         });
-        ChangedNetworkObjectKeys(keys.collect())
+        ChangedKeys(keys.collect())
     }
 }
 
 /// The slices of one Service by the name and protocol of a port, each with the number of that port.
 #[derive(Default)]
-pub struct EndpointSlicePortIndex<'a>(BTreeMap<(&'a str, i32), Vec<(u16, &'a pb::Slice)>>);
+pub struct PortIndex<'a>(BTreeMap<(&'a str, i32), Vec<(u16, &'a pb::Slice)>>);
 
-impl<'a> EndpointSlicePortIndex<'a> {
+impl<'a> PortIndex<'a> {
     /// Returns at most `limit` targets of a port that are ready or draining.
     pub fn targets(&self, port: &'a pb::Port, limit: usize) -> Vec<(SocketAddr, &'a pb::Endpoint)> {
         let slices = self.0.get(&(port.name.as_str(), port.protocol)).into_iter().flatten();
@@ -275,9 +275,9 @@ impl<'a> EndpointSlicePortIndex<'a> {
 }
 
 /// The feed keys that differ between two network states.
-pub struct ChangedNetworkObjectKeys(Vec<Arc<str>>);
+pub struct ChangedKeys(Vec<Arc<str>>);
 
-impl ChangedNetworkObjectKeys {
+impl ChangedKeys {
     /// Returns the changed keys that start with `prefix`, without the prefix.
     pub fn with_prefix(&self, prefix: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(move |key| key.strip_prefix(prefix))

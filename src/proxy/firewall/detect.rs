@@ -5,7 +5,7 @@ use std::fmt;
 use futures::future::BoxFuture;
 
 use super::plan;
-use super::ruleset::{self, FirewallTable, NetfilterHook, NftOrIptablesBackend};
+use super::ruleset::{self, Backend, FirewallTable, NetfilterHook};
 
 /// A host firewall that filters incoming connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,8 +102,8 @@ pub(super) fn identify(tables: &[FirewallTable]) -> Option<HostFirewall> {
             .iter()
             .find(|chain| chain.hook == Some(NetfilterHook::Input) && plan::may_drop(table, chain))?;
         Some(match &table.backend {
-            NftOrIptablesBackend::Iptables { program } => HostFirewall::Iptables { program },
-            NftOrIptablesBackend::Nftables { family } => {
+            Backend::Iptables { program } => HostFirewall::Iptables { program },
+            Backend::Nftables { family } => {
                 HostFirewall::Nftables { family: family.clone(), table: table.name.clone(), chain: chain.name.clone() }
             }
         })

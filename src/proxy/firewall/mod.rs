@@ -30,7 +30,7 @@ use crate::Error;
 use crate::tables::{NodeNetworkConfig, table_name};
 pub use detect::{HostFirewall, PortAndProtocol, closed_ports, detect};
 use plan::FirewallEdit;
-use ruleset::{FirewallTable, NftOrIptablesBackend};
+use ruleset::{Backend, FirewallTable};
 
 /// The pause after each pass over the host firewall, which limits the cost of a program that changes its rules all the
 /// time.
@@ -113,8 +113,8 @@ pub(crate) async fn remove(bridge: &str) -> Result<(), Error> {
 
 async fn apply(table: &FirewallTable, edit: &FirewallEdit) -> Result<(), Error> {
     let program = match table.backend {
-        NftOrIptablesBackend::Iptables { program } => program,
-        NftOrIptablesBackend::Nftables { .. } => "nft",
+        Backend::Iptables { program } => program,
+        Backend::Nftables { .. } => "nft",
     };
     let arguments = edit.arguments(table);
     match command::output(program, &arguments).await {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::PortAndProtocol;
-use super::ruleset::{FirewallChain, FirewallRule, FirewallTable, NetfilterHook, NftOrIptablesBackend};
+use super::ruleset::{Backend, FirewallChain, FirewallRule, FirewallTable, NetfilterHook};
 use crate::tables::ADMITTED;
 
 /// Docker evaluates this chain before its own rules and never flushes it, so an exception here survives a restart of
@@ -35,7 +35,7 @@ const SELECTORS: [&str; 14] = [
 
 /// The packets that hactl's exception in the host firewall accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HostFirewallAllowRule {
+pub enum AllowRule {
     /// Connections that hactl's table has marked.
     Admitted,
     /// Packets for this node's pods. Docker's raw rules run before connection tracking, where there is no mark.
@@ -46,7 +46,7 @@ pub enum HostFirewallAllowRule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirewallEdit {
     /// Adds an exception before the rule with this [`FirewallRule::id`], or at the end of the chain.
-    Insert { chain: String, before: Option<u64>, exception: HostFirewallAllowRule, comment: String },
+    Insert { chain: String, before: Option<u64>, exception: AllowRule, comment: String },
     /// Deletes an exception.
     Delete { chain: String, id: u64, text: String },
 }
@@ -56,31 +56,31 @@ impl FirewallEdit {
     pub fn arguments(&self, table: &FirewallTable) -> Vec<String> {
         let name = &table.name;
         let line = match (&table.backend, self) {
-            (NftOrIptablesBackend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
+            (Backend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
                 let location =
                     before.map_or_else(|| format!("-A {chain}"), |position| format!("-I {chain} {position}"));
                 let matches = match exception {
-                    HostFirewallAllowRule::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
-                    HostFirewallAllowRule::Destination(subnet) => format!("-d {subnet}"),
+                    AllowRule::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
+                    AllowRule::Destination(subnet) => format!("-d {subnet}"),
                 };
                 format!("-w 10 -t {name} {location} {matches} -m comment --comment {comment} -j ACCEPT")
             }
             // Delete by text, because the position may refer to another program's rule by now.
-            (NftOrIptablesBackend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
+            (Backend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
                 format!("-w 10 -t {name} -D {chain} {}", text.replace('"', ""))
             }
-            (NftOrIptablesBackend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
+            (Backend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
                 let location = match before {
                     Some(handle) => format!("insert rule {family} {name} {chain} position {handle}"),
                     None => format!("add rule {family} {name} {chain}"),
                 };
                 let matches = match exception {
-                    HostFirewallAllowRule::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
-                    HostFirewallAllowRule::Destination(subnet) => format!("ip daddr {subnet}"),
+                    AllowRule::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
+                    AllowRule::Destination(subnet) => format!("ip daddr {subnet}"),
                 };
                 format!("{location} {matches} accept comment \"{comment}\"")
             }
-            (NftOrIptablesBackend::Nftables { family }, Self::Delete { chain, id, .. }) => {
+            (Backend::Nftables { family }, Self::Delete { chain, id, .. }) => {
                 format!("delete rule {family} {name} {chain} handle {id}")
             }
         };
@@ -215,20 +215,18 @@ pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet
     let mut edits = Vec::new();
     for chain in &table.chains {
         let (exception, limit) = match chain.hook {
-            Some(NetfilterHook::Prerouting) => (
-                HostFirewallAllowRule::Destination(subnet),
-                chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)),
-            ),
-            Some(_) => (HostFirewallAllowRule::Admitted, first_default_deny(table, chain)),
+            Some(NetfilterHook::Prerouting) => {
+                (AllowRule::Destination(subnet), chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)))
+            }
+            Some(_) => (AllowRule::Admitted, first_default_deny(table, chain)),
             None if chain.name == DOCKER_USER => {
-                (HostFirewallAllowRule::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
+                (AllowRule::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
             }
             None => continue,
         };
         let Some(limit) = limit else { continue };
-        let is_current = |rule: &FirewallRule| {
-            exception == HostFirewallAllowRule::Admitted || rule.text.contains(&subnet.to_string())
-        };
+        let is_current =
+            |rule: &FirewallRule| exception == AllowRule::Admitted || rule.text.contains(&subnet.to_string());
         // Only the owner of a locked table can add the exception, and it has no reason to use the comment.
         let is_by_owner = |rule: &FirewallRule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
         if chain.rules.iter().take(limit).any(|rule| (is_own(rule, comment) && is_current(rule)) || is_by_owner(rule)) {
@@ -239,8 +237,8 @@ pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet
         edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
         let before = match table.backend {
             // All deleted rules come after `index`, so the position stays valid.
-            NftOrIptablesBackend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
-            NftOrIptablesBackend::Nftables { .. } => {
+            Backend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
+            Backend::Nftables { .. } => {
                 chain.rules.iter().skip(index).find(|rule| !is_own(rule, comment)).map(|rule| rule.id)
             }
         };

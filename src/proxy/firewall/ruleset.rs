@@ -14,7 +14,7 @@ const UNREADABLE_MESSAGES: [&str; 2] = ["incompatible", "Parsing nftables rule f
 
 /// The tool through which a table must be changed. iptables rejects its own tables once `nft` has added a rule to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NftOrIptablesBackend {
+pub enum Backend {
     /// The table is changed with this variant of iptables.
     Iptables { program: &'static str },
     /// The table is changed with `nft`, and has this address family.
@@ -50,7 +50,7 @@ impl NetfilterHook {
 #[derive(Clone, Debug)]
 pub struct FirewallTable {
     /// The tool through which the table must be changed.
-    pub backend: NftOrIptablesBackend,
+    pub backend: Backend,
     /// Name of the table, such as `filter`.
     pub name: String,
     /// Only the process that created the table may change it (`flags owner`).
@@ -104,7 +104,7 @@ impl FirewallTable {
                 _ => {}
             }
         }
-        Self { backend: NftOrIptablesBackend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
+        Self { backend: Backend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
     }
 
     /// Parses the output of `nft --handle --terse list table FAMILY NAME`.
@@ -134,12 +134,7 @@ impl FirewallTable {
                 }
             }
         }
-        Self {
-            backend: NftOrIptablesBackend::Nftables { family: family.to_owned() },
-            name: name.to_owned(),
-            is_locked,
-            chains,
-        }
+        Self { backend: Backend::Nftables { family: family.to_owned() }, name: name.to_owned(), is_locked, chains }
     }
 
     /// Returns the chain with this name.

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{DesiredFloatingIps, FloatingIpElectionCandidate, FloatingIpState};
+use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::Error;
 use crate::channels::publish;
 use crate::kernel::nft::NftRunner;
@@ -74,7 +74,7 @@ impl Holder {
         let mut owner: Option<Child> = None;
         while !stop.is_cancelled() {
             let priority = 1 + u8::from(*self.ready.borrow_and_update());
-            let candidate = FloatingIpElectionCandidate { priority, backends_digest: 0 };
+            let candidate = Candidate { priority, backends_digest: 0 };
             publish(&self.desired, [(*self.address.ip(), candidate)].into());
 
             tokio::select! {

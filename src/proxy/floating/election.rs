@@ -25,7 +25,7 @@ const MAX_KNOWN_MEMBERS: usize = 1024;
 
 /// This machine's role in the election for a floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FloatingIpElectionPhase {
+pub enum ElectionPhase {
     /// Waits until the holder's announcements stop.
     Listening,
     /// Checks that no other machine uses the address. Holds the number of ARP probes sent.
@@ -35,7 +35,7 @@ pub enum FloatingIpElectionPhase {
 }
 
 /// The state machine that decides whether this machine holds one floating address.
-pub struct FloatingIpElection {
+pub struct Election {
     local_mac: MacAddress,
     /// This machine's priority. A higher priority preempts the holder; an equal one does not. Never 0, which announces
     /// that a holder releases the address.
@@ -45,7 +45,7 @@ pub struct FloatingIpElection {
     /// A random delay, so that machines do not all probe at once and addresses spread over them.
     skew: Duration,
     /// This machine's current role in the election.
-    pub phase: FloatingIpElectionPhase,
+    pub phase: ElectionPhase,
     /// The time at which `advance` must be called next.
     pub deadline: Instant,
     /// The machines that have sent announcements of this cluster.
@@ -54,7 +54,7 @@ pub struct FloatingIpElection {
     pub conflict: Option<MacAddress>,
 }
 
-impl FloatingIpElection {
+impl Election {
     /// Starts an election in the listening phase. `own` is this machine's hardware address.
     pub fn new(own: MacAddress, priority: u8, skew_ms: u8, now: Instant) -> Self {
         let skew = Duration::from_millis(skew_ms.into());
@@ -63,7 +63,7 @@ impl FloatingIpElection {
             priority,
             backends_digest: 0,
             skew,
-            phase: FloatingIpElectionPhase::Listening,
+            phase: ElectionPhase::Listening,
             deadline: now + HOLDER_TIMEOUT + skew,
             members: [own].into(),
             conflict: None,
@@ -72,7 +72,7 @@ impl FloatingIpElection {
 
     /// Returns to the listening phase and restarts the holder timeout.
     pub fn listen(&mut self, now: Instant) {
-        (self.phase, self.deadline) = (FloatingIpElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
+        (self.phase, self.deadline) = (ElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
     }
 
     /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a
@@ -80,7 +80,7 @@ impl FloatingIpElection {
     /// masters.
     pub fn effective_priority(&self, announced: u8, backends_digest: u64) -> u8 {
         let is_equivalent = backends_digest != 0 && backends_digest == self.backends_digest;
-        if is_equivalent && announced != 0 && self.phase != FloatingIpElectionPhase::Holding {
+        if is_equivalent && announced != 0 && self.phase != ElectionPhase::Holding {
             announced.max(self.priority)
         } else {
             announced
@@ -98,13 +98,13 @@ impl FloatingIpElection {
             (None, _) if self.members.contains(&from) => {}
             (None, _) => {
                 (self.conflict, self.phase, self.deadline) =
-                    (Some(from), FloatingIpElectionPhase::Listening, now + CONFLICT_RETRY_DELAY + self.skew)
+                    (Some(from), ElectionPhase::Listening, now + CONFLICT_RETRY_DELAY + self.skew)
             }
-            (Some(0), FloatingIpElectionPhase::Listening) => self.deadline = now + self.skew,
-            (Some(theirs), FloatingIpElectionPhase::Holding) if (theirs, from) <= (self.priority, self.local_mac) => {}
+            (Some(0), ElectionPhase::Listening) => self.deadline = now + self.skew,
+            (Some(theirs), ElectionPhase::Holding) if (theirs, from) <= (self.priority, self.local_mac) => {}
             (Some(theirs), _) if theirs >= self.priority => self.listen(now),
             // The holder has a lower priority, perhaps because its last pod is terminating, so take over soon.
-            (Some(_), FloatingIpElectionPhase::Listening) => self.deadline = self.deadline.min(now + self.skew),
+            (Some(_), ElectionPhase::Listening) => self.deadline = self.deadline.min(now + self.skew),
             (Some(_), _) => {}
         }
     }
@@ -113,13 +113,11 @@ impl FloatingIpElection {
     /// announcement.
     pub fn advance(&mut self, now: Instant) {
         (self.phase, self.deadline) = match self.phase {
-            FloatingIpElectionPhase::Listening => (FloatingIpElectionPhase::Probing(1), now + PROBE_INTERVAL),
-            FloatingIpElectionPhase::Probing(sent) if sent < PROBES => {
-                (FloatingIpElectionPhase::Probing(sent + 1), now + PROBE_INTERVAL)
-            }
-            FloatingIpElectionPhase::Probing(_) | FloatingIpElectionPhase::Holding => {
+            ElectionPhase::Listening => (ElectionPhase::Probing(1), now + PROBE_INTERVAL),
+            ElectionPhase::Probing(sent) if sent < PROBES => (ElectionPhase::Probing(sent + 1), now + PROBE_INTERVAL),
+            ElectionPhase::Probing(_) | ElectionPhase::Holding => {
                 self.conflict = None;
-                (FloatingIpElectionPhase::Holding, now + ANNOUNCE_INTERVAL)
+                (ElectionPhase::Holding, now + ANNOUNCE_INTERVAL)
             }
         };
     }
@@ -130,7 +128,7 @@ mod tests {
     use super::*;
 
     /// Simulates two seconds on one link, and returns the machines that then hold the address.
-    fn holders(all: &mut [FloatingIpElection], now: &mut Instant, stranger: bool) -> Vec<u8> {
+    fn holders(all: &mut [Election], now: &mut Instant, stranger: bool) -> Vec<u8> {
         *now += Duration::from_secs(2);
         while let Some(next) = all.iter_mut().min_by_key(|one| one.deadline).filter(|one| one.deadline <= *now) {
             let at = next.deadline;
@@ -138,20 +136,18 @@ mod tests {
             let from = next.local_mac;
             let priority = next.priority;
             match next.phase {
-                FloatingIpElectionPhase::Holding => {
-                    all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at))
-                }
+                ElectionPhase::Holding => all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at)),
                 _ if stranger => next.handle_claim([9; 6], None, at),
                 _ => {}
             }
         }
-        all.iter().filter(|one| one.phase == FloatingIpElectionPhase::Holding).map(|one| one.local_mac[0]).collect()
+        all.iter().filter(|one| one.phase == ElectionPhase::Holding).map(|one| one.local_mac[0]).collect()
     }
 
     #[test]
     fn there_is_one_holder_after_a_partition_its_healing_and_a_priority_drop() {
         let now = &mut Instant::now();
-        let mut all = [1, 2, 3].map(|id| FloatingIpElection::new([id; 6], 2, 252 + id, *now));
+        let mut all = [1, 2, 3].map(|id| Election::new([id; 6], 2, 252 + id, *now));
         assert_eq!(holders(&mut all, now, false), [1]);
         assert_eq!(holders(&mut all[1..], now, false), [2]);
         assert_eq!(holders(&mut all, now, false), [2]);
@@ -166,7 +162,7 @@ mod tests {
         let now = Instant::now();
         for (announced, digest, takes_over) in [(3, 7, false), (3, 8, true), (3, 0, true), (0, 7, true), (6, 8, false)]
         {
-            let mut other = FloatingIpElection { backends_digest: 7, ..FloatingIpElection::new([1; 6], 6, 10, now) };
+            let mut other = Election { backends_digest: 7, ..Election::new([1; 6], 6, 10, now) };
             other.handle_claim([2; 6], Some(other.effective_priority(announced, digest)), now);
             assert_eq!(other.deadline == now + other.skew, takes_over, "priority {announced}, digest {digest}");
         }
@@ -175,7 +171,7 @@ mod tests {
     #[test]
     fn a_higher_priority_preempts_without_waiting_for_the_timeout() {
         let now = Instant::now();
-        let mut better = FloatingIpElection::new([1; 6], 2, 10, now);
+        let mut better = Election::new([1; 6], 2, 10, now);
         better.handle_claim([2; 6], Some(1), now);
         assert_eq!(better.deadline, now + better.skew);
     }
@@ -183,7 +179,7 @@ mod tests {
     #[test]
     fn an_address_is_not_taken_while_a_foreign_machine_uses_it() {
         let now = &mut Instant::now();
-        let mut all = [FloatingIpElection::new([1; 6], 1, 0, *now)];
+        let mut all = [Election::new([1; 6], 1, 0, *now)];
         assert!((0..9).all(|_| holders(&mut all, now, true).is_empty()) && all[0].conflict.is_some());
         assert!((0..9).any(|_| holders(&mut all, now, false) == [1]) && all[0].conflict.is_none());
     }

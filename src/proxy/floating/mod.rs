@@ -26,7 +26,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use election::{FloatingIpElection, FloatingIpElectionPhase, MacAddress};
+use election::{Election, ElectionPhase, MacAddress};
 
 use crate::channels::publish;
 use crate::digest::digest;
@@ -40,16 +40,16 @@ const REPLY: u8 = 2;
 
 /// This machine's entry in the election for one floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FloatingIpElectionCandidate {
+pub struct Candidate {
     /// Election priority. The machine with the highest one gets the address.
     pub priority: u8,
     /// Digest of the backends to which this machine would send the traffic. See
-    /// [`FloatingIpElection::effective_priority`].
+    /// [`Election::effective_priority`].
     pub backends_digest: u64,
 }
 
 /// The floating addresses for which this machine is a candidate.
-pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, FloatingIpElectionCandidate>;
+pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, Candidate>;
 
 /// The election results for the floating addresses that this machine is a candidate for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,7 +126,7 @@ struct FloatingIpManager {
     tag: [u8; 5],
     /// The ARP sockets, by interface index.
     sockets: BTreeMap<usize, ArpSocket>,
-    elections: BTreeMap<Ipv4Addr, (usize, FloatingIpElection)>,
+    elections: BTreeMap<Ipv4Addr, (usize, Election)>,
     rejected: BTreeMap<Ipv4Addr, String>,
     /// The election results of the previous process on this machine, used until this one has its own.
     inherited: FloatingIpState,
@@ -199,7 +199,7 @@ impl FloatingIpManager {
         let networks = networks();
         let mut before = std::mem::take(&mut self.elections);
         self.rejected.clear();
-        for (address, FloatingIpElectionCandidate { priority, backends_digest }) in desired {
+        for (address, Candidate { priority, backends_digest }) in desired {
             let Some((_, link)) = networks.iter().find(|(network, _)| network.contains(address)) else { continue };
             let index = link.ifindex();
             let own = link.addr().unwrap_or_default();
@@ -217,18 +217,16 @@ impl FloatingIpManager {
                 continue;
             }
             let known = before.remove(address).filter(|(known, _)| *known == index).map(|(_, election)| election);
-            let mut election =
-                known.unwrap_or_else(|| FloatingIpElection::new(own, *priority, rand::random(), Instant::now()));
+            let mut election = known.unwrap_or_else(|| Election::new(own, *priority, rand::random(), Instant::now()));
             (election.priority, election.backends_digest) = (*priority, *backends_digest);
             if self.inherited.held.contains(address) {
-                (election.phase, election.deadline) = (FloatingIpElectionPhase::Holding, Instant::now());
+                (election.phase, election.deadline) = (ElectionPhase::Holding, Instant::now());
             }
             self.elections.insert(*address, (index, election));
         }
         self.inherited.held.clear();
         self.inherited.rejected.retain(|address, _| self.elections.contains_key(address));
-        for (address, (link, _)) in
-            before.iter().filter(|(_, (_, election))| election.phase == FloatingIpElectionPhase::Holding)
+        for (address, (link, _)) in before.iter().filter(|(_, (_, election))| election.phase == ElectionPhase::Holding)
         {
             // If this announcement is lost, the other machines take over after their timeout.
             let _ = announce(&self.sockets[link], self.tag, *address, 0, 0);
@@ -246,7 +244,7 @@ impl FloatingIpManager {
             && self
                 .elections
                 .get(&target.1)
-                .is_some_and(|(own, one)| *own == link && one.phase == FloatingIpElectionPhase::Holding)
+                .is_some_and(|(own, one)| *own == link && one.phase == ElectionPhase::Holding)
         {
             // If the reply is lost, the client repeats its request.
             let _ = self.sockets[&link].send(REPLY, target.1, *sender, &[]);
@@ -260,7 +258,7 @@ impl FloatingIpManager {
         {
             election.advance(now);
             let sent = match election.phase {
-                FloatingIpElectionPhase::Holding => {
+                ElectionPhase::Holding => {
                     self.inherited.rejected.remove(address);
                     announce(&self.sockets[link], self.tag, *address, election.priority, election.backends_digest)
                 }
@@ -280,7 +278,7 @@ impl FloatingIpManager {
             let stranger =
                 election.and_then(|one| one.conflict).map(|one| one.map(|byte| format!("{byte:02x}")).join(":"));
             state.rejected.extend(stranger.map(|stranger| (*address, format!("the machine {stranger} has it"))));
-            state.held.extend(election.filter(|one| one.phase == FloatingIpElectionPhase::Holding).map(|_| address));
+            state.held.extend(election.filter(|one| one.phase == ElectionPhase::Holding).map(|_| address));
             state.off_link.extend(election.is_none().then_some(address));
         }
         state

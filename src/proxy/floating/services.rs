@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::watch;
 
-use super::{DesiredFloatingIps, FloatingIpElectionCandidate, FloatingIpState};
+use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
-use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState, parse_valid};
+use crate::feed::network_state::{ChangedKeys, NetworkState, parse_valid};
 use crate::problems::ProxyProblemReporter;
 use crate::sockets::Drain;
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
-struct ServiceEndpointHashCache {
+struct DigestCache {
     services: BTreeMap<String, u64>,
     /// The digest of all Ingresses and their Secrets, and the Services that they name.
     ingresses: Option<(u64, BTreeSet<String>)>,
 }
 
-impl ServiceEndpointHashCache {
-    fn invalidate(&mut self, changes: &ChangedNetworkObjectKeys) {
+impl DigestCache {
+    fn invalidate(&mut self, changes: &ChangedKeys) {
         for service in changes.services() {
             self.services.remove(service);
         }
@@ -28,7 +28,7 @@ impl ServiceEndpointHashCache {
         }
     }
 
-    fn get(&mut self, view: &ProxyClusterNetworkState, service: &str) -> u64 {
+    fn get(&mut self, view: &NetworkState, service: &str) -> u64 {
         let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
         let own = digest_of(service);
         if view.service(service).is_none_or(|service| service.builtin() != rpc::pb::Builtin::Ingress) {
@@ -49,18 +49,18 @@ impl ServiceEndpointHashCache {
 /// Returns this node's candidacy for the address of the Service `name`, or `None` if the node could not deliver its
 /// traffic.
 fn candidacy(
-    view: &ProxyClusterNetworkState,
+    view: &NetworkState,
     node: &str,
     name: &str,
     feed_is_current: bool,
-    digests: &mut ServiceEndpointHashCache,
-) -> Option<FloatingIpElectionCandidate> {
+    digests: &mut DigestCache,
+) -> Option<Candidate> {
     let own = view.node(node).filter(|own| !own.excluded)?;
     let local = view.endpoints(name).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
     let service = view.service(name)?;
     let has_stable_backends =
         !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
-    Some(FloatingIpElectionCandidate {
+    Some(Candidate {
         priority: 1 + u8::from(has_stable_backends) + u8::from(own.ready) + 3 * u8::from(feed_is_current),
         // A node whose last local endpoint terminates must lose the address although its view is current.
         backends_digest: if has_stable_backends { digests.get(view, name) } else { 0 },
@@ -70,7 +70,7 @@ fn candidacy(
 /// What the elections for the addresses of Services read and write.
 pub struct Channels {
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub feed_is_current: watch::Receiver<bool>,
     /// The results of the elections. It starts with those of the previous process.
@@ -89,10 +89,10 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
     let mut results = state.subscribe();
 
     let follow = async {
-        let mut view = ProxyClusterNetworkState::default();
+        let mut view = NetworkState::default();
         let mut services = BTreeMap::new();
         let mut held = BTreeSet::new();
-        let mut digests = ServiceEndpointHashCache::default();
+        let mut digests = DigestCache::default();
         // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
         desired.send_modify(|_| {});
         while !drain.shutdown.is_cancelled() {
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
-        let mut view = ProxyClusterNetworkState::default();
-        let mut digests = ServiceEndpointHashCache::default();
+        let mut view = NetworkState::default();
+        let mut digests = DigestCache::default();
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));

@@ -11,8 +11,7 @@ use rpc::pb::Builtin;
 use tokio::time::Instant;
 
 use super::{
-    Channels, HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure,
-    probes,
+    Channels, HEALTHY_INTERVAL, HealthCheckTransition, NetworkHealthChecker, ResultStreak, count_failure, probes,
 };
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
@@ -28,14 +27,14 @@ const CONNTRACK_FULL_PERCENT: u64 = 95;
 const CONNTRACK_RECOVERED_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NodeLocalNetworkCheckKind {
+enum CheckKind {
     Dns,
     UpstreamDns,
     Api,
     Service,
 }
 
-impl NodeLocalNetworkCheckKind {
+impl CheckKind {
     /// Returns the label of the metric.
     fn label(self) -> &'static str {
         match self {
@@ -136,28 +135,21 @@ fn trust_command(network: &NodeNetworkConfig) -> String {
 
 /// Runs the checks from the probe's namespace. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
-    let checks = [
-        NodeLocalNetworkCheckKind::Dns,
-        NodeLocalNetworkCheckKind::UpstreamDns,
-        NodeLocalNetworkCheckKind::Api,
-        NodeLocalNetworkCheckKind::Service,
-    ];
+    let checks = [CheckKind::Dns, CheckKind::UpstreamDns, CheckKind::Api, CheckKind::Service];
     futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
 }
 
-async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) {
+async fn repeat(checker: &NetworkHealthChecker<'_>, check: CheckKind) {
     let NetworkHealthChecker { channels, network, .. } = checker;
-    let mut streak = HealthCheckResultStreak::default();
+    let mut streak = ResultStreak::default();
     let mut upstream_until = Instant::now();
     loop {
         let started = Instant::now();
-        if check == NodeLocalNetworkCheckKind::UpstreamDns
-            && channels.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0
-        {
+        if check == CheckKind::UpstreamDns && channels.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
             upstream_until = started + UPSTREAM_WINDOW;
         }
         // A cluster without access to the internet is healthy as long as its pods need none.
-        let is_unused = check == NodeLocalNetworkCheckKind::UpstreamDns && upstream_until <= started;
+        let is_unused = check == CheckKind::UpstreamDns && upstream_until <= started;
         let passed = is_unused || attempt(checker, check).await.unwrap_or(true);
         if !passed {
             count_failure(check.label());
@@ -170,7 +162,7 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheck
             Some(HealthCheckTransition::Recovered) => channels.link.problems.clear(check.problem_type()),
             None => {}
         }
-        if check == NodeLocalNetworkCheckKind::Service {
+        if check == CheckKind::Service {
             checker.forwarding_fails.store(streak.failures > 1, Ordering::Relaxed);
         }
         tokio::time::sleep_until(started + streak.interval()).await;
@@ -178,16 +170,16 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheck
 }
 
 /// Returns whether the check passes, or `None` if it does not apply to this cluster.
-async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) -> Option<bool> {
+async fn attempt(checker: &NetworkHealthChecker<'_>, check: CheckKind) -> Option<bool> {
     let NetworkHealthChecker { channels, network, probe, .. } = checker;
     match check {
-        NodeLocalNetworkCheckKind::Dns => {
+        CheckKind::Dns => {
             let server = builtin_address(channels, DNS_SERVICE, Builtin::Dns)?;
             let both =
                 async move { tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::connect(server)) };
             probe.run(both).await.map(|(udp, tcp)| udp.is_some() && tcp)
         }
-        NodeLocalNetworkCheckKind::UpstreamDns => {
+        CheckKind::UpstreamDns => {
             let server = builtin_address(channels, DNS_SERVICE, Builtin::Dns)?;
             let both = async move {
                 tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::query(server, ".", RecordType::NS))
@@ -196,10 +188,8 @@ async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkChec
             // The other check reports a DNS server that does not respond at all.
             cluster.map(|_| matches!(upstream, Some(ResponseCode::NoError | ResponseCode::NXDomain)))
         }
-        NodeLocalNetworkCheckKind::Api => {
-            probe.run(probes::connect(builtin_address(channels, API_SERVICE, Builtin::Api)?)).await
-        }
-        NodeLocalNetworkCheckKind::Service => {
+        CheckKind::Api => probe.run(probes::connect(builtin_address(channels, API_SERVICE, Builtin::Api)?)).await,
+        CheckKind::Service => {
             let service = SocketAddr::new(network.services.network(), PROBE_PORT);
             probe.run(probes::echo(service, probes::SMALL_PACKET_BYTES)).await
         }

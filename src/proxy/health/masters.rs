@@ -110,7 +110,7 @@ pub async fn check_clock(channels: &Channels) {
 
 /// The state of the check of one master's API port.
 #[derive(Debug, Default)]
-struct MasterConnectivityCheckState {
+struct MasterCheck {
     /// Failed connections since the last success or confirmation.
     failures: u32,
     /// The masters reached this one when they were last asked, and no connection has succeeded since.
@@ -118,7 +118,7 @@ struct MasterConnectivityCheckState {
     is_blocked: bool,
 }
 
-impl MasterConnectivityCheckState {
+impl MasterCheck {
     fn record(&mut self, connected: bool) {
         if connected {
             *self = Self::default();
@@ -136,7 +136,7 @@ impl MasterConnectivityCheckState {
 
 /// Reports masters that are alive but that this node cannot connect to. Never returns.
 pub async fn check_connections(channels: &Channels) {
-    let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheckState>::new();
+    let mut checks = BTreeMap::<SocketAddr, MasterCheck>::new();
     loop {
         let started = Instant::now();
         let addresses = channels.view.borrow().masters();
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn only_a_live_master_counts_as_blocked() {
-        let mut check = MasterConnectivityCheckState::default();
+        let mut check = MasterCheck::default();
         check.record(false);
         check.confirm(false);
         check.record(false);

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::dns::DnsCounters;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::kernel::links::RtnetlinkConnection;
 use crate::tables::{NodeNetworkConfig, probe_address};
 use namespace::{ConnectivityProbeNetns, PodBridge};
@@ -55,7 +55,7 @@ pub struct Channels {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// The DNS server's query and failure counters.
     pub dns: Arc<DnsCounters>,
 }
@@ -69,12 +69,12 @@ enum HealthCheckTransition {
 
 /// Counts consecutive results, like the thresholds of a container probe.
 #[derive(Debug, Default)]
-struct HealthCheckResultStreak {
+struct ResultStreak {
     failures: u32,
     successes: u32,
 }
 
-impl HealthCheckResultStreak {
+impl ResultStreak {
     /// Records one result, and returns a transition when a threshold is reached.
     fn record(&mut self, passed: bool) -> Option<HealthCheckTransition> {
         (self.failures, self.successes) = match passed {
@@ -119,7 +119,7 @@ impl NetworkHealthChecker<'_> {
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = ProbeReportWithdrawalGuard(self.channels);
+        let _withdrawn_on_drop = ReportGuard(self.channels);
         loop {
             self.channels.link.probe_report.send_replace(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
@@ -132,9 +132,9 @@ impl NetworkHealthChecker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct ProbeReportWithdrawalGuard<'a>(&'a Channels);
+struct ReportGuard<'a>(&'a Channels);
 
-impl Drop for ProbeReportWithdrawalGuard<'_> {
+impl Drop for ReportGuard<'_> {
     fn drop(&mut self) {
         self.0.link.probe_report.send_replace(None);
     }
@@ -152,7 +152,7 @@ pub async fn run(channels: Channels, network: NodeNetworkConfig) {
 
 /// Attaches the probe whenever that is possible, and reports when it is not.
 async fn keep_probing(channels: &Channels, network: &NodeNetworkConfig) {
-    let mut streak = HealthCheckResultStreak::default();
+    let mut streak = ResultStreak::default();
     loop {
         let result = probe_until_detached(channels, network).await;
         // The Ready condition explains a node that has no pod network yet.
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn only_lasting_results_are_transitions() {
         let transitions = |results: &str| {
-            let mut streak = HealthCheckResultStreak::default();
+            let mut streak = ResultStreak::default();
             String::from_iter(results.chars().map(|result| match streak.record(result == '+') {
                 Some(HealthCheckTransition::Failed) => 'F',
                 Some(HealthCheckTransition::Recovered) => 'R',

@@ -19,10 +19,9 @@ use tokio::time::Instant;
 
 use super::local::allow_forwarding_advice;
 use super::{
-    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, count_failure, masters,
-    probes,
+    HEALTHY_INTERVAL, HealthCheckTransition, NetworkHealthChecker, ResultStreak, count_failure, masters, probes,
 };
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::firewall::{self, HostFirewall};
 use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
 use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
@@ -37,14 +36,14 @@ const MIN_UPTIME_SECONDS: u64 = 10;
 
 /// The way in which one probe of another node failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerNodeProbeFailure {
+enum ProbeFailure {
     NoResponse,
     TcpLost,
     UdpLost,
     LargePacketsLost,
 }
 
-impl PeerNodeProbeFailure {
+impl ProbeFailure {
     fn from_results(udp: bool, tcp: bool, large: bool) -> Option<Self> {
         match (udp, tcp, large) {
             (false, false, _) => Some(Self::NoResponse),
@@ -58,7 +57,7 @@ impl PeerNodeProbeFailure {
 
 /// The way by which this machine sends packets to a peer's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerNodeRouteKind {
+enum RouteKind {
     Missing,
     Tunnel,
     Direct,
@@ -68,7 +67,7 @@ enum PeerNodeRouteKind {
 /// The facts that explain the failures to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PeerUnreachableDiagnostics {
-    route: PeerNodeRouteKind,
+    route: RouteKind,
     /// The peer receives this node's requests, so the responses are lost.
     requests_arrive: bool,
     own_forwarding_fails: bool,
@@ -77,26 +76,26 @@ struct PeerUnreachableDiagnostics {
 
 /// A confirmed failure to reach another node's pods, with the evidence that explains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct ConfirmedNodeConnectivityFailure {
-    symptom: PeerNodeProbeFailure,
+struct ConfirmedFailure {
+    symptom: ProbeFailure,
     evidence: PeerUnreachableDiagnostics,
 }
 
 /// The state of the check of one peer.
 #[derive(Debug, Default)]
-struct PeerNodeConnectivityCheck {
-    streak: HealthCheckResultStreak,
-    symptom: Option<PeerNodeProbeFailure>,
+struct PeerCheck {
+    streak: ResultStreak,
+    symptom: Option<ProbeFailure>,
     failures_since_report: u32,
     /// The last report, until the next attempt shows whether the failure lasts.
     evidence: Option<PeerUnreachableDiagnostics>,
     /// The peer had no report, so it is not expected to respond.
     has_no_probe: bool,
-    finding: Option<ConfirmedNodeConnectivityFailure>,
+    finding: Option<ConfirmedFailure>,
 }
 
-impl PeerNodeConnectivityCheck {
-    fn record(&mut self, symptom: Option<PeerNodeProbeFailure>) {
+impl PeerCheck {
+    fn record(&mut self, symptom: Option<ProbeFailure>) {
         self.symptom = symptom;
         if self.streak.record(symptom.is_none()) == Some(HealthCheckTransition::Recovered) {
             self.finding = None;
@@ -108,7 +107,7 @@ impl PeerNodeConnectivityCheck {
         };
         self.failures_since_report = self.failures_since_report.saturating_add(1);
         if let Some(evidence) = evidence {
-            self.finding = Some(ConfirmedNodeConnectivityFailure { symptom, evidence });
+            self.finding = Some(ConfirmedFailure { symptom, evidence });
         }
     }
 
@@ -139,18 +138,18 @@ struct ProbedNode {
 }
 
 /// Returns the other Ready nodes in the order of their names, beginning after `start` and wrapping around.
-fn ring<'a>(view: &'a ProxyClusterNetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
+fn ring<'a>(view: &'a NetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
     let nodes = view.nodes_after(start).chain(view.nodes("").take_while(move |(name, _)| *name <= start));
     nodes.filter_map(move |(name, _)| peer(view, own, name))
 }
 
-fn peer(view: &ProxyClusterNetworkState, own: &str, name: &str) -> Option<ProbedNode> {
+fn peer(view: &NetworkState, own: &str, name: &str) -> Option<ProbedNode> {
     let subnet = view.node(name).filter(|node| node.ready && name != own)?.subnet.parse::<IpNet>().ok()?.trunc();
     Some(ProbedNode { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
 }
 
 /// Returns the peers of the next round. `cursor` names the changing peer, which stays the same if `keep` is set.
-fn select_peers(view: &ProxyClusterNetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
+fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
     let mut peers = Vec::from_iter(ring(view, own, own).take(FIXED_PEERS));
     let is_new = |candidate: &ProbedNode| peers.iter().all(|fixed| fixed.name != candidate.name);
     let kept = peer(view, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
@@ -164,12 +163,12 @@ fn select_peers(view: &ProxyClusterNetworkState, own: &str, cursor: &mut String,
 /// Checks the peers. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
     let NetworkHealthChecker { channels, network: config, .. } = checker;
-    let mut checks = BTreeMap::<String, PeerNodeConnectivityCheck>::new();
+    let mut checks = BTreeMap::<String, PeerCheck>::new();
     let mut cursor = config.node.clone();
     let mut published = None;
     loop {
         let started = Instant::now();
-        let keep = checks.get(&cursor).is_some_and(PeerNodeConnectivityCheck::is_open);
+        let keep = checks.get(&cursor).is_some_and(PeerCheck::is_open);
         let mut peers = select_peers(&channels.view.borrow(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
@@ -197,21 +196,18 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
 async fn check_peer(
     checker: &NetworkHealthChecker<'_>,
     peer: ProbedNode,
-    mut check: PeerNodeConnectivityCheck,
+    mut check: PeerCheck,
     mtu: u32,
-) -> (String, PeerNodeConnectivityCheck) {
+) -> (String, PeerCheck) {
     let target = SocketAddr::new(probe_address(peer.subnet), PROBE_PORT);
     let attempt = async move {
         let small = probes::echo(target, probes::SMALL_PACKET_BYTES);
         tokio::join!(small, probes::connect(target), probes::echo(target, mtu as usize))
     };
-    let symptom = checker
-        .probe
-        .run(attempt)
-        .await
-        .and_then(|(udp, tcp, large)| PeerNodeProbeFailure::from_results(udp, tcp, large));
+    let symptom =
+        checker.probe.run(attempt).await.and_then(|(udp, tcp, large)| ProbeFailure::from_results(udp, tcp, large));
     match symptom {
-        Some(PeerNodeProbeFailure::LargePacketsLost) => count_failure("mtu"),
+        Some(ProbeFailure::LargePacketsLost) => count_failure("mtu"),
         Some(_) => count_failure("pod-network"),
         None => {}
     }
@@ -237,15 +233,15 @@ async fn gather_evidence(
 ) -> PeerUnreachableDiagnostics {
     let config = checker.network;
     let route = if peer.shares_machine {
-        PeerNodeRouteKind::SameMachine
+        RouteKind::SameMachine
     } else if config.mode == PodNetworkMode::None {
-        PeerNodeRouteKind::Direct
+        RouteKind::Direct
     } else {
         match tokio::fs::read_to_string("/proc/net/route").await {
             Ok(routes) => find_route(&routes, &config.prefix, peer.subnet),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the routing table");
-                PeerNodeRouteKind::Direct
+                RouteKind::Direct
             }
         }
     };
@@ -258,30 +254,26 @@ async fn gather_evidence(
 }
 
 /// Finds the route to `subnet` in the text of /proc/net/route.
-fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> PeerNodeRouteKind {
-    let IpAddr::V4(network) = subnet.network() else { return PeerNodeRouteKind::Missing };
+fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> RouteKind {
+    let IpAddr::V4(network) = subnet.network() else { return RouteKind::Missing };
     let destination = format!("{:08X}", u32::from_ne_bytes(network.octets()));
     let interface = routes.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|_| words.next() == Some(destination.as_str()))
     });
     match interface {
-        None => PeerNodeRouteKind::Missing,
-        Some(interface) if interface.starts_with(prefix) => PeerNodeRouteKind::Tunnel,
-        Some(_) => PeerNodeRouteKind::Direct,
+        None => RouteKind::Missing,
+        Some(interface) if interface.starts_with(prefix) => RouteKind::Tunnel,
+        Some(_) => RouteKind::Direct,
     }
 }
 
 /// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
-async fn publish(
-    checker: &NetworkHealthChecker<'_>,
-    findings: &[(ConfirmedNodeConnectivityFailure, String)],
-    mtu: u32,
-) {
+async fn publish(checker: &NetworkHealthChecker<'_>, findings: &[(ConfirmedFailure, String)], mtu: u32) {
     let firewall = if findings.is_empty() { None } else { firewall::detect().await };
     for kind in [NodeProblemType::PodNetwork, NodeProblemType::MTU] {
-        let is_of_kind = |finding: &ConfirmedNodeConnectivityFailure| {
-            (finding.symptom == PeerNodeProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
+        let is_of_kind = |finding: &ConfirmedFailure| {
+            (finding.symptom == ProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
         };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
             checker.channels.link.problems.clear(kind);
@@ -296,7 +288,7 @@ async fn publish(
 
 /// Returns the reason and the message for a finding about these peers.
 fn describe(
-    ConfirmedNodeConnectivityFailure { symptom, evidence }: ConfirmedNodeConnectivityFailure,
+    ConfirmedFailure { symptom, evidence }: ConfirmedFailure,
     names: &[&str],
     config: &NodeNetworkConfig,
     mtu: u32,
@@ -310,8 +302,8 @@ fn describe(
         false => format!("its packets do not arrive at {peers}"),
     };
     let (reason, cause) = match (symptom, evidence.route) {
-        (PeerNodeProbeFailure::LargePacketsLost, _) => {
-            let link_mtu = mtu + if evidence.route == PeerNodeRouteKind::Tunnel { config.mode.overhead() } else { 0 };
+        (ProbeFailure::LargePacketsLost, _) => {
+            let link_mtu = mtu + if evidence.route == RouteKind::Tunnel { config.mode.overhead() } else { 0 };
             let message = format!(
                 "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
                  so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
@@ -326,18 +318,18 @@ fn describe(
             "PeerForwardingBlocked",
             format!("the firewall of {peers} does not forward the pod range {pods}; allow that on {peers}"),
         ),
-        (_, PeerNodeRouteKind::Missing) => {
+        (_, RouteKind::Missing) => {
             ("RouteMissing", "it has no route to them; its PodNetworkIncomplete Events say why".to_owned())
         }
-        (PeerNodeProbeFailure::TcpLost | PeerNodeProbeFailure::UdpLost, _) => {
-            let protocol = if symptom == PeerNodeProbeFailure::TcpLost { "TCP" } else { "UDP" };
+        (ProbeFailure::TcpLost | ProbeFailure::UdpLost, _) => {
+            let protocol = if symptom == ProbeFailure::TcpLost { "TCP" } else { "UDP" };
             let cause = format!(
                 "{protocol} is dropped while other traffic passes. Both nodes and the network between them must forward the \
                  pod range {pods}; on the reporting node, {forward}"
             );
             ("ProtocolBlocked", cause)
         }
-        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::Tunnel) => {
+        (ProbeFailure::NoResponse, RouteKind::Tunnel) => {
             let (tunnel, port) = if config.mode == PodNetworkMode::WireGuard {
                 ("WireGuard", WIREGUARD_PORT)
             } else {
@@ -355,14 +347,14 @@ fn describe(
             );
             ("TunnelBlocked", cause)
         }
-        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::Direct) => {
+        (ProbeFailure::NoResponse, RouteKind::Direct) => {
             let cause = format!(
                 "{lost}. Both nodes must forward the pod range {pods} (on the reporting node, {forward}). If the network between them \
                  drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
             );
             ("RouteBlocked", cause)
         }
-        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::SameMachine) => {
+        (ProbeFailure::NoResponse, RouteKind::SameMachine) => {
             ("ForwardingBlocked", format!("their machine's firewall does not forward the pod range {pods}; {forward}"))
         }
     };
@@ -378,7 +370,7 @@ mod tests {
     use super::*;
 
     const TUNNEL: PeerUnreachableDiagnostics = PeerUnreachableDiagnostics {
-        route: PeerNodeRouteKind::Tunnel,
+        route: RouteKind::Tunnel,
         requests_arrive: false,
         own_forwarding_fails: false,
         peer_forwarding_fails: false,
@@ -387,9 +379,9 @@ mod tests {
     /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a
     /// finding.
     fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerUnreachableDiagnostics>) -> String {
-        let mut check = PeerNodeConnectivityCheck::default();
+        let mut check = PeerCheck::default();
         String::from_iter(attempts.chars().enumerate().map(|(round, attempt)| {
-            check.record((attempt == '-').then_some(PeerNodeProbeFailure::NoResponse));
+            check.record((attempt == '-').then_some(ProbeFailure::NoResponse));
             if check.needs_report() {
                 check.record_report(report(round));
             }
@@ -409,7 +401,7 @@ mod tests {
 
     #[test]
     fn every_node_is_checked_always_and_every_pair_eventually() {
-        let mut view = ProxyClusterNetworkState::default();
+        let mut view = NetworkState::default();
         for at in 0..9 {
             let node = pb::NodeNetwork { subnet: format!("10.244.{at}.0/24"), ready: at != 0, ..Default::default() };
             view.set(&format!("node/n{at}"), Some(Item::Node(node)));
@@ -421,42 +413,37 @@ mod tests {
         assert_eq!(round(true), ["n8", "n1", "n2"]);
         let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
         assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
-        assert!(select_peers(&ProxyClusterNetworkState::default(), "n7", &mut cursor, false).is_empty());
+        assert!(select_peers(&NetworkState::default(), "n7", &mut cursor, false).is_empty());
     }
 
     #[test]
     fn the_message_names_the_cause() {
         let config = crate::bench::test_network_config();
         for (symptom, evidence, reason, text) in [
-            (PeerNodeProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
+            (ProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
             (
-                PeerNodeProbeFailure::NoResponse,
+                ProbeFailure::NoResponse,
                 PeerUnreachableDiagnostics { requests_arrive: true, ..TUNNEL },
                 "TunnelBlocked",
                 "ufw allow 8472/udp",
             ),
             (
-                PeerNodeProbeFailure::NoResponse,
-                PeerUnreachableDiagnostics { route: PeerNodeRouteKind::Direct, ..TUNNEL },
+                ProbeFailure::NoResponse,
+                PeerUnreachableDiagnostics { route: RouteKind::Direct, ..TUNNEL },
                 "RouteBlocked",
                 "pod-network: vxlan",
             ),
             (
-                PeerNodeProbeFailure::NoResponse,
+                ProbeFailure::NoResponse,
                 PeerUnreachableDiagnostics { own_forwarding_fails: true, ..TUNNEL },
                 "ForwardingBlocked",
                 "ufw route",
             ),
-            (PeerNodeProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
-            (PeerNodeProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
+            (ProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
+            (ProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
         ] {
-            let found = describe(
-                ConfirmedNodeConnectivityFailure { symptom, evidence },
-                &["a", "b"],
-                &config,
-                1450,
-                Some(&HostFirewall::Ufw),
-            );
+            let found =
+                describe(ConfirmedFailure { symptom, evidence }, &["a", "b"], &config, 1450, Some(&HostFirewall::Ufw));
             assert!(found.0 == reason && found.1.contains(text) && found.1.contains("nodes a, b"), "{found:?}");
             assert_eq!(found.1.contains("ufw allow 8472/udp"), evidence.requests_arrive, "{found:?}");
         }
@@ -467,6 +454,6 @@ mod tests {
         let routes = "Iface\tDestination\tGateway\nh123456t\t0001F40A\t0001F40A\neth0\t0002F40A\t060200C0\n";
         let route = |subnet: &str| find_route(routes, "h123456", subnet.parse().expect("a range"));
         let found = ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24"].map(route);
-        assert_eq!(found, [PeerNodeRouteKind::Tunnel, PeerNodeRouteKind::Direct, PeerNodeRouteKind::Missing]);
+        assert_eq!(found, [RouteKind::Tunnel, RouteKind::Direct, RouteKind::Missing]);
     }
 }

@@ -20,7 +20,7 @@ use tokio::net::TcpSocket;
 
 use crate::forward::RecentlyFailedServers;
 use crate::sockets::KeepaliveTcpStream;
-use crate::traffic::{IngressTrafficCounters, ServicePodTrafficCounters, ServiceTrafficMetricKind};
+use crate::traffic::{EndpointCounters, IngressTrafficCounters, TrafficMetric};
 
 const MAX_ATTEMPTS: usize = 4;
 /// Timeout for connecting to a pod. It is long enough for one retransmitted SYN.
@@ -32,21 +32,21 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An HTTP body that counts its bytes. It remains available for a retry as long as nothing has read it.
-pub struct ByteCountingHttpBody {
+pub struct CountingBody {
     unread: Arc<Mutex<Option<Incoming>>>,
     body: Option<Incoming>,
     /// The traffic counters of the pod that receives or sends this body.
-    pub counters: Arc<ServicePodTrafficCounters>,
-    count: ServiceTrafficMetricKind,
+    pub counters: Arc<EndpointCounters>,
+    count: TrafficMetric,
 }
 
-impl ByteCountingHttpBody {
+impl CountingBody {
     fn inspect_body<T>(&self, at: fn(&Incoming) -> T) -> Option<T> {
         self.body.as_ref().map(at).or_else(|| self.unread.lock().as_ref().map(at))
     }
 }
 
-impl Body for ByteCountingHttpBody {
+impl Body for CountingBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -72,9 +72,9 @@ impl Body for ByteCountingHttpBody {
 /// Connects to pods from the node's gateway address and with a packet mark, by which NetworkPolicies recognize the
 /// Ingress proxy.
 #[derive(Clone)]
-struct IngressBackendPodConnector(IpAddr);
+struct PodConnector(IpAddr);
 
-impl tower::Service<Uri> for IngressBackendPodConnector {
+impl tower::Service<Uri> for PodConnector {
     type Response = TokioIo<KeepaliveTcpStream>;
     type Error = tower::BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -113,7 +113,7 @@ pub struct BackendRequest<'a> {
 /// Sends the Ingress proxy's requests to backend pods over pooled connections.
 pub struct IngressBackendClient {
     /// The connection pools for HTTP/1.1 and for HTTP/2.
-    clients: [Client<IngressBackendPodConnector, ByteCountingHttpBody>; 2],
+    clients: [Client<PodConnector, CountingBody>; 2],
     recently_failed: RecentlyFailedServers,
 }
 
@@ -123,7 +123,7 @@ impl IngressBackendClient {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new()).pool_idle_timeout(POOL_IDLE_TIMEOUT);
         Self {
-            clients: [false, true].map(|http2| builder.http2_only(http2).build(IngressBackendPodConnector(gateway))),
+            clients: [false, true].map(|http2| builder.http2_only(http2).build(PodConnector(gateway))),
             recently_failed: RecentlyFailedServers::default(),
         }
     }
@@ -136,7 +136,7 @@ impl IngressBackendClient {
         &self,
         request: BackendRequest<'_>,
         requests: &IngressTrafficCounters,
-    ) -> Result<Response<ByteCountingHttpBody>, (StatusCode, &'static str)> {
+    ) -> Result<Response<CountingBody>, (StatusCode, &'static str)> {
         let BackendRequest { head, body, service, mut pods } = request;
         self.recently_failed.order(&mut pods, |(address, _)| *address);
 
@@ -145,27 +145,24 @@ impl IngressBackendClient {
         let unread = Arc::new(Mutex::new(Some(body)));
         for (address, endpoint) in pods.iter().cycle().take(MAX_ATTEMPTS.min(pods.len() + 1)) {
             let counters = requests.counters(service, &endpoint.pod);
-            let body = ByteCountingHttpBody {
+            let body = CountingBody {
                 unread: unread.clone(),
                 body: None,
                 counters: counters.clone(),
-                count: ServiceTrafficMetricKind::ReceivedBytes,
+                count: TrafficMetric::ReceivedBytes,
             };
             let mut request = Request::from_parts(head.clone(), body);
             let uri = format!("http://{address}{}", head.uri.path_and_query().map_or("/", |path| path.as_str()));
             *request.uri_mut() = uri.parse().map_err(|_| (StatusCode::BAD_REQUEST, "the path cannot be read"))?;
             match self.clients[usize::from(head.version == Version::HTTP_2)].request(request).await {
                 Ok(response) => {
-                    counters.add(ServiceTrafficMetricKind::Requests, 1);
-                    counters.add(
-                        ServiceTrafficMetricKind::LatencyMicros,
-                        started.elapsed().as_micros().try_into().unwrap_or(0),
-                    );
-                    return Ok(response.map(|body| ByteCountingHttpBody {
+                    counters.add(TrafficMetric::Requests, 1);
+                    counters.add(TrafficMetric::LatencyMicros, started.elapsed().as_micros().try_into().unwrap_or(0));
+                    return Ok(response.map(|body| CountingBody {
                         unread: Arc::default(),
                         body: Some(body),
                         counters,
-                        count: ServiceTrafficMetricKind::SentBytes,
+                        count: TrafficMetric::SentBytes,
                     }));
                 }
                 Err(error) if error.is_connect() => self.recently_failed.add(*address),
@@ -173,7 +170,7 @@ impl IngressBackendClient {
                 Err(_) => break,
             }
         }
-        requests.counters(service, "").add(ServiceTrafficMetricKind::Requests, 1);
+        requests.counters(service, "").add(TrafficMetric::Requests, 1);
         Err(if pods.is_empty() {
             (StatusCode::SERVICE_UNAVAILABLE, "no pod is ready")
         } else {

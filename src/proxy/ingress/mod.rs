@@ -27,11 +27,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
+use crate::feed::network_state::{NetworkState, usable_targets};
 use crate::problems::ProxyProblemReporter;
 use crate::sockets::{self, Drain};
-use crate::traffic::{IngressTrafficCounters, ServicePodTrafficCounters, ServiceTrafficMetricKind};
-use backend_client::{BackendRequest, ByteCountingHttpBody, IngressBackendClient};
+use crate::traffic::{EndpointCounters, IngressTrafficCounters, TrafficMetric};
+use backend_client::{BackendRequest, CountingBody, IngressBackendClient};
 use routes::IngressRoutingTable;
 
 /// Maximum number of connections on each of the two ports, and of WebSockets.
@@ -56,7 +56,7 @@ type IngressRejection = (StatusCode, &'static str);
 #[derive(Clone)]
 pub struct Channels {
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// The Ingress proxy's request counters.
@@ -115,7 +115,7 @@ pub async fn run(channels: Channels, gateway: IpAddr, http: TcpListener, https: 
 }
 
 impl IngressProxy {
-    async fn rebuild_routes(&self, view: ProxyClusterNetworkState) {
+    async fn rebuild_routes(&self, view: NetworkState) {
         let previous = self.routes.borrow().key_pairs.clone();
         let problems = self.channels.problems.clone();
         let routes = blocking(move || {
@@ -193,7 +193,7 @@ impl IngressProxy {
         &self,
         request: Request<Incoming>,
         client: &IngressClientConnection,
-    ) -> Result<Response<ByteCountingHttpBody>, IngressRejection> {
+    ) -> Result<Response<CountingBody>, IngressRejection> {
         let (mut head, body) = request.into_parts();
         let from_http1 = head.version < Version::HTTP_2;
         let authority = head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.as_bytes().try_into().ok());
@@ -228,7 +228,7 @@ impl IngressProxy {
         response
             .body()
             .counters
-            .add(ServiceTrafficMetricKind::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
+            .add(TrafficMetric::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         strip_hop_by_hop_headers(response.headers_mut(), upgrade.is_some());
         *response.version_mut() = Version::HTTP_11;
@@ -246,7 +246,7 @@ impl IngressProxy {
         from: IpAddr,
         client: OnUpgrade,
         pod: OnUpgrade,
-        counters: Arc<ServicePodTrafficCounters>,
+        counters: Arc<EndpointCounters>,
     ) -> Result<(), IngressRejection> {
         let permit =
             self.websockets.try_acquire(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
@@ -255,8 +255,8 @@ impl IngressProxy {
                 && let Ok((received, sent)) =
                     tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await
             {
-                counters.add(ServiceTrafficMetricKind::ReceivedBytes, received);
-                counters.add(ServiceTrafficMetricKind::SentBytes, sent);
+                counters.add(TrafficMetric::ReceivedBytes, received);
+                counters.add(TrafficMetric::SentBytes, sent);
             }
             drop(permit);
         });

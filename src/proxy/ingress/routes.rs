@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rpc::pb;
 use tokio_rustls::rustls::ServerConfig;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::tables::namespace_of;
 
 /// The namespace whose wildcard rules and default backend may serve the hosts of every other namespace.
@@ -38,7 +38,7 @@ pub struct IngressRouteBackend {
 impl IngressRouteBackend {
     /// Returns the Service's TCP port that the Ingress names, or `None` if it is missing or the Service is an
     /// ExternalName.
-    pub fn port<'a>(&self, view: &'a ProxyClusterNetworkState) -> Option<&'a pb::Port> {
+    pub fn port<'a>(&self, view: &'a NetworkState) -> Option<&'a pb::Port> {
         let pb::IngressBackend { port: number, port_name: name, .. } = &self.named;
         let service = view.service(&self.service).filter(|service| service.external_name.is_empty())?;
         let mut tcp = service.ports.iter().filter(|port| port.protocol() == pb::Protocol::Tcp);
@@ -70,7 +70,7 @@ fn host_patterns(host: &str) -> [String; 3] {
 
 impl IngressRoutingTable {
     /// Builds the table. Secrets that are unchanged since `previous` are not parsed again.
-    pub fn build(view: &ProxyClusterNetworkState, previous: &ParsedTlsSecrets) -> Self {
+    pub fn build(view: &NetworkState, previous: &ParsedTlsSecrets) -> Self {
         let mut routes = Self::default();
         let mut ingresses = Vec::from_iter(view.ingresses(""));
         ingresses.sort_by_key(|(_, ingress)| ingress.created_ms);
@@ -118,7 +118,7 @@ impl IngressRoutingTable {
 
     fn add_certificate(
         &mut self,
-        view: &ProxyClusterNetworkState,
+        view: &NetworkState,
         secret: String,
         hosts: &[String],
         previous: &ParsedTlsSecrets,

@@ -18,7 +18,7 @@ fn ingress(created_ms: i64, paths: &[(&str, &str, bool, &str)]) -> Option<Item> 
 
 #[test]
 fn hosts_and_paths_match_as_kubernetes_documents() {
-    let mut view = ProxyClusterNetworkState::default();
+    let mut view = NetworkState::default();
     let paths = [
         ("a.b", "/", false, "root"),
         ("a.b", "/foo/", false, "prefix"),
@@ -46,7 +46,7 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
 
 #[test]
 fn an_unrouted_path_of_a_host_never_reaches_another_tenant() {
-    let mut view = ProxyClusterNetworkState::default();
+    let mut view = NetworkState::default();
     view.set("ingress/shop/web", ingress(2, &[("shop.b", "/cart", false, "web"), ("*.c", "/cart", false, "web")]));
     view.set("ingress/thief/all", ingress(1, &[("*.b", "/", false, "wildcard"), ("", "/", false, "any")]));
     view.set("ingress/kube-system/acme", ingress(3, &[("", "/.well-known", false, "solver")]));
@@ -90,7 +90,7 @@ async fn pod(stream: TcpStream) {
 #[tokio::test]
 async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown() {
     let [http, https, backend] = [(); 3].map(|()| sockets::tcp(([127, 0, 0, 1], 0).into()).expect("a socket"));
-    let mut view = ProxyClusterNetworkState::default();
+    let mut view = NetworkState::default();
     let mut pods = slice((1..4).map(|last| format!("127.0.0.{last}")));
     let address = http.local_addr().expect("bound");
     pods.ports[0].port = backend.local_addr().expect("bound").port().into();
@@ -113,12 +113,7 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
         assert_eq!(echoed, r#"HTTP/1.1 "127.0.0.1" b"order""#);
     }
     assert_eq!(
-        channels
-            .requests
-            .take()
-            .values()
-            .map(|counts| counts[ServiceTrafficMetricKind::Requests as usize])
-            .sum::<u64>(),
+        channels.requests.take().values().map(|counts| counts[TrafficMetric::Requests as usize]).sum::<u64>(),
         10
     );
     for (path, status) in [("/other", 404), ("/gone", 503), ("/web/%2e%2E/other", 400)] {

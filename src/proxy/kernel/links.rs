@@ -18,7 +18,7 @@ use rtnetlink::{Handle, LinkBridgePort, LinkUnspec, LinkVxlan, LinkWireguard, Mu
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::mesh::{self, PodNetworkMode, PodNetworkPeer, VXLAN_PORT};
 use crate::tables::NodeNetworkConfig;
 
@@ -200,7 +200,7 @@ impl PodRouteReconciler {
     ///
     /// # Errors
     /// Fails if the kernel does not support the pod network mode or rejects a change.
-    pub async fn reconcile(&mut self, view: &ProxyClusterNetworkState) -> Result<(u32, Vec<String>), Error> {
+    pub async fn reconcile(&mut self, view: &NetworkState) -> Result<(u32, Vec<String>), Error> {
         let snapshot = self.netlink.snapshot().await?;
         self.enable_hairpin(&snapshot).await;
         let is_foreign = |index| snapshot.link(index).is_some_and(|link| !name(link).starts_with(&self.config.prefix));

@@ -19,16 +19,16 @@ use tokio::time::Instant;
 
 use crate::Error;
 use crate::channels::publish;
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
 use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
-use crate::ports::{NodePortAvailabilityTracker, NodePortsByService};
+use crate::ports::{NodePorts, PortTracker};
 use crate::problems::ProxyProblemReporter;
 use crate::sync::stale_flows::PendingConntrackCleanup;
-use crate::tables::services::OccupiedHostPortsAndAddresses;
+use crate::tables::services::HostConflicts;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
 
 /// Delay after a failed sync, between checks of ports that are in use, and between repairs, so that the proxy does not
@@ -56,20 +56,20 @@ pub struct Channels {
     /// The channels to the kubelet.
     pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state.
-    pub view: watch::Receiver<ProxyClusterNetworkState>,
+    pub view: watch::Receiver<NetworkState>,
     /// The state of the floating addresses, which the dataplane decides.
     pub floating: watch::Receiver<FloatingIpState>,
     /// Whether the rules count bytes, which the traffic meter decides.
     pub counts_bytes: watch::Receiver<bool>,
     /// The node ports that no other program has, for the dataplane to hold.
-    pub node_ports: watch::Sender<NodePortsByService>,
+    pub node_ports: watch::Sender<NodePorts>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
 }
 
 impl Channels {
     /// Returns channels that follow `view`, with no kubelet, dataplane or traffic meter behind them.
-    pub fn standalone(view: watch::Receiver<ProxyClusterNetworkState>, problems: ProxyProblemReporter) -> Self {
+    pub fn standalone(view: watch::Receiver<NetworkState>, problems: ProxyProblemReporter) -> Self {
         Self {
             link: Arc::default(),
             view,
@@ -98,7 +98,7 @@ pub struct NftablesSyncer {
     nft: NftRunner,
     /// The rules as last applied; `None` when the kernel's table may differ and must be replaced.
     rules: Option<NftablesRuleSet>,
-    ports: NodePortAvailabilityTracker,
+    ports: PortTracker,
     repair: Arc<RepairRequest>,
     cleanup: PendingConntrackCleanup,
     cleanup_from: Instant,
@@ -121,7 +121,7 @@ impl NftablesSyncer {
         dataplane_ports: DataplanePorts,
         nft: NftRunner,
     ) -> Self {
-        let ports = NodePortAvailabilityTracker::new(
+        let ports = PortTracker::new(
             channels.link.clone(),
             channels.node_ports.clone(),
             channels.problems.clone(),
@@ -208,7 +208,7 @@ impl NftablesSyncer {
         };
         let view = self.channels.view.borrow().clone();
         let pods = self.channels.link.pods.borrow().clone();
-        let inputs = NftablesRuleInputs { view, pods, taken: OccupiedHostPortsAndAddresses::default() };
+        let inputs = NftablesRuleInputs { view, pods, taken: HostConflicts::default() };
         let rejected =
             crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
         if rejected.is_subset(&self.quarantined) {
@@ -239,11 +239,8 @@ impl NftablesSyncer {
         }
         self.record_pods(&pods);
         let addresses = self.channels.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
-        let inputs = NftablesRuleInputs {
-            taken: OccupiedHostPortsAndAddresses { ports: self.ports.reconcile(&view), addresses },
-            view,
-            pods,
-        };
+        let inputs =
+            NftablesRuleInputs { taken: HostConflicts { ports: self.ports.reconcile(&view), addresses }, view, pods };
         let table = table_name(&self.network.bridge);
         let mut rules = match self.rules.take() {
             Some(rules) => rules,
@@ -386,7 +383,7 @@ pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) ->
 fn delete_stale_flows(
     pending: &PendingConntrackCleanup,
     network: &NodeNetworkConfig,
-    view: &ProxyClusterNetworkState,
+    view: &NetworkState,
 ) -> std::io::Result<usize> {
     let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
     let local = BTreeSet::from_iter(local);

@@ -65,14 +65,14 @@ mod tests {
 
     use super::*;
     use crate::bench::{isolated, service, test_network_config};
-    use crate::feed::network_state::ProxyClusterNetworkState;
+    use crate::feed::network_state::NetworkState;
     use crate::problems::ProxyProblemReporter;
     use crate::sync::{Channels, NftablesSyncer};
 
     #[test]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
         let ran = isolated(async || {
-            let mut view = ProxyClusterNetworkState::default();
+            let mut view = NetworkState::default();
             let mut pods = rpc::link::LocalPods::new();
             // No master sends the port 70000.
             for (index, (namespace, port)) in [("a", 8001), ("b", 70_000), ("c", 8003)].into_iter().enumerate() {

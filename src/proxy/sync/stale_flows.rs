@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use rpc::link::LocalPods;
 use rpc::pb::Protocol;
 
-use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::feed::network_state::NetworkState;
 use crate::tables::services::ServiceFrontend;
 use crate::tables::{NodeNetworkConfig, gateway};
 
@@ -111,7 +111,7 @@ impl PendingConntrackCleanup {
     pub fn matcher<'a>(
         &'a self,
         network: &'a NodeNetworkConfig,
-        view: &'a ProxyClusterNetworkState,
+        view: &'a NetworkState,
         local: &'a BTreeSet<IpAddr>,
     ) -> impl Fn(&ConntrackFlow) -> bool + 'a {
         let siblings =
@@ -194,7 +194,7 @@ mod tests {
 
     /// `flow` is "PROTOCOL CLIENT FRONTEND BACKEND", followed by any of `replied`, `service` and `masqueraded`.
     #[track_caller]
-    fn check(pending: &PendingConntrackCleanup, view: &ProxyClusterNetworkState, cases: &[(&str, bool)]) {
+    fn check(pending: &PendingConntrackCleanup, view: &NetworkState, cases: &[(&str, bool)]) {
         let network = test_network_config();
         let local = BTreeSet::from([NODE.parse().expect("an address")]);
         for (text, expected) in cases {
@@ -298,7 +298,7 @@ mod tests {
             ("tcp 10.244.0.2 192.0.2.7:443 192.0.2.7:443 replied", true),
             ("tcp 10.244.0.3 192.0.2.7:443 192.0.2.7:443 replied", false),
         ];
-        check(&pending, &ProxyClusterNetworkState::default(), &cases);
+        check(&pending, &NetworkState::default(), &cases);
         assert!(!pending.has_reused_address(&new) && pending.has_reused_address(&pods("third", "10.244.0.2")));
     }
 }

@@ -15,7 +15,7 @@ use rpc::pb::Builtin;
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NodeNetworkConfig, gateway};
-use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
+use crate::feed::network_state::{NetworkState, parse_valid};
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -38,7 +38,7 @@ pub fn zone_probe(table: &str) -> String {
 
 /// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different
 /// peers.
-fn peers(network: &NodeNetworkConfig, view: &ProxyClusterNetworkState) -> Vec<IpAddr> {
+fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
     let dataplane_ports = network.node.as_str();
     let others =
         view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
@@ -55,7 +55,7 @@ fn peers(network: &NodeNetworkConfig, view: &ProxyClusterNetworkState) -> Vec<Ip
 pub fn fragment(
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
-    view: &ProxyClusterNetworkState,
+    view: &NetworkState,
     conntrack_zones: bool,
 ) -> NftablesFragment {
     let mut out = NftablesFragment::default();

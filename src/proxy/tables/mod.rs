@@ -24,12 +24,12 @@ use rpc::link::LocalPods;
 use rpc::pb::{Builtin, Protocol};
 use rpc::service_cost::ServiceNftablesRuleCost;
 
-use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState};
+use crate::feed::network_state::{ChangedKeys, NetworkState};
 use crate::mesh::PodNetworkMode;
 pub use base::{ADMITTED, COUNTERS, INGRESS_MARK};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
-use services::{OccupiedHostPortsAndAddresses, ServiceFrontend};
+use services::{HostConflicts, ServiceFrontend};
 use table::DesiredNftablesTable;
 
 /// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
@@ -139,11 +139,11 @@ impl NodeNetworkConfig {
 #[derive(Clone, Default)]
 pub struct NftablesRuleInputs {
     /// The cluster's network state.
-    pub view: ProxyClusterNetworkState,
+    pub view: NetworkState,
     /// The pods that run on this node.
     pub pods: LocalPods,
     /// The host ports and addresses that Services must not use.
-    pub taken: OccupiedHostPortsAndAddresses,
+    pub taken: HostConflicts,
 }
 
 /// The desired nftables table of one node, which is updated incrementally and rendered as transactions.
@@ -281,7 +281,7 @@ impl NftablesRuleSet {
         &mut self,
         inputs: &NftablesRuleInputs,
         old: &NftablesRuleInputs,
-        changes: &ChangedNetworkObjectKeys,
+        changes: &ChangedKeys,
         has_api_changed: bool,
     ) {
         let mut namespaces = BTreeSet::from_iter(changes.with_prefix("policy/").map(namespace_of));
@@ -323,7 +323,7 @@ impl NftablesRuleSet {
         }
     }
 
-    fn update_nodes<'a>(&mut self, view: &ProxyClusterNetworkState, changed: impl Iterator<Item = &'a str>) {
+    fn update_nodes<'a>(&mut self, view: &NetworkState, changed: impl Iterator<Item = &'a str>) {
         for name in changed {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }

@@ -35,22 +35,22 @@ enum NetworkPolicyDirection {
 }
 
 /// The part of a rule that matches a peer or a port.
-struct NetworkPolicyRuleMatch {
+struct RuleMatch {
     text: String,
     /// The group whose set it looks up.
     group: Option<u64>,
 }
 
 /// One direction of a policy. Each pair of a port and a peer of one rule becomes a rule of the kernel.
-struct CompiledNetworkPolicyRules {
+struct CompiledRules {
     /// The rules for the ports that the dataplane serves: DNS, the API and Ingress.
     dataplane: BTreeSet<String>,
     /// The ports and the peers of each rule that has both.
-    rules: Vec<(Vec<NetworkPolicyRuleMatch>, Vec<NetworkPolicyRuleMatch>)>,
+    rules: Vec<(Vec<RuleMatch>, Vec<RuleMatch>)>,
 }
 
 /// Collects the NetworkPolicy chains of one namespace, within its size limit.
-struct NetworkPolicyChainWriter<'a> {
+struct ChainWriter<'a> {
     network: &'a NodeNetworkConfig,
     out: NftablesFragment,
     groups: BTreeSet<u64>,
@@ -166,13 +166,13 @@ pub fn fragment(
     let out = NftablesFragment::default();
     let groups = BTreeSet::new();
     let mut compiled = BTreeMap::new();
-    let mut writer = NetworkPolicyChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
+    let mut writer = ChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
     for ((direction, indexes), pods) in isolated {
         for index in &indexes {
             let rules = direction.rules(policies[*index].1).unwrap_or_default();
             compiled
                 .entry((direction, *index))
-                .or_insert_with(|| CompiledNetworkPolicyRules::new(network, dataplane_ports, &api, rules, direction));
+                .or_insert_with(|| CompiledRules::new(network, dataplane_ports, &api, rules, direction));
         }
         let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
         let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.dataplane));
@@ -190,7 +190,7 @@ pub fn fragment(
     (writer.out, writer.groups)
 }
 
-impl CompiledNetworkPolicyRules {
+impl CompiledRules {
     fn new(
         network: &NodeNetworkConfig,
         dataplane_ports: DataplanePorts,
@@ -210,7 +210,7 @@ impl CompiledNetworkPolicyRules {
     }
 }
 
-impl From<String> for NetworkPolicyRuleMatch {
+impl From<String> for RuleMatch {
     fn from(text: String) -> Self {
         Self { text, group: None }
     }
@@ -220,71 +220,67 @@ fn peer_matches(
     network: &NodeNetworkConfig,
     rule: &pb::PolicyRule,
     direction: NetworkPolicyDirection,
-) -> Vec<NetworkPolicyRuleMatch> {
+) -> Vec<RuleMatch> {
     let side = if direction == NetworkPolicyDirection::Ingress { "original" } else { "reply" };
     let peer = format!("ct {side} {} saddr", network.family_keywords().0);
-    let in_group = |id: u64| NetworkPolicyRuleMatch { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
+    let in_group = |id: u64| RuleMatch { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
     let mut peers = Vec::from_iter(rule.groups.iter().copied().take(MAX_RULES_PER_POD + 1).map(in_group));
-    peers.extend(rule.anyone.then(|| NetworkPolicyRuleMatch::from(String::new())));
+    peers.extend(rule.anyone.then(|| RuleMatch::from(String::new())));
     peers.extend(
         (rule.ingress && direction == NetworkPolicyDirection::Ingress)
-            .then(|| NetworkPolicyRuleMatch::from(format!("{peer} @gateways"))),
+            .then(|| RuleMatch::from(format!("{peer} @gateways"))),
     );
     let blocks = rule.blocks.iter().flat_map(|block| subtract_exceptions(network, block)).collect();
     let blocks = range_set_literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
-    peers.extend(blocks.map(|blocks| NetworkPolicyRuleMatch::from(format!("{peer} {blocks}"))));
+    peers.extend(blocks.map(|blocks| RuleMatch::from(format!("{peer} {blocks}"))));
     peers
 }
 
-fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<NetworkPolicyRuleMatch> {
-    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| NetworkPolicyRuleMatch::from(String::new())));
+fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<RuleMatch> {
+    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| RuleMatch::from(String::new())));
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
         let ip = network.family_keywords().0;
         let word = protocol_name(protocol);
         let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
-        ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| {
-            NetworkPolicyRuleMatch {
-                text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
-                group: Some(id),
-            }
+        ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| RuleMatch {
+            text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
+            group: Some(id),
         }));
         let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
         let numbers = range_set_literal(numbers.collect(), |number| number.to_string());
-        ports.extend(
-            numbers.map(|all| NetworkPolicyRuleMatch::from(format!("meta l4proto {word} ct reply proto-src {all}"))),
-        );
+        ports.extend(numbers.map(|all| RuleMatch::from(format!("meta l4proto {word} ct reply proto-src {all}"))));
     }
     ports
 }
 
 /// The limit at which the rules of a NetworkPolicy were cut off. The message completes a sentence in a Warning Event.
 #[derive(Debug, thiserror::Error)]
-enum NetworkPolicyTruncationReason {
+enum TruncationReason {
     #[error("the policies of a pod make more than {MAX_RULES_PER_POD} rules")]
     RulesPerPod,
     #[error("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")]
     NamespaceBytes,
 }
 
-impl NetworkPolicyChainWriter<'_> {
+impl ChainWriter<'_> {
     /// Appends the rules of one policy to a chain that has `count` of them.
     ///
     /// # Errors
     /// Returns the limit that was reached.
     fn allow(
         &mut self,
-        allowed: &CompiledNetworkPolicyRules,
+        allowed: &CompiledRules,
         lines: &mut String,
         count: &mut usize,
-    ) -> Result<(), NetworkPolicyTruncationReason> {
+    ) -> Result<(), TruncationReason> {
         for (ports, peers) in &allowed.rules {
             for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
                 if *count >= MAX_RULES_PER_POD {
-                    return Err(NetworkPolicyTruncationReason::RulesPerPod);
+                    return Err(TruncationReason::RulesPerPod);
                 }
                 let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
                 self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(bytes).ok_or(NetworkPolicyTruncationReason::NamespaceBytes)?;
+                    self.remaining_bytes.checked_sub(bytes).ok_or(TruncationReason::NamespaceBytes)?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
                         self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));

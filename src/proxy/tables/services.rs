@@ -11,14 +11,14 @@ use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, protocol_name};
 use crate::digest::digest;
-use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid, usable_targets};
+use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
 
 /// The host ports and addresses that something else already uses, and for which Services get no rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OccupiedHostPortsAndAddresses {
+pub struct HostConflicts {
     /// Host ports that a pod or another program uses.
     pub ports: BTreeSet<(Protocol, u16)>,
     /// Floating addresses that this node cannot use, usually because another machine has them.
@@ -56,11 +56,7 @@ pub fn depends_on_nodes(service: &pb::Service) -> bool {
 
 /// Returns the host ports that forward to a Service port. While any Ingress exists, the Ingress proxy also uses its own
 /// port numbers.
-pub fn node_ports(
-    view: &ProxyClusterNetworkState,
-    service: &pb::Service,
-    port: &pb::Port,
-) -> impl Iterator<Item = u16> + use<> {
+pub fn node_ports(view: &NetworkState, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
     let open = service.builtin() == Builtin::Ingress
         && service.source_ranges.is_empty()
         && view.ingresses("").next().is_some();
@@ -83,7 +79,7 @@ fn dataplane_port(own: DataplanePorts, service: &pb::Service, port: &pb::Port) -
 
 /// Applies `spec.trafficDistribution`: keeps the targets on the same node or in the same zone, if there are any.
 fn preferred<'a>(
-    view: &ProxyClusterNetworkState,
+    view: &NetworkState,
     node: &str,
     distribution: &str,
     mut targets: Vec<(SocketAddr, &'a pb::Endpoint)>,
@@ -187,7 +183,7 @@ pub fn frontends(
 pub fn fragment(
     network: &NodeNetworkConfig,
     name: &str,
-    view: &ProxyClusterNetworkState,
+    view: &NetworkState,
     frontends: &[ServiceFrontend],
 ) -> NftablesFragment {
     let mut out = NftablesFragment::default();

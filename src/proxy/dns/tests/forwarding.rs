@@ -20,7 +20,7 @@ const PRIVATE: [u8; 4] = [192, 0, 2, 7];
 
 /// How a fake name server behaves.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum FakeNameServerMode {
+enum ServerMode {
     Good,
     /// Responds only after the next server has been asked.
     Slow,
@@ -37,17 +37,17 @@ enum FakeNameServerMode {
 }
 
 /// The first label decides: `host` and `my_host` have an address, `big` has 200, and `alias` leads to `host`.
-fn respond(mode: FakeNameServerMode, bytes: &[u8]) -> Message {
+fn respond(mode: ServerMode, bytes: &[u8]) -> Message {
     let mut response = Message::from_vec(bytes).expect("a query").into_response();
     let name = response.queries[0].name().clone();
     let is_a = response.queries[0].query_type() == RecordType::A;
     let record = |name: &Name, address: [u8; 4]| Record::from_rdata(name.clone(), 60, IpAddr::from(address).into());
     let label = name.iter().next().filter(|_| name.num_labels() == 3).map(String::from_utf8_lossy).unwrap_or_default();
-    response.metadata.recursion_available = mode != FakeNameServerMode::Lame;
+    response.metadata.recursion_available = mode != ServerMode::Lame;
     match (mode, &*label) {
-        (FakeNameServerMode::Always(code), _) => response.metadata.response_code = code,
-        (FakeNameServerMode::Lame, _) => {}
-        (FakeNameServerMode::WithoutEdns, _) if response.edns.is_some() => {
+        (ServerMode::Always(code), _) => response.metadata.response_code = code,
+        (ServerMode::Lame, _) => {}
+        (ServerMode::WithoutEdns, _) if response.edns.is_some() => {
             response.metadata.response_code = ResponseCode::FormErr
         }
         (_, "host" | "my_host") => response.answers.extend(is_a.then(|| record(&name, PRIVATE))),
@@ -65,9 +65,9 @@ fn respond(mode: FakeNameServerMode, bytes: &[u8]) -> Message {
 }
 
 /// Starts a name server on UDP and TCP, and returns the number of datagrams that it has received.
-async fn start_server(address: std::net::SocketAddr, mode: FakeNameServerMode) -> std::io::Result<Arc<AtomicUsize>> {
+async fn start_server(address: std::net::SocketAddr, mode: ServerMode) -> std::io::Result<Arc<AtomicUsize>> {
     let count = Arc::new(AtomicUsize::new(0));
-    if mode == FakeNameServerMode::Closed {
+    if mode == ServerMode::Closed {
         return Ok(count);
     }
     let udp = UdpSocket::bind(address).await?;
@@ -81,12 +81,12 @@ async fn start_server(address: std::net::SocketAddr, mode: FakeNameServerMode) -
             if response.answers.len() > 20 {
                 (response.metadata.truncation, response.answers) = (true, Vec::new());
             }
-            if mode == FakeNameServerMode::Slow {
+            if mode == ServerMode::Slow {
                 tokio::time::sleep(Duration::from_millis(1200)).await;
             }
-            let is_ignored = mode == FakeNameServerMode::SilentForOneName
-                && response.queries[0].name().to_string() == "big.corp.example.";
-            if mode != FakeNameServerMode::Silent && !is_ignored {
+            let is_ignored =
+                mode == ServerMode::SilentForOneName && response.queries[0].name().to_string() == "big.corp.example.";
+            if mode != ServerMode::Silent && !is_ignored {
                 udp.send_to(&response.to_vec().expect("encoded"), client).await.expect("sent");
             }
         }
@@ -112,8 +112,8 @@ fn a_name_that_is_slow_to_resolve_does_not_demote_a_server() {
     let ran = isolated(async || {
         shell("ip link set lo up");
         let addresses = [1, 2].map(|last| std::net::SocketAddr::from(([127, 0, 1, last], 53)));
-        start_server(addresses[0], FakeNameServerMode::SilentForOneName).await.expect("started");
-        start_server(addresses[1], FakeNameServerMode::Always(ResponseCode::NXDomain)).await.expect("started");
+        start_server(addresses[0], ServerMode::SilentForOneName).await.expect("started");
+        start_server(addresses[1], ServerMode::Always(ResponseCode::NXDomain)).await.expect("started");
 
         let forwarder = DnsForwarder::new(&addresses, false);
         for (name, records) in [("big.corp.example.", 0), ("host.corp.example.", 1)] {
@@ -127,10 +127,10 @@ fn a_name_that_is_slow_to_resolve_does_not_demote_a_server() {
 
 #[test]
 fn the_response_of_the_first_working_server_is_used() {
-    use FakeNameServerMode::*;
+    use ServerMode::*;
     let ran = isolated(async || {
         shell("ip link set lo up");
-        let cases: [(&[FakeNameServerMode], Option<usize>); 9] = [
+        let cases: [(&[ServerMode], Option<usize>); 9] = [
             (&[Silent, Silent, Good], Some(1)),
             (&[Always(ResponseCode::Refused), Always(ResponseCode::ServFail), Good], Some(1)),
             (&[Closed, Lame, Good], Some(1)),
@@ -189,9 +189,9 @@ int main(int count, char **names) {
     }
 }"#;
 
-struct MuslResolverTestDir(PathBuf);
+struct ResolverDir(PathBuf);
 
-impl Drop for MuslResolverTestDir {
+impl Drop for ResolverDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             eprintln!("failed to remove {}: {error}", self.0.display());
@@ -201,7 +201,7 @@ impl Drop for MuslResolverTestDir {
 
 #[test]
 fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
-    let temp = MuslResolverTestDir(std::env::temp_dir().join(format!("musl-{}", rand::random::<u64>())));
+    let temp = ResolverDir(std::env::temp_dir().join(format!("musl-{}", rand::random::<u64>())));
     let dir = temp.0.display().to_string();
     std::fs::create_dir(&dir).expect("created");
     let pod = "search a.svc.cluster.local svc.cluster.local cluster.local corp.example\nnameserver 127.0.0.10\noptions ndots:5\n";
@@ -214,9 +214,9 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
     let ran = isolated(async move || {
         unshare(CloneFlags::CLONE_NEWNS)?;
         shell(&format!("mount --make-rprivate /; mount --bind {dir}/node /etc/resolv.conf; ip link set lo up"));
-        start_server("127.0.0.2:53".parse()?, FakeNameServerMode::Always(ResponseCode::Refused)).await?;
-        start_server("[::1]:53".parse()?, FakeNameServerMode::Good).await?;
-        let mut view = ProxyClusterNetworkState::default();
+        start_server("127.0.0.2:53".parse()?, ServerMode::Always(ResponseCode::Refused)).await?;
+        start_server("[::1]:53".parse()?, ServerMode::Good).await?;
+        let mut view = NetworkState::default();
         let dns = rpc::pb::Service { builtin: rpc::pb::Builtin::Dns.into(), ..service("127.0.0.10") };
         let headless = rpc::pb::Service { cluster_ips: Vec::new(), ..service("") };
         let alias = rpc::pb::Service { external_name: "alias.corp.example".into(), ..Default::default() };

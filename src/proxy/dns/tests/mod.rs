@@ -9,8 +9,8 @@ use super::*;
 use crate::bench::{dns_query, service, slice};
 use crate::problems::ProxyProblemReporter;
 
-fn view(forwardings: Vec<pb::Forwarding>) -> ProxyClusterNetworkState {
-    let mut view = ProxyClusterNetworkState::default();
+fn view(forwardings: Vec<pb::Forwarding>) -> NetworkState {
+    let mut view = NetworkState::default();
     let cluster = pb::ClusterNetwork {
         pods: "10.244.0.0/16".into(),
         services: "10.96.0.0/16".into(),
