@@ -18,7 +18,7 @@ use consensus::storage::StorageBackend as _;
 use consensus::storage::sim::SimulatedDisk;
 use consensus::{Config, Error, RaftMember, RaftMemberHandle};
 use parking_lot::{Mutex, MutexGuard};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -107,7 +107,7 @@ struct SimMasterMachine {
 #[derive(Clone)]
 pub struct SimMasterProcess {
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub control_plane: Arc<SimControlPlane>,
     /// The newest state version that this process supports.
     pub version: u32,

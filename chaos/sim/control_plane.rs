@@ -24,7 +24,7 @@ use master::StoreLimits;
 use master::leader::{LeaderContext, NodeHeartbeats, Task};
 use master::membership::versions::StateVersionUpgrader;
 use master::sessions::{SessionDependencies, SessionManager};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -223,7 +223,7 @@ impl SimControlPlane {
         &self,
         cluster: &SimCluster,
         id: u64,
-        replica: &ReplicatedStoreHandle,
+        replica: &Replica,
         masters: &watch::Sender<Vec<String>>,
         shutdown: &CancellationToken,
     ) {
@@ -252,10 +252,10 @@ impl SimControlPlane {
         &self,
         cluster: &SimCluster,
         id: u64,
-        replica: &ReplicatedStoreHandle,
+        replica: &Replica,
         results: Vec<pb::PingResult>,
     ) -> Option<Vec<pb::PingTarget>> {
-        let leads = |replica: &ReplicatedStoreHandle| replica.leadership().borrow().leading.is_some();
+        let leads = |replica: &Replica| replica.leadership().borrow().leading.is_some();
         if leads(replica) {
             return Some(self.heartbeats.reachability().exchange(&results));
         }

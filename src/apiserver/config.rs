@@ -7,7 +7,7 @@ use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use control::auth::tokens::{InvalidTokenError, TokenAuthenticationResult};
 use futures::stream::BoxStream;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::State;
@@ -28,7 +28,7 @@ pub const KUBERNETES_MINOR: &str = "36";
 #[derive(Clone)]
 pub struct Config {
     /// The replicated store that serves all reads and writes.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
     pub settings: Arc<control::Services>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.

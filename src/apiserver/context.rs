@@ -219,7 +219,7 @@ impl RequestContext {
     }
 
     /// Returns the replicated store.
-    pub fn replica(&self) -> &replica::ReplicatedStoreHandle {
+    pub fn replica(&self) -> &replica::Replica {
         &self.server.config.replica
     }
 

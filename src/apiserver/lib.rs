@@ -4,7 +4,7 @@
 //! passes the user of the client certificate as the request extension [`control::auth::authorizer::UserIdentity`].
 //! Without that extension, the request is authenticated by its bearer token. The web console is in [`console`].
 //!
-//! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::ReplicatedStoreHandle`],
+//! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::Replica`],
 //! streams to nodes go through [`StreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
 //!
 //! ```text

@@ -22,7 +22,7 @@ use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
 use control::{WriteBatch, admission};
 use futures::StreamExt as _;
-use replica::{ReplicatedStoreHandle, Term};
+use replica::{Replica, Term};
 use state::{Command, Revision, State};
 use tokio::task::JoinSet;
 
@@ -83,11 +83,7 @@ async fn admit(intents: Vec<WriteBatch>, state: Arc<State>, mut cx: ReconcileCon
 }
 
 /// Proposes admitted writes with a term and a time in Unix milliseconds, and returns whether all intents were applied.
-async fn propose_admitted(
-    replica: &ReplicatedStoreHandle,
-    (term, time_ms): (Term, i64),
-    admitted: AdmittedBatches,
-) -> bool {
+async fn propose_admitted(replica: &Replica, (term, time_ms): (Term, i64), admitted: AdmittedBatches) -> bool {
     for rejection in &admitted.rejections {
         tracing::info!(%rejection, "admission rejected a write of the cloud controller; will retry");
     }
@@ -122,7 +118,7 @@ impl RetryState {
 
 /// The leader's loop that reconciles cloud resources and executes the effect journal.
 pub struct CloudController {
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     term: Term,
     host: Arc<dyn CloudControllerDependencies>,
     provider: Arc<dyn CloudProvider>,
@@ -154,7 +150,7 @@ impl CloudController {
     /// Returns an error that names the invalid setting.
     pub fn new(
         settings: &CloudSettings,
-        replica: ReplicatedStoreHandle,
+        replica: Replica,
         term: Term,
         host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {
@@ -166,7 +162,7 @@ impl CloudController {
     pub(crate) fn with_provider(
         (provider, calls): (Arc<dyn CloudProvider>, Arc<CloudApiClient>),
         settings: &CloudSettings,
-        replica: ReplicatedStoreHandle,
+        replica: Replica,
         term: Term,
         host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {

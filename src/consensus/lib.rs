@@ -1,5 +1,5 @@
-//! The replicated log: openraft on top of RocksDB. Implements [`replica::ReplicatedStoreBackend`], so the rest of a
-//! master sees only a [`replica::ReplicatedStoreHandle`]. No other crate depends on openraft or RocksDB.
+//! The replicated log: openraft on top of RocksDB. Implements [`replica::Backend`], so the rest of a
+//! master sees only a [`replica::Replica`]. No other crate depends on openraft or RocksDB.
 //!
 //! ```text
 //!   propose ──▶ batcher ──one entry──▶ openraft ──▶ log/ (synced by the storage thread) ──▶ majority

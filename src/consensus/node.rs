@@ -1,5 +1,5 @@
 //! A running Raft member. Opens the storage, starts openraft and its helper tasks, and implements
-//! [`replica::ReplicatedStoreBackend`].
+//! [`replica::Backend`].
 //!
 //! Consensus has a runtime of its own, so that nothing else in the process delays a heartbeat.
 
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use replica::hub::WatchNotificationHub;
-use replica::{MemberId, RaftLeaderAndTerm, ReplicatedStoreBackend, ReplicatedStoreHandle, Term};
+use replica::{Backend, Leadership, MemberId, Replica, Term};
 use state::{Command, Revision, State, StateMachineCommandOutcome, StateMachineRejection};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -167,7 +167,7 @@ pub(crate) struct RaftInstance {
     pub reads: ReadIndexBatcher,
     /// The commit index that followers wait for.
     pub awaited_commit: Arc<AwaitedCommitIndex>,
-    leadership: watch::Receiver<RaftLeaderAndTerm>,
+    leadership: watch::Receiver<Leadership>,
     /// Monitor of this member's disk.
     pub disk: Arc<DiskMonitor>,
     peer_disks: Arc<FullDisks>,
@@ -229,7 +229,7 @@ fn member_context(
     storage: Arc<dyn StorageBackend>,
 ) -> RaftMemberContext {
     let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
-    let leadership = Arc::new(watch::Sender::new(RaftLeaderAndTerm::default()));
+    let leadership = Arc::new(watch::Sender::new(Leadership::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
     RaftMemberContext { config, transport, storage, disk, leadership, random }
 }
@@ -408,7 +408,7 @@ async fn load_state(
 /// Completes a joint-consensus membership change each time this member becomes leader or regains its lease.
 async fn complete_membership_changes(
     inner: std::sync::Weak<RaftInstance>,
-    mut leadership: watch::Receiver<RaftLeaderAndTerm>,
+    mut leadership: watch::Receiver<Leadership>,
 ) {
     loop {
         let leading = leadership.borrow_and_update().leading;
@@ -462,8 +462,8 @@ async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedState>
 
 impl RaftMemberHandle {
     /// Returns the handle through which the rest of the master proposes, reads and watches.
-    pub fn replica(&self) -> ReplicatedStoreHandle {
-        ReplicatedStoreHandle::new(self.supervisor.clone())
+    pub fn replica(&self) -> Replica {
+        Replica::new(self.supervisor.clone())
     }
 
     /// Returns the handler for Raft RPCs from other members.
@@ -731,14 +731,14 @@ impl RaftInstance {
     }
 
     /// Waits for a leadership change or for the retry interval, whichever comes first.
-    async fn wait_before_retry(&self, leadership: &mut watch::Receiver<RaftLeaderAndTerm>, deadline: Instant) {
+    async fn wait_before_retry(&self, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
         let until = deadline.min(Instant::now() + RETRY_INTERVAL);
         let _ = tokio::time::timeout_at(until, leadership.changed()).await;
     }
 }
 
 #[async_trait::async_trait]
-impl ReplicatedStoreBackend for RaftInstance {
+impl Backend for RaftInstance {
     async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
         self.ensure_writable()?;
         let bytes = self.encode(command)?;
@@ -830,7 +830,7 @@ impl ReplicatedStoreBackend for RaftInstance {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
+    fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 

@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use replica::hub::WatchNotificationHub;
-use replica::{RaftLeaderAndTerm, ReplicatedStoreBackend, Term};
+use replica::{Backend, Leadership, Term};
 use state::{Command, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -51,7 +51,7 @@ pub(crate) struct RaftMemberContext {
     /// Monitor of the member's disk.
     pub disk: Arc<DiskMonitor>,
     /// The channel on which leadership changes are published.
-    pub leadership: Arc<watch::Sender<RaftLeaderAndTerm>>,
+    pub leadership: Arc<watch::Sender<Leadership>>,
     /// Generator of proposal ids. An id must never repeat, because a repeated id gets the outcome of its first use.
     pub random: Arc<Mutex<StdRng>>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct RaftSupervisor {
     pub published: Arc<PublishedState>,
     /// Monitor of the member's disk.
     pub disk: Arc<DiskMonitor>,
-    leadership: watch::Receiver<RaftLeaderAndTerm>,
+    leadership: watch::Receiver<Leadership>,
     /// The reason why the storage is currently closed.
     storage_error: Mutex<Option<String>>,
     /// The reason why the storage will never be reopened.
@@ -237,7 +237,7 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
 }
 
 #[async_trait::async_trait]
-impl ReplicatedStoreBackend for RaftSupervisor {
+impl Backend for RaftSupervisor {
     async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
         self.current().propose(command).await
     }
@@ -262,7 +262,7 @@ impl ReplicatedStoreBackend for RaftSupervisor {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
+    fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 

@@ -21,7 +21,7 @@ use state::{Command, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch::Receiver;
 
 use crate::hub::WatchNotificationHub;
-use crate::revisions::RateLimitedRevisionReceiver;
+use crate::revisions::RevisionReceiver;
 use crate::watch::{StoreWatchCursor, WatchFilter};
 
 /// The ID of a Raft member. IDs are never reused.
@@ -49,7 +49,7 @@ pub enum Error {
 
 /// One member's view of the current Raft leader and term.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftLeaderAndTerm {
+pub struct Leadership {
     /// ID of the current leader, if this member knows one.
     pub leader: Option<MemberId>,
     /// Current Raft term as seen by this member.
@@ -62,14 +62,14 @@ pub struct RaftLeaderAndTerm {
     pub serving: bool,
 }
 
-/// The implementation behind a [`ReplicatedStoreHandle`]: Raft in a master, or an in-memory store in tests.
+/// The implementation behind a [`Replica`]: Raft in a master, or an in-memory store in tests.
 #[async_trait::async_trait]
-pub trait ReplicatedStoreBackend: Send + Sync + 'static {
-    /// Proposes a command through the current leader; see [`ReplicatedStoreHandle::propose`].
+pub trait Backend: Send + Sync + 'static {
+    /// Proposes a command through the current leader; see [`Replica::propose`].
     async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error>;
-    /// Proposes a command only if this member leads `term`; see [`ReplicatedStoreHandle::propose_as_leader`].
+    /// Proposes a command only if this member leads `term`; see [`Replica::propose_as_leader`].
     async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateMachineCommandOutcome, Error>;
-    /// Performs a linearizable read; see [`ReplicatedStoreHandle::read`].
+    /// Performs a linearizable read; see [`Replica::read`].
     async fn read(&self) -> Result<Arc<State>, Error>;
     /// Returns the latest locally applied state, which may lag behind the leader.
     fn local_state(&self) -> Arc<State>;
@@ -79,16 +79,16 @@ pub trait ReplicatedStoreBackend: Send + Sync + 'static {
     /// Subscribes to the revision of the latest published state. The value changes after the state is published.
     fn applied(&self) -> Receiver<Revision>;
     /// Subscribes to changes of this member's leadership status.
-    fn leadership(&self) -> Receiver<RaftLeaderAndTerm>;
+    fn leadership(&self) -> Receiver<Leadership>;
 }
 
 /// A handle to one member of the replicated store. Cloning it is cheap.
 #[derive(Clone)]
-pub struct ReplicatedStoreHandle(Arc<dyn ReplicatedStoreBackend>);
+pub struct Replica(Arc<dyn Backend>);
 
-impl ReplicatedStoreHandle {
+impl Replica {
     /// Creates a replica handle for the given backend.
-    pub fn new(backend: Arc<dyn ReplicatedStoreBackend>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self(backend)
     }
 
@@ -140,12 +140,12 @@ impl ReplicatedStoreHandle {
     }
 
     /// Subscribes like [`Self::applied`], for a background loop that need not be woken for every write.
-    pub fn applied_rate_limited(&self) -> RateLimitedRevisionReceiver {
-        RateLimitedRevisionReceiver::new(self.applied())
+    pub fn applied_rate_limited(&self) -> RevisionReceiver {
+        RevisionReceiver::new(self.applied())
     }
 
     /// Subscribes to this member's view of the Raft leader and term.
-    pub fn leadership(&self) -> Receiver<RaftLeaderAndTerm> {
+    pub fn leadership(&self) -> Receiver<Leadership> {
         self.0.leadership()
     }
 }

@@ -1,7 +1,7 @@
 //! An in-memory, single-member replica for the tests of other crates.
 //!
 //! A proposal is applied immediately as the next log entry and published in the same order as in `consensus`: state,
-//! applied revision, watch hub. [`StoreReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs
+//! applied revision, watch hub. [`TestControls`] can remove leadership and pause proposals. Proposal IDs
 //! come from a counter, so tests are reproducible.
 //!
 //! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
@@ -16,41 +16,41 @@ use state::{Command, ProposalId, RaftEntryId, Revision, State, StateMachineComma
 use tokio::sync::watch;
 
 use crate::hub::WatchNotificationHub;
-use crate::{Error, MemberId, RaftLeaderAndTerm, ReplicatedStoreBackend, ReplicatedStoreHandle, Term};
+use crate::{Backend, Error, Leadership, MemberId, Replica, Term};
 
 /// Member ID of the in-memory replica's only member.
 pub const MEMBER: MemberId = 1;
 
 /// Starts an in-memory replica with an empty state.
-pub fn start() -> ReplicatedStoreHandle {
+pub fn start() -> Replica {
     start_with(State::default())
 }
 
 /// Starts an in-memory replica with the given initial state.
-pub fn start_with(state: State) -> ReplicatedStoreHandle {
+pub fn start_with(state: State) -> Replica {
     start_controlled(state).0
 }
 
 /// Starts an in-memory replica and returns it with the controls that let a test pause or depose it.
-pub fn start_controlled(state: State) -> (ReplicatedStoreHandle, StoreReplicaTestControls) {
+pub fn start_controlled(state: State) -> (Replica, TestControls) {
     let term = state.applied().term.max(1);
-    let memory = Arc::new(InMemoryStoreBackend {
+    let memory = Arc::new(MemoryBackend {
         hub: WatchNotificationHub::new(),
         applied: watch::Sender::new(state.revision()),
         published: ArcSwap::from_pointee(state.clone()),
-        writer: Mutex::new(InMemoryStoreWriter { state, last_proposal_id: 0 }),
+        writer: Mutex::new(MemoryWriter { state, last_proposal_id: 0 }),
         leadership: watch::Sender::new(leadership_status(Some(term), term)),
         paused: watch::Sender::new(false),
         reads: AtomicUsize::new(0),
     });
-    (ReplicatedStoreHandle::new(memory.clone()), StoreReplicaTestControls(memory))
+    (Replica::new(memory.clone()), TestControls(memory))
 }
 
 /// Lets a test change the leadership of an in-memory replica and pause its proposals and reads.
 #[derive(Clone)]
-pub struct StoreReplicaTestControls(Arc<InMemoryStoreBackend>);
+pub struct TestControls(Arc<MemoryBackend>);
 
-impl StoreReplicaTestControls {
+impl TestControls {
     /// Makes the in-memory member the leader of `term`.
     pub fn lead(&self, term: Term) {
         self.0.leadership.send_replace(leadership_status(Some(term), term));
@@ -82,29 +82,29 @@ impl StoreReplicaTestControls {
     }
 }
 
-fn leadership_status(leading: Option<Term>, term: Term) -> RaftLeaderAndTerm {
-    RaftLeaderAndTerm { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
+fn leadership_status(leading: Option<Term>, term: Term) -> Leadership {
+    Leadership { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
 }
 
-struct InMemoryStoreBackend {
+struct MemoryBackend {
     hub: WatchNotificationHub,
     published: ArcSwap<State>,
     applied: watch::Sender<Revision>,
     /// Serializes writes. Locked while a command is applied and published.
-    writer: Mutex<InMemoryStoreWriter>,
-    leadership: watch::Sender<RaftLeaderAndTerm>,
+    writer: Mutex<MemoryWriter>,
+    leadership: watch::Sender<Leadership>,
     paused: watch::Sender<bool>,
     reads: AtomicUsize,
 }
 
-struct InMemoryStoreWriter {
+struct MemoryWriter {
     /// The mutable state, of which the published state is a clone.
     state: State,
     /// Counter from which proposal IDs are generated.
     last_proposal_id: ProposalId,
 }
 
-impl InMemoryStoreBackend {
+impl MemoryBackend {
     async fn wait_until_resumed(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.paused.subscribe().wait_for(|paused| !paused).await;
@@ -116,7 +116,7 @@ impl InMemoryStoreBackend {
 
     fn apply(&self, term: Term, mut command: Command) -> StateMachineCommandOutcome {
         let mut writer = self.writer.lock();
-        let InMemoryStoreWriter { state, last_proposal_id: fresh } = &mut *writer;
+        let MemoryWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
             *fresh += 1;
             while state.outcome_of(*fresh).is_some() {
@@ -135,7 +135,7 @@ impl InMemoryStoreBackend {
 }
 
 #[async_trait::async_trait]
-impl ReplicatedStoreBackend for InMemoryStoreBackend {
+impl Backend for MemoryBackend {
     async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error> {
         self.wait_until_resumed().await;
         Ok(self.apply(self.term()?, command))
@@ -174,7 +174,7 @@ impl ReplicatedStoreBackend for InMemoryStoreBackend {
         self.applied.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
+    fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 }

@@ -18,14 +18,14 @@ pub const INTERVAL: Duration = Duration::from_millis(10);
 pub const BURST: u32 = 16;
 
 /// A subscription to the applied revision whose notifications are limited by a token bucket. Created by
-/// [`crate::ReplicatedStoreHandle::applied_rate_limited`].
-pub struct RateLimitedRevisionReceiver {
+/// [`crate::Replica::applied_rate_limited`].
+pub struct RevisionReceiver {
     revision: Receiver<Revision>,
     /// The time at which the bucket will be full again.
     refilled_at: Instant,
 }
 
-impl RateLimitedRevisionReceiver {
+impl RevisionReceiver {
     pub(crate) fn new(revision: Receiver<Revision>) -> Self {
         Self { revision, refilled_at: Instant::now() }
     }
@@ -52,7 +52,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn changes_beyond_a_burst_are_delayed_but_not_lost() {
         let revision = tokio::sync::watch::Sender::new(0);
-        let mut receiver = RateLimitedRevisionReceiver::new(revision.subscribe());
+        let mut receiver = RevisionReceiver::new(revision.subscribe());
         for number in 0..=BURST {
             revision.send_modify(|revision| *revision += 1);
             assert_eq!(tokio::time::timeout(INTERVAL / 2, receiver.changed()).await.is_ok(), number < BURST);

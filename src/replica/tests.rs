@@ -12,7 +12,7 @@ use state::{
 };
 
 use crate::watch::{MAX_BATCH_EVENTS, StoreWatchCursor, WatchEventBatch, WatchFilter};
-use crate::{Error, ReplicatedStoreHandle, memory};
+use crate::{Error, Replica, memory};
 
 fn put(key: Key, node: &str, body: u64) -> StoreTransactionOp {
     let header = StoredObjectIndexedMetadata { node: node.into(), ..StoredObjectIndexedMetadata::default() };
@@ -27,14 +27,14 @@ fn command(ops: Vec<StoreTransactionOp>) -> Command {
     Command { ops, ..Command::default() }
 }
 
-async fn propose(replica: &ReplicatedStoreHandle, ops: Vec<StoreTransactionOp>) -> u64 {
+async fn propose(replica: &Replica, ops: Vec<StoreTransactionOp>) -> u64 {
     let outcome = replica.propose(command(ops)).await.expect("leads");
     assert_eq!(outcome.rejection, None);
     outcome.revision
 }
 
 /// Starts a replica with namespaces `a` and `b` and nodes `n1` and `n2`, at revision 4.
-async fn seeded_replica() -> ReplicatedStoreHandle {
+async fn seeded_replica() -> Replica {
     let replica = memory::start();
     let ops = [Key::namespace("a"), Key::namespace("b"), Key::node("n1"), Key::node("n2")];
     propose(&replica, ops.map(|key| put(key, "", 0)).to_vec()).await;

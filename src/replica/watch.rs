@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use state::{CompactedError, ObjectChangeEvent, Record, Revision, State, WatchTopic};
 
-use crate::ReplicatedStoreHandle;
+use crate::Replica;
 use crate::hub::WatchTopicSubscription;
 
 /// Maximum number of events in one watch batch. Remaining events follow in the next batch without waiting.
@@ -99,9 +99,9 @@ pub struct WatchEventBatch {
 }
 
 /// A cursor over the state's change history that yields the events matching a filter. Created by
-/// [`ReplicatedStoreHandle::watch`].
+/// [`Replica::watch`].
 pub struct StoreWatchCursor {
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     filter: WatchFilter,
     topic: WatchTopic,
     subscription: WatchTopicSubscription,
@@ -109,7 +109,7 @@ pub struct StoreWatchCursor {
 }
 
 impl StoreWatchCursor {
-    pub(crate) fn new(replica: ReplicatedStoreHandle, filter: WatchFilter, after: Revision) -> Self {
+    pub(crate) fn new(replica: Replica, filter: WatchFilter, after: Revision) -> Self {
         let topic = filter.topic();
         let subscription = replica.hub().subscribe(topic);
         Self { replica, filter, topic, subscription, position: after }

@@ -53,7 +53,7 @@ pub async fn isolate_leader(cluster: Arc<SimCluster>, _: SeededRng, duration: Du
 /// Waits, with a timeout, until some master's leadership status satisfies the predicate. Returns whether one did.
 async fn wait_for_leadership(
     cluster: &SimCluster,
-    predicate: impl Fn(u64, &replica::RaftLeaderAndTerm) -> bool + Sync,
+    predicate: impl Fn(u64, &replica::Leadership) -> bool + Sync,
 ) -> bool {
     let leaderships = cluster.processes().into_iter().map(|(id, process)| (id, process.replica.leadership()));
     let waits = leaderships.map(|(id, mut leadership)| {

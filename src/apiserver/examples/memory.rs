@@ -111,7 +111,7 @@ async fn serve(listener: tokio::net::TcpListener, router: axum::Router) -> Resul
     }
 }
 
-async fn seed(replica: &replica::ReplicatedStoreHandle, name: &str) -> Result<(), Box<dyn std::error::Error>> {
+async fn seed(replica: &replica::Replica, name: &str) -> Result<(), Box<dyn std::error::Error>> {
     let kind = &objects::kinds::builtin::NAMESPACE;
     let object = serde_json::json!({
         "metadata": {"name": name, "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z"},

@@ -13,7 +13,7 @@ use control::object::{quarantine, record};
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion};
 use objects::selector::FieldSelector;
 use objects::{CustomResource, Kind, meta};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use serde_json::Value;
 use state::{ObjectChangeEvent, Record, Revision};
 
@@ -25,7 +25,7 @@ use crate::workers::{WorkerHandle, record_bytes};
 /// Reads the stored objects of one custom resource in one version.
 pub struct CustomObjectReader {
     settings: Arc<Services>,
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     resource: Arc<CustomResource>,
     /// The kind of the requested version.
     kind: Arc<Kind>,

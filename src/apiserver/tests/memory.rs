@@ -49,7 +49,7 @@ impl StreamOpener for StubDependencies {
 
 struct TestServer {
     router: axum::Router,
-    replica: replica::ReplicatedStoreHandle,
+    replica: replica::Replica,
 }
 
 impl TestServer {

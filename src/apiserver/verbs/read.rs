@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use state::{Revision, State};
 
 use crate::context::RequestContext;
@@ -47,7 +47,7 @@ pub async fn state_for_request(call: &RequestContext, version: ReadConsistency) 
 ///
 /// # Errors
 /// Fails if the linearizable read fails or the revision is not reached in time.
-pub async fn state_for(replica: &ReplicatedStoreHandle, version: ReadConsistency) -> Result<Arc<State>> {
+pub async fn state_for(replica: &Replica, version: ReadConsistency) -> Result<Arc<State>> {
     match version {
         ReadConsistency::MostRecent => Ok(replica.read().await?),
         ReadConsistency::Any => Ok(replica.local_state()),
@@ -61,7 +61,7 @@ pub async fn state_for(replica: &ReplicatedStoreHandle, version: ReadConsistency
 ///
 /// # Errors
 /// 504 if the revision is not reached in time.
-pub async fn wait_for_revision(replica: &ReplicatedStoreHandle, revision: Revision) -> Result<Arc<State>> {
+pub async fn wait_for_revision(replica: &Replica, revision: Revision) -> Result<Arc<State>> {
     let state = replica.local_state();
     if state.revision() >= revision {
         return Ok(state);

@@ -11,8 +11,8 @@ use control::ReconcileContext;
 use control::cloud::journal::{self, CloudResourcePhase};
 use control::cloud::model::{CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, DesiredCloudResource};
 use control::cloud::{CloudSettings, boot, masters};
-use replica::ReplicatedStoreHandle;
-use replica::memory::StoreReplicaTestControls;
+use replica::Replica;
+use replica::memory::TestControls;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
@@ -81,8 +81,8 @@ pub struct Fixture {
     pub settings: CloudSettings,
     pub provider: Arc<dyn CloudProvider>,
     pub machine_type: &'static str,
-    pub replica: ReplicatedStoreHandle,
-    controls: Arc<StoreReplicaTestControls>,
+    pub replica: Replica,
+    controls: Arc<TestControls>,
     clock: Arc<FakeDependencies>,
     calls: Arc<CloudApiClient>,
     /// Number of further API calls after which the leader is deposed.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{RaftMetrics, ServerState};
-use replica::RaftLeaderAndTerm;
+use replica::Leadership;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -76,7 +76,7 @@ pub async fn wait_for_term(raft: &RaftHandle, term: u64) {
     let _ = raft.metrics().wait_until(|metrics| metrics.current_term >= term).await;
 }
 
-/// The task that derives the published `RaftLeaderAndTerm` from openraft's metrics and the leader lease.
+/// The task that derives the published `Leadership` from openraft's metrics and the leader lease.
 pub struct LeadershipWatcher {
     /// Raft id of this member.
     pub id: u64,
@@ -92,7 +92,7 @@ pub struct LeadershipWatcher {
     /// applied.
     pub last_at_start: Option<u64>,
     /// The channel on which leadership changes are published.
-    pub out: Arc<watch::Sender<RaftLeaderAndTerm>>,
+    pub out: Arc<watch::Sender<Leadership>>,
 }
 
 impl LeadershipWatcher {
@@ -120,7 +120,7 @@ impl LeadershipWatcher {
             }
         }
         self.out.send_if_modified(|observed| {
-            let over = RaftLeaderAndTerm { term: observed.term, ..RaftLeaderAndTerm::default() };
+            let over = Leadership { term: observed.term, ..Leadership::default() };
             std::mem::replace(observed, over.clone()) != over
         });
     }
@@ -147,7 +147,7 @@ impl LeadershipWatcher {
         // A member whose state has diverged neither leads nor serves, whatever its Raft role.
         let trusted = self.published.quarantined.get().is_none();
         let leading = leading.filter(|_| trusted);
-        let now = RaftLeaderAndTerm {
+        let now = Leadership {
             leader: metrics.current_leader.filter(|_| metrics.running_state.is_ok()),
             term: metrics.current_term,
             leading,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use replica::{RaftLeaderAndTerm, ReplicatedStoreHandle};
+use replica::{Leadership, Replica};
 use state::{
     Command, Key, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StoreTransactionOp,
     StoredObjectIndexedMetadata,
@@ -296,7 +296,7 @@ impl RaftTestCluster {
         }
     }
 
-    pub fn replica(&self, id: u64) -> ReplicatedStoreHandle {
+    pub fn replica(&self, id: u64) -> Replica {
         self.members[&id].replica()
     }
 
@@ -305,12 +305,7 @@ impl RaftTestCluster {
     }
 
     /// Waits until a member satisfies a condition on its leadership.
-    pub async fn wait_for_leadership(
-        &self,
-        id: u64,
-        what: &str,
-        holds: impl FnMut(&RaftLeaderAndTerm) -> bool,
-    ) -> RaftLeaderAndTerm {
+    pub async fn wait_for_leadership(&self, id: u64, what: &str, holds: impl FnMut(&Leadership) -> bool) -> Leadership {
         let mut leadership = self.replica(id).leadership();
         let found = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(holds)).await;
         found.unwrap_or_else(|_| panic!("member {id}: {what}")).expect("running").clone()

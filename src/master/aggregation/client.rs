@@ -25,7 +25,7 @@ use http::{Request, Response, Uri, header};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::tls::BackendTrust;
 use rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
@@ -70,7 +70,7 @@ struct ConnectionPool {
 
 /// The connections of a master to webhooks and aggregated API servers.
 pub struct BackendHttpsClient {
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     streams: Arc<dyn StreamOpener>,
     encryptor: Arc<dyn SecretEncryptor>,
     pools: Mutex<BTreeMap<ConnectionPoolKey, ConnectionPool>>,
@@ -80,11 +80,7 @@ pub struct BackendHttpsClient {
 
 impl BackendHttpsClient {
     /// Creates a client that reaches pods through `streams`. `encryptor` decrypts the front-proxy key.
-    pub fn new(
-        replica: ReplicatedStoreHandle,
-        streams: Arc<dyn StreamOpener>,
-        encryptor: Arc<dyn SecretEncryptor>,
-    ) -> Self {
+    pub fn new(replica: Replica, streams: Arc<dyn StreamOpener>, encryptor: Arc<dyn SecretEncryptor>) -> Self {
         Self { replica, streams, encryptor, pools: Mutex::default(), turn: AtomicUsize::new(0) }
     }
 

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use control::aggregation::{FRONT_PROXY_CLIENT_NAME, front_proxy_key};
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pki::{CertificateLifetimes, CertifiedKeyPem, PkiError, authority, inspect};
 use serde::{Deserialize, Serialize};
 use state::{Command, Precondition, State};
@@ -128,7 +128,7 @@ pub(super) fn plan(
 /// Creates, replaces and re-encrypts the front-proxy certificates.
 #[derive(Clone)]
 pub struct Renewer {
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
 }

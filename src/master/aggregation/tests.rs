@@ -19,7 +19,7 @@ use control::backend::{
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use futures::StreamExt;
 use hyper_util::rt::TokioIo;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pki::{ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
 use serde_json::{Value, json};
 use state::{Command, StoreTransactionOp};
@@ -98,7 +98,7 @@ impl StreamOpener for FakeNode {
     }
 }
 
-async fn put(replica: &ReplicatedStoreHandle, (group, resource): (&str, &str), object: Value) {
+async fn put(replica: &Replica, (group, resource): (&str, &str), object: Value) {
     let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
     let put = control::object::record::put(kind, &object).expect("an object");
     let outcome = replica.propose(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }).await;
@@ -107,7 +107,7 @@ async fn put(replica: &ReplicatedStoreHandle, (group, resource): (&str, &str), o
 
 /// Returns a store with the Services `hook` and `other`, each with a ready and an unready pod, and `idle` with no
 /// ready pod.
-async fn store() -> ReplicatedStoreHandle {
+async fn store() -> Replica {
     let replica = replica::memory::start();
     let metadata = |name: &str, uid: &str| json!({"namespace": "n", "name": name, "uid": format!("{uid}-{name}")});
     put(&replica, ("", "namespaces"), json!({"metadata": {"name": "n", "uid": "n"}})).await;

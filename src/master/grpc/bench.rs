@@ -13,7 +13,7 @@ use control::controllers::core::bench_ttl::{GROUP, RESOURCE};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
 use rpc::pb::{self, bench_server::Bench};
@@ -41,7 +41,7 @@ const TAIL: &str = r#"},"spec":{"value":""#;
 /// The gRPC service behind `hactl bench`: a key-value store on Raft and an fsync latency test.
 #[derive(Clone)]
 pub struct BenchGrpcService {
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub data_dir: PathBuf,
 }
 

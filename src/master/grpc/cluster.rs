@@ -7,7 +7,7 @@ use std::sync::Arc;
 use consensus::RaftMemberHandle;
 use futures::stream::{BoxStream, TryStreamExt};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, cluster_server::Cluster};
 use rpc::pki::unix_now;
@@ -34,7 +34,7 @@ const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
 pub struct ClusterService {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub consensus: Arc<RaftMemberHandle>,
     pub members: Members,
     pub trust: Arc<CertificateManager>,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use control::admission::{self, WriteBatchAuthor};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::pki::files::NextOrPreviousCa;
 use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject, unix_now};
@@ -36,7 +36,7 @@ const MAX_ATTEMPTS: usize = 16;
 /// Admits joining machines.
 pub struct Registrar {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub sessions: SessionManager,
     pub trust: Arc<CertificateManager>,

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use cloud::identity::{InstanceIdentityVerifier, VerifyIdentityError};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
 use state::{Command, Key, Precondition, State, StoreTransactionOp};
@@ -92,7 +92,7 @@ pub(super) fn check_new_node(state: &State, token: &records::JoinTokenRecord, na
 /// more than an hour ago. `UNAVAILABLE` if the cloud provider cannot be reached.
 pub(super) async fn admit_instance(
     verifier: Option<&InstanceIdentityVerifier>,
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     token: &records::JoinTokenRecord,
     request: &pb::JoinRequest,
     now: jiff::Timestamp,
@@ -143,7 +143,7 @@ pub(super) async fn admit_instance(
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn prune_joined_instances(
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     listed: &BTreeSet<String>,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
@@ -214,7 +214,7 @@ mod tests {
         pb::JoinRequest { node: true, name: "n1".into(), nonce: nonce.into(), instance_identity, ..Default::default() }
     }
 
-    async fn admit(replica: &ReplicatedStoreHandle, request: pb::JoinRequest) -> Result<(), Code> {
+    async fn admit(replica: &Replica, request: pb::JoinRequest) -> Result<(), Code> {
         let verifier = InstanceIdentityVerifier::new(Arc::new(FakeInstanceAttestation));
         admit_instance(Some(&verifier), replica, &token("a"), &request, NOW).await.map_err(|status| status.code())
     }

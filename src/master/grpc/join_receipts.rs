@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::pki::fingerprint;
 use state::{Command, Key, Precondition, State, StoreTransactionOp};
@@ -142,7 +142,7 @@ pub(super) fn check_not_removed(
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub(super) async fn prune(replica: &ReplicatedStoreHandle, now: jiff::Timestamp) -> Result<(), Status> {
+pub(super) async fn prune(replica: &Replica, now: jiff::Timestamp) -> Result<(), Status> {
     let state = replica.local_state();
     let time_ms = now.as_millisecond();
     let tokens = records::tokens(&state).into_iter().filter(|token| token.names.is_empty());

@@ -16,7 +16,7 @@ pub(crate) mod usage;
 
 use std::sync::Arc;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use tonic::{Request, Status};
 
@@ -68,7 +68,7 @@ fn require_node_allow_expired<T>(request: &Request<T>, own_cluster: &str) -> Res
 }
 
 /// Returns the state after a linearizable read, or `UNAVAILABLE`.
-async fn linearizable_read(replica: &ReplicatedStoreHandle) -> Result<Arc<state::State>, Status> {
+async fn linearizable_read(replica: &Replica) -> Result<Arc<state::State>, Status> {
     replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, node_session_server::NodeSession};
 use rpc::pki::{NodeCertSubject, unix_now};
@@ -21,7 +21,7 @@ const STREAM_ID_METADATA: &str = "hactl-stream";
 /// The gRPC service through which kubelets open sessions and streams and renew their certificates.
 pub struct NodeGrpcService {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub sessions: SessionManager,
     pub trust: Arc<CertificateManager>,
 }

@@ -8,7 +8,7 @@ use control::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, User
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::membership_request::Change as RequestedChange;
 use rpc::pb::{self, peer_server::Peer};
@@ -35,7 +35,7 @@ use crate::storage::records;
 pub struct PeerService {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub peers: RaftPeerClientPool,
     pub heartbeats: NodeHeartbeats,
     pub sessions: SessionManager,
@@ -66,7 +66,7 @@ impl PeerService {
     }
 }
 
-fn check_not_removed(replica: &ReplicatedStoreHandle, member: u64) -> Result<(), Status> {
+fn check_not_removed(replica: &Replica, member: u64) -> Result<(), Status> {
     if records::is_removed(&replica.local_state(), member) {
         return Err(peer::removed(member));
     }

@@ -1,7 +1,7 @@
 //! Handles requests to download a snapshot file and to set the recovery key to which snapshots are encrypted.
 
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use tonic::Status;
 
@@ -25,7 +25,7 @@ pub async fn save(capturer: &Capturer) -> Result<SnapshotPartStream, Status> {
 /// # Errors
 /// Fails if a key is invalid or there is no leader.
 pub async fn set_key(
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     request: pb::SetRecoveryKeyRequest,
 ) -> Result<pb::SetRecoveryKeyResponse, Status> {
     key::recipient(&request.recipient).map_err(|error| Status::invalid_argument(error.to_string()))?;

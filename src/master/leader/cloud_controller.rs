@@ -13,7 +13,7 @@ use control::cloud::boot::AllowedMachines;
 use control::cloud::masters::ObservedMasterHealth;
 use control::{ReconcileContext, Services};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::token::JoinToken;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ pub struct Runner {
     pub cloud: control::cloud::CloudSettings,
     pub settings: Arc<Services>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub heartbeats: NodeHeartbeats,
     pub trust: Arc<CertificateManager>,

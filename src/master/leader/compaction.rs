@@ -93,7 +93,7 @@ fn steps(from: Revision, to: Revision) -> impl Iterator<Item = Revision> {
 
 #[cfg(test)]
 mod tests {
-    use replica::{ReplicatedStoreHandle, memory};
+    use replica::{Replica, memory};
     use state::{Key, PutObjectOp, StoredObjectIndexedMetadata};
     use tokio_util::task::AbortOnDropHandle;
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     /// Starts the compaction loop on an in-memory replica with the given limits.
-    fn start_compaction(history: Duration, history_bytes: u64) -> (ReplicatedStoreHandle, AbortOnDropHandle<()>) {
+    fn start_compaction(history: Duration, history_bytes: u64) -> (Replica, AbortOnDropHandle<()>) {
         let replica = memory::start();
         let mut leader = leader(replica.clone());
         (leader.store_limits.history, leader.store_limits.history_bytes) = (history, history_bytes);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     /// Writes a new version of one object and returns its revision.
-    async fn write(replica: &ReplicatedStoreHandle, bytes: usize) -> Revision {
+    async fn write(replica: &Replica, bytes: usize) -> Revision {
         let header = StoredObjectIndexedMetadata { uid: "u".into(), ..StoredObjectIndexedMetadata::default() };
         // The body must differ, because an identical write creates no new version.
         let body = format!("{:bytes$}", replica.local_state().revision());

@@ -213,7 +213,7 @@ mod tests {
     use control::ReconcilePlan;
     use control::object::record;
     use parking_lot::Mutex;
-    use replica::{ReplicatedStoreHandle, memory};
+    use replica::{Replica, memory};
     use serde_json::json;
     use state::{Command, Key, State};
 
@@ -259,7 +259,7 @@ mod tests {
     }];
 
     /// Creates the given ConfigMaps and their namespaces.
-    async fn write(replica: &ReplicatedStoreHandle, config_maps: &[(&str, &str)]) {
+    async fn write(replica: &Replica, config_maps: &[(&str, &str)]) {
         for (namespace, name) in config_maps {
             for command in [create("namespaces", "", namespace), create("configmaps", namespace, name)] {
                 assert_eq!(replica.propose(command).await.expect("an outcome").rejection, None);
@@ -267,18 +267,18 @@ mod tests {
         }
     }
 
-    async fn wait_for(replica: &ReplicatedStoreHandle, holds: impl Fn(&State) -> bool) {
+    async fn wait_for(replica: &Replica, holds: impl Fn(&State) -> bool) {
         let mut applied = replica.applied();
         let waited =
             tokio::time::timeout(Duration::from_secs(60), applied.wait_for(|_| holds(&replica.local_state()))).await;
         waited.expect("in time").expect("the replica lives");
     }
 
-    async fn wait_until_reconciled(replica: &ReplicatedStoreHandle, namespace: &str, name: &str) {
+    async fn wait_until_reconciled(replica: &Replica, namespace: &str, name: &str) {
         wait_for(replica, |state| state.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
     }
 
-    fn start(replica: &ReplicatedStoreHandle) -> tokio_util::task::AbortOnDropHandle<()> {
+    fn start(replica: &Replica) -> tokio_util::task::AbortOnDropHandle<()> {
         let (choices, settings) = tokio::sync::watch::channel(Arc::default());
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {

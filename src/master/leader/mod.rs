@@ -41,7 +41,7 @@ use std::sync::Arc;
 use control::admission::{self, AdmittedBatches};
 use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
 use futures::StreamExt as _;
-use replica::{Error, ReplicatedStoreHandle, Term};
+use replica::{Error, Replica, Term};
 use state::{Command, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
@@ -56,7 +56,7 @@ use crate::StoreLimits;
 #[derive(Clone)]
 pub struct LeaderContext {
     /// The replicated state that the loops read and propose to.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// The cluster settings and the masters' addresses. A change triggers a resync of every controller.
     pub settings: watch::Receiver<Arc<Services>>,
     /// The time of each node's last heartbeat, as received by any master.
@@ -183,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    pub fn leader(replica: ReplicatedStoreHandle) -> LeaderContext {
+    pub fn leader(replica: Replica) -> LeaderContext {
         LeaderContext {
             usages: Arc::new(()),
             aggregation: Arc::new(()),

@@ -7,7 +7,7 @@
 
 use base::task::{Outcome, Supervisor};
 use futures::FutureExt as _;
-use replica::{ReplicatedStoreHandle, Term};
+use replica::{Replica, Term};
 
 /// A background task that runs only while this member leads.
 pub struct Task<S> {
@@ -34,12 +34,12 @@ where
     }
 
     /// Runs the task in `tasks` whenever the member of `replica` leads.
-    pub fn spawn(self, tasks: &Supervisor, replica: &ReplicatedStoreHandle) {
+    pub fn spawn(self, tasks: &Supervisor, replica: &Replica) {
         tasks.once(self.name, self.follow_leadership(tasks.clone(), replica.clone()));
     }
 
     /// Returns when the replica or `tasks` stop.
-    async fn follow_leadership(self, tasks: Supervisor, replica: ReplicatedStoreHandle) {
+    async fn follow_leadership(self, tasks: Supervisor, replica: Replica) {
         let mut leadership = replica.leadership();
         loop {
             let leading = leadership.wait_for(|now| now.leading.is_some()).await.map(|now| now.leading);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::machine::{FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, RemoteMachineAgent};
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
@@ -45,7 +45,7 @@ pub struct Machine {
 #[derive(Clone)]
 pub struct Machines {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub sessions: SessionManager,
     /// The main runtime. Callers may be on the Raft runtime, whose single thread must never block.

@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use serde_json::Value;
 use state::{Key, Revision, State};
 
@@ -65,7 +65,7 @@ struct ObjectAddress {
 pub(super) struct ManifestApplier {
     /// The name of this master.
     pub master: String,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub kinds: Arc<KindRegistry>,
     pub api: LoopbackClient,
 }

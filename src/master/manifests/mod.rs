@@ -26,7 +26,7 @@ use base::{backoff, task};
 use control::registry::KindRegistry;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -88,7 +88,7 @@ pub struct Syncer {
     pub config: ManifestFolderConfig,
     /// The name of this master.
     pub master: String,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub kinds: Arc<KindRegistry>,
     /// The master's API, through which objects are written.
     pub api: axum::Router,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use consensus::raft::transport::MembershipChange;
 use consensus::{PeerTransport as _, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::peer::RaftPeerClientPool;
 
 use super::error::RaftMembershipError;
@@ -28,7 +28,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Updater {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub peers: RaftPeerClientPool,
     pub fence: Fence,
 }

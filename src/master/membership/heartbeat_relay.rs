@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::RaftMemberHandle;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use tokio::runtime::Handle;
@@ -31,7 +31,7 @@ const MIN_STALL: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub struct Relay {
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub sessions: SessionManager,
     pub heartbeats: NodeHeartbeats,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensus::{Error as ConsensusError, RaftMemberHandle};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass};
 use tonic::{Request, Status};
@@ -23,7 +23,7 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Members {
     config: Arc<Config>,
     consensus: Arc<RaftMemberHandle>,
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     peers: RaftPeerClientPool,
     addresses: MasterAddresses,
 }
@@ -33,7 +33,7 @@ impl Members {
     pub fn new(
         config: Arc<Config>,
         consensus: Arc<RaftMemberHandle>,
-        replica: ReplicatedStoreHandle,
+        replica: Replica,
         peers: RaftPeerClientPool,
         addresses: MasterAddresses,
     ) -> Self {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
 
 use crate::storage::records;
@@ -22,7 +22,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The leader's task that raises the state machine version to the newest one that all members support.
 pub struct StateVersionUpgrader {
     /// The replica whose state version is raised.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// The newest state version that this member supports.
     pub newest: u32,
     /// Asks every other member, and every machine that the last upgrade skipped, for the newest state version that it

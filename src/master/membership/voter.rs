@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensus::raft::transport::MembershipChange;
 use consensus::{MemberProgress, PeerTransport, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::peer::RaftPeerClientPool;
 use rpc::pki::{files, inspect};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ const MAX_LEADER_CANDIDATES: usize = 32;
 pub struct Promoter {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub peers: RaftPeerClientPool,
     pub addresses: MasterAddresses,
     pub members: Members,

@@ -28,7 +28,7 @@ use base::task::{self, Supervisor};
 use control::object::event::{self, EventSpec};
 use control::object::record;
 use control::{ReconcileContext, Services, WriteBatch};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use state::{Key, Revision, State};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -57,7 +57,7 @@ struct FeedHistory {
 /// Compiles the network feed on this master and streams it to the connected proxies.
 pub struct FeedPublisher {
     config: Arc<Config>,
-    replica: ReplicatedStoreHandle,
+    replica: Replica,
     sessions: SessionManager,
     settings: Arc<Services>,
     tasks: Supervisor,
@@ -78,7 +78,7 @@ impl FeedService {
     /// Creates the network service. The feed is compiled only once the first proxy connects.
     pub fn new(
         config: Arc<Config>,
-        replica: ReplicatedStoreHandle,
+        replica: Replica,
         sessions: SessionManager,
         settings: Arc<Services>,
         tasks: Supervisor,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use base::task;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::files::NextOrPreviousCa;
@@ -103,7 +103,7 @@ impl CaRotationStage {
 #[derive(Clone)]
 pub struct Authorities {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub reporter: Arc<Reporter>,
     pub sessions: SessionManager,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use control::object::{encryption, quarantine};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use state::{Command, Precondition, State, StoreTransactionOp};
@@ -38,7 +38,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct EncryptionKeys {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub keys: Arc<EncryptionKeyring>,
     pub signing_keys: SigningKeys,

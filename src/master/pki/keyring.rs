@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use base::task;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use parking_lot::Mutex;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};
 use tonic::Status;
 
@@ -22,7 +22,7 @@ pub struct EncryptionKeyring {
     writing: Mutex<()>,
 }
 
-struct KeyringStore(ReplicatedStoreHandle);
+struct KeyringStore(Replica);
 
 impl std::fmt::Debug for KeyringStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -41,7 +41,7 @@ impl EncryptionKeyring {
     }
 
     /// Attaches the replica whose state names the active encryption key from now on.
-    pub fn attach_replica(&self, replica: ReplicatedStoreHandle) {
+    pub fn attach_replica(&self, replica: Replica) {
         let _ = self.store.set(KeyringStore(replica));
     }
 

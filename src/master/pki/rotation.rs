@@ -3,7 +3,7 @@
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb::{self, rotate_request::What};
 use rpc::peer::RaftPeerTrafficClass;
 use tokio::runtime::Handle;
@@ -27,7 +27,7 @@ const MAX_PENDING_STEPS: usize = 64;
 /// Starts the rotations that an administrator requests.
 #[derive(Clone)]
 pub struct Rotations {
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub rotation_lock: KeyRotationLock,
     pub authorities: Authorities,

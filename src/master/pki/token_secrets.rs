@@ -18,7 +18,7 @@ use control::object::{encryption, record, write};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use replica::watch::{StoreWatchCursor, WatchFilter};
-use replica::{ReplicatedStoreHandle, Term};
+use replica::{Replica, Term};
 use state::{Command, Key, Record, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The controller of ServiceAccount token Secrets.
 #[derive(Clone)]
 pub struct Controller {
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub sessions: SessionManager,
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,

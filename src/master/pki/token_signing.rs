@@ -20,7 +20,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use rpc::pki::{PkiError, unix_now};
 use serde::{Deserialize, Serialize};
@@ -148,7 +148,7 @@ pub fn uses_old_encryption_key(state: &State, active: &str) -> bool {
 /// Signs and verifies ServiceAccount tokens for this master's API server.
 pub struct ServiceAccountSigner {
     /// The replicated state, which stores the signing keys.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// The encryption keys that decrypt the private signing keys.
     pub keys: Arc<EncryptionKeyring>,
     /// The wall clock.
@@ -190,7 +190,7 @@ impl apiserver::TokenSigner for ServiceAccountSigner {
 /// Creates, rotates and deletes the token signing keys.
 #[derive(Clone)]
 pub struct SigningKeys {
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub keys: Arc<EncryptionKeyring>,
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use apiserver::{HealthCheckResult, HealthChecker};
 use consensus::RaftMemberHandle;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::peer::RaftPeerClientPool;
 
 use crate::config::Config;
@@ -14,7 +14,7 @@ use crate::config::Config;
 pub struct HealthChecks {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub peers: RaftPeerClientPool,
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use consensus::RaftMemberHandle;
-use replica::RaftLeaderAndTerm;
+use replica::Leadership;
 use rpc::peer::RaftPeerClientPool;
 
 use crate::config::Config;
@@ -28,7 +28,7 @@ impl VoterContact {
 /// Explains why there is no leader and what to do. Returns an empty string while a leader is reachable.
 pub fn no_leader_message(
     config: &Config,
-    leadership: &RaftLeaderAndTerm,
+    leadership: &Leadership,
     consensus: &RaftMemberHandle,
     peers: &RaftPeerClientPool,
 ) -> String {

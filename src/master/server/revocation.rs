@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::AuthenticatedCertIdentity;
 
@@ -11,7 +11,7 @@ use crate::storage::records;
 
 /// Returns a check that accepts a node certificate only while a Node with its UID exists, so that deleting the Node
 /// revokes it.
-pub fn identity_check(replica: ReplicatedStoreHandle, cluster: String) -> IdentityCheckFn {
+pub fn identity_check(replica: Replica, cluster: String) -> IdentityCheckFn {
     Arc::new(move |identity| {
         let (AuthenticatedCertIdentity::Node { cluster_id, name, uid }
         | AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid }) = identity
@@ -40,7 +40,7 @@ pub fn identity_check(replica: ReplicatedStoreHandle, cluster: String) -> Identi
 
 /// Returns a watch that completes when a node's Node is deleted or replaced, or a member is removed, so that its
 /// connections are closed.
-pub fn revocation_watch(replica: ReplicatedStoreHandle, admitted: IdentityCheckFn) -> RevocationWatchFn {
+pub fn revocation_watch(replica: Replica, admitted: IdentityCheckFn) -> RevocationWatchFn {
     Arc::new(move |identity| {
         let filter = match identity {
             AuthenticatedCertIdentity::Node { name, .. } | AuthenticatedCertIdentity::ExpiredNode { name, .. } => {
@@ -80,7 +80,7 @@ pub fn revocation_watch(replica: ReplicatedStoreHandle, admitted: IdentityCheckF
 
 fn check_not_revoked(
     identity: &AuthenticatedCertIdentity,
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     admitted: &IdentityCheckFn,
 ) -> Result<(), ClientCertificateRejection> {
     match identity {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use control::object::{event, record};
 use futures::stream::{AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use state::{Key, Revision, State};
@@ -140,14 +140,14 @@ struct Watches {
 }
 
 impl Watches {
-    fn new(replica: &ReplicatedStoreHandle, node: &str, after: Revision) -> Self {
+    fn new(replica: &Replica, node: &str, after: Revision) -> Self {
         let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));
         Self { signals, referenced: BTreeMap::new() }
     }
 
     /// Watches exactly `keys` besides the pods and the Node.
-    fn set_referenced(&mut self, replica: &ReplicatedStoreHandle, mut keys: BTreeSet<&Key>, after: Revision) {
+    fn set_referenced(&mut self, replica: &Replica, mut keys: BTreeSet<&Key>, after: Revision) {
         self.referenced.retain(|key, watch| {
             let stays = keys.remove(key);
             if !stays {

@@ -44,7 +44,7 @@ use control::{ReconcileContext, SeedGenerator};
 use futures::stream::{BoxStream, PollNext};
 use futures::{Stream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
@@ -86,7 +86,7 @@ pub type MasterMessageStream = BoxStream<'static, Result<pb::MasterMessage, Stat
 /// The dependencies of the node sessions on one master.
 pub struct SessionDependencies {
     /// The replicated state from which assignments are read and to which node writes are proposed.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// The record of node heartbeats, which the sessions update.
     pub heartbeats: NodeHeartbeats,
     /// Unique ID of this cluster, sent to each node in the welcome message.
@@ -216,7 +216,7 @@ impl SessionManager {
         self.0.deps.heartbeats.overload()
     }
 
-    fn replica(&self) -> &ReplicatedStoreHandle {
+    fn replica(&self) -> &Replica {
         &self.0.deps.replica
     }
 
@@ -398,7 +398,7 @@ fn may_reconnect(state: &State, name: &str) -> bool {
 
 /// Returns a stream with one signal per batch of matching events. A watch that falls behind compaction also signals and
 /// restarts at the newest state; the session compares whole states, so nothing is missed.
-fn change_signals(replica: &ReplicatedStoreHandle, filter: WatchFilter, after: Revision) -> BoxStream<'static, ()> {
+fn change_signals(replica: &Replica, filter: WatchFilter, after: Revision) -> BoxStream<'static, ()> {
     let watcher = replica.watch(filter.clone(), after);
     let replica = replica.clone();
     futures::stream::unfold((watcher, replica, filter), |(mut watcher, replica, filter)| async move {

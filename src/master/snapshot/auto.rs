@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use base::health::Registry;
 use jiff::Timestamp;
-use replica::{ReplicatedStoreHandle, Term};
+use replica::{Replica, Term};
 use rpc::pb;
 use rpc::pki::unix_now;
 use state::State;
@@ -44,7 +44,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Saver {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub capturer: Capturer,
     pub health: Registry<Problem>,
 }
@@ -147,7 +147,7 @@ pub(crate) fn status(config: &Config, state: &State) -> pb::AutomaticSnapshotSta
 }
 
 /// Keeps the metrics of automatic snapshots current on every master, so that they survive a change of leader.
-pub(crate) async fn export_metrics(replica: ReplicatedStoreHandle, interval: Duration) {
+pub(crate) async fn export_metrics(replica: Replica, interval: Duration) {
     metrics::gauge!("hactl_snapshot_interval_seconds").set(interval.as_secs_f64());
     for result in ["saved", "failed"] {
         metrics::counter!("hactl_snapshots_total", "result" => result).increment(0);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pki::unix_now;
 use tonic::Status;
 
@@ -21,7 +21,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Capturer {
     pub config: Arc<Config>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
 }

@@ -8,7 +8,7 @@ use base::task;
 use consensus::RaftMemberHandle;
 use control::registry::KindRegistry;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::peer::RaftPeerClientPool;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ use crate::membership::members::Members;
 /// The replicated state, and the members that replicate it.
 pub struct Store {
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub kinds: Arc<KindRegistry>,
     pub peers: RaftPeerClientPool,
     pub addresses: MasterAddresses,
@@ -94,7 +94,7 @@ impl Store {
 }
 
 /// Parses all CustomResourceDefinitions now, so that their first use does not stall an async thread.
-async fn load_kinds(replica: &ReplicatedStoreHandle) -> Arc<KindRegistry> {
+async fn load_kinds(replica: &Replica) -> Arc<KindRegistry> {
     let registry = Arc::new(KindRegistry::default());
     let loading = registry.clone();
     let state = replica.local_state();

@@ -21,7 +21,7 @@ use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
 use futures::StreamExt;
 use jiff::Timestamp;
-use replica::{RaftLeaderAndTerm, ReplicatedStoreHandle};
+use replica::{Leadership, Replica};
 use rpc::pb;
 use serde_json::{Value, json};
 use state::Key;
@@ -106,7 +106,7 @@ struct CurrentLeader {
 
 impl CurrentLeader {
     /// Raft names a dead or partitioned leader until another is elected, which never happens without a quorum.
-    fn new(own_id: u64, leadership: &RaftLeaderAndTerm, has_contact: bool) -> Self {
+    fn new(own_id: u64, leadership: &Leadership, has_contact: bool) -> Self {
         let is_alive = |id: &u64| if *id == own_id { leadership.leading.is_some() } else { has_contact };
         Self { id: leadership.leader.filter(is_alive), term: leadership.term }
     }
@@ -287,7 +287,7 @@ impl ClusterApiBackend for MasterClusterApi {
 struct StatusViewer {
     local: LocalView,
     collections: watch::Receiver<Option<Arc<CollectedStatus>>>,
-    leadership: watch::Receiver<RaftLeaderAndTerm>,
+    leadership: watch::Receiver<Leadership>,
     /// The leader in the previous document, and the time of that document.
     sent: Option<(CurrentLeader, Instant)>,
 }
@@ -319,7 +319,7 @@ impl StatusViewer {
 pub struct LocalView {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
 }
 
@@ -386,7 +386,7 @@ mod tests {
             (Some(2), None, false, None),
             (None, None, true, None),
         ] {
-            let leadership = RaftLeaderAndTerm { leader, term: 3, leading, serving: true };
+            let leadership = Leadership { leader, term: 3, leading, serving: true };
             assert_eq!(CurrentLeader::new(1, &leadership, has_contact).id, expected, "{leadership:?} {has_contact}");
         }
     }

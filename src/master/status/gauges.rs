@@ -10,7 +10,7 @@ use base::task;
 use consensus::{MemberProgress, RaftMemberHandle};
 use control::object::header::NodeHeader;
 use objects::meta;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::node_problems::NodeProblemType;
 use serde_json::Value;
 use state::State;
@@ -25,7 +25,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Exporter {
     pub member_id: u64,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
 }
 
 impl Exporter {

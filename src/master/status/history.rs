@@ -14,7 +14,7 @@ use consensus::RaftMemberHandle;
 use control::object::header::{NodeHeader, NodeReadiness};
 use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use replica::watch::WatchFilter;
 use serde_json::{Value, json};
 use state::Record;
@@ -147,7 +147,7 @@ fn push<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
 pub struct Recorder {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
 }
 

@@ -16,7 +16,7 @@ use base::task;
 use consensus::RaftMemberHandle;
 use control::object::header::NodeHeader;
 use jiff::Timestamp;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::clock::{self, ClockOffset};
 use rpc::pb;
 use rpc::pki::unix_now;
@@ -55,7 +55,7 @@ pub struct Reporter {
     /// The random ID of this process.
     pub incarnation: u64,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub sessions: SessionManager,
     pub trust: Arc<CertificateManager>,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::RaftMemberHandle;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use tokio::time::MissedTickBehavior;
 
 use crate::membership::addresses::member_to_proto;
@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Monitor {
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
 }
 

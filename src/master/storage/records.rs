@@ -6,7 +6,7 @@
 //!
 //! **Invariant:** a member ID is registered once and its record is never deleted, so IDs are never reused.
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state::{
@@ -158,11 +158,7 @@ pub fn is_removed(state: &State, id: u64) -> bool {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached or the token ID exists.
-pub async fn put_token(
-    replica: &ReplicatedStoreHandle,
-    token: &JoinTokenRecord,
-    now: jiff::Timestamp,
-) -> Result<(), Status> {
+pub async fn put_token(replica: &Replica, token: &JoinTokenRecord, now: jiff::Timestamp) -> Result<(), Status> {
     let key = token_key(&token.id);
     let command = command(vec![Precondition::absent(key.clone())], put(key, token, false, now), now);
     check_applied(propose(replica, command).await?)
@@ -172,11 +168,7 @@ pub async fn put_token(
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn delete_tokens(
-    replica: &ReplicatedStoreHandle,
-    ids: &[String],
-    now: jiff::Timestamp,
-) -> Result<(), Status> {
+pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timestamp) -> Result<(), Status> {
     let ops = ids.iter().map(|id| StoreTransactionOp::delete(token_key(id))).collect();
     check_applied(propose(replica, Command { ops, time_ms: now.as_millisecond(), ..Command::default() }).await?)
 }
@@ -186,7 +178,7 @@ pub async fn delete_tokens(
 /// # Errors
 /// Fails if the leader cannot be reached or the record changed concurrently.
 pub async fn set_member_addresses(
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     own: &rpc::pb::MemberInfo,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
@@ -214,7 +206,7 @@ fn last_member_id(state: &State) -> u64 {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn remove_member(replica: &ReplicatedStoreHandle, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn remove_member(replica: &Replica, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
     let mut state = replica.local_state();
     if member(&state, id).is_none() {
         state = replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -301,7 +293,7 @@ pub fn active_cas(state: &State) -> Option<(String, String)> {
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn set_active_cas(
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     trust: &str,
     signs_with: &str,
     now: jiff::Timestamp,
@@ -324,11 +316,7 @@ fn active_key_key() -> Key {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn put_snapshot_keys(
-    replica: &ReplicatedStoreHandle,
-    keys: &SnapshotKeys,
-    now: jiff::Timestamp,
-) -> Result<(), Status> {
+pub async fn put_snapshot_keys(replica: &Replica, keys: &SnapshotKeys, now: jiff::Timestamp) -> Result<(), Status> {
     let command = command(Vec::new(), put(recovery_key(), keys, false, now), now);
     check_applied(propose(replica, command).await?)
 }
@@ -347,7 +335,7 @@ pub fn automatic_snapshot(state: &State) -> Option<AutomaticSnapshotRecord> {
 /// # Errors
 /// Fails if a quorum cannot be reached.
 pub async fn record_automatic_snapshot(
-    replica: &ReplicatedStoreHandle,
+    replica: &Replica,
     term: replica::Term,
     snapshot: &AutomaticSnapshotRecord,
     now: jiff::Timestamp,
@@ -364,7 +352,7 @@ pub async fn record_automatic_snapshot(
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn set_active_key(replica: &ReplicatedStoreHandle, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
     let put = put(active_key_key(), &ActiveKeyRecord { id: id.to_owned() }, false, now);
     check_applied(propose(replica, command(Vec::new(), put, now)).await?)
 }
@@ -374,7 +362,7 @@ pub async fn set_active_key(replica: &ReplicatedStoreHandle, id: &str, now: jiff
 /// # Errors
 /// `UNAVAILABLE` without a leader, `DEADLINE_EXCEEDED` if the outcome is unknown, and `INVALID_ARGUMENT` if the command
 /// is too large.
-pub async fn propose(replica: &ReplicatedStoreHandle, command: Command) -> Result<StateMachineCommandOutcome, Status> {
+pub async fn propose(replica: &Replica, command: Command) -> Result<StateMachineCommandOutcome, Status> {
     replica.propose(command).await.map_err(|error| match error {
         replica::Error::TooLarge(_) => Status::invalid_argument(error.to_string()),
         replica::Error::Unknown(_) => Status::deadline_exceeded(error.to_string()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use consensus::RaftMemberHandle;
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::machine::{MachineAgent, MachineError, MachineErrorKind};
 use rpc::pb;
 use state::{Key, State};
@@ -134,7 +134,7 @@ pub trait UpgradeTarget: Send + Sync {
 pub struct LiveCluster {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     pub members: Members,
     pub reporter: Arc<Reporter>,
     pub machines: Machines,

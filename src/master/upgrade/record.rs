@@ -6,7 +6,7 @@
 //!
 //! **Invariant:** every write includes the header and is conditional on the header's revision.
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
@@ -246,7 +246,7 @@ pub fn update_command(
 }
 
 /// Waits until the record is written after the revision `after`. It may return early.
-pub async fn changed(replica: &ReplicatedStoreHandle, after: Revision) {
+pub async fn changed(replica: &Replica, after: Revision) {
     if let Err(error) = replica.watch(WatchFilter::resource(GROUP, HEADERS), after).next().await {
         tracing::debug!(%error, "the watch of the upgrade record fell behind");
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::pb;
 use rpc::pb::upgrade_status::Phase as WirePhase;
 use state::State;
@@ -158,7 +158,7 @@ fn version_skew(response: &pb::ClusterStatusResponse) -> Option<String> {
 }
 
 /// Keeps the gauge `hactl_upgrade_state` current. Every master runs this task.
-pub async fn export_gauge(replica: ReplicatedStoreHandle) {
+pub async fn export_gauge(replica: Replica) {
     loop {
         let state = replica.local_state();
         let value = match record::header(&state).map(|header| (header.phase, header.failure.is_empty())) {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use replica::ReplicatedStoreHandle;
+use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::machine::{MAX_BINARY_BYTES, MachineError};
 use rpc::pb::{self, cluster_upgrade_server::ClusterUpgrade};
@@ -32,7 +32,7 @@ pub struct UpgradeOperations {
     /// The cluster to upgrade.
     pub cluster: Arc<dyn UpgradeTarget>,
     /// The replica that holds the record.
-    pub replica: ReplicatedStoreHandle,
+    pub replica: Replica,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 }

@@ -66,7 +66,7 @@ impl StreamOpener for FakeDependencies {
 /// An API server on an in-memory store with the namespace `default`, and the user that requests are sent as.
 struct TestApiServer {
     router: axum::Router,
-    replica: replica::ReplicatedStoreHandle,
+    replica: replica::Replica,
     shutdown: tokio_util::sync::CancellationToken,
     user: Option<UserIdentity>,
     /// The recorded audit log.
@@ -88,16 +88,16 @@ impl TestApiServer {
         api
     }
 
-    fn with_replica(replica: replica::ReplicatedStoreHandle) -> Self {
+    fn with_replica(replica: replica::Replica) -> Self {
         Self::with_limits(replica, apiserver::ApiServerLimits::default())
     }
 
-    fn with_limits(replica: replica::ReplicatedStoreHandle, limits: apiserver::ApiServerLimits) -> Self {
+    fn with_limits(replica: replica::Replica, limits: apiserver::ApiServerLimits) -> Self {
         Self::with_usage_source(replica, limits, Arc::new(()))
     }
 
     fn with_usage_source(
-        replica: replica::ReplicatedStoreHandle,
+        replica: replica::Replica,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
     ) -> Self {
@@ -105,7 +105,7 @@ impl TestApiServer {
     }
 
     fn with_settings(
-        replica: replica::ReplicatedStoreHandle,
+        replica: replica::Replica,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
         settings: Arc<control::Services>,

@@ -36,7 +36,7 @@ fn sessions_with_settings(state: State, settings: control::Services) -> (Session
     sessions_on(replica::memory::start_with(state), settings)
 }
 
-fn sessions_on(replica: ReplicatedStoreHandle, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
+fn sessions_on(replica: Replica, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = SessionDependencies {
         replica,

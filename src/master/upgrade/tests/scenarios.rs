@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use control::{SeedGenerator, Services};
 use futures::FutureExt as _;
-use replica::memory::{self, StoreReplicaTestControls};
+use replica::memory::{self, TestControls};
 use rpc::pb;
 use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
 use tokio::task::JoinHandle;
@@ -27,7 +27,7 @@ const TICK: Duration = Duration::from_millis(200);
 struct UpgradeSimulation {
     cluster: FakeCluster,
     operations: UpgradeOperations,
-    controls: StoreReplicaTestControls,
+    controls: TestControls,
     term: u64,
     /// The leader's name and task.
     driver: Option<(String, JoinHandle<()>)>,

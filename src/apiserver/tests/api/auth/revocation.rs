@@ -19,7 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(11);
 /// A server on which the ServiceAccount `app` and the user `jane` may do everything.
 struct Fixture {
     api: TestApiServer,
-    controls: replica::memory::StoreReplicaTestControls,
+    controls: replica::memory::TestControls,
     /// The `Authorization` header of `app`. The token is bound to the Secret `bound`.
     bearer: String,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use control::auth::authorizer::UserIdentity;
 use control::backend::{BackendError, WebhookClient, WebhookRequest};
-use replica::memory::StoreReplicaTestControls;
+use replica::memory::TestControls;
 use serde_json::{Value, json};
 
 use crate::admission::webhooks;
@@ -29,7 +29,7 @@ impl WebhookClient for Unreachable {
 
 struct Master {
     api: TestApiServer,
-    controls: StoreReplicaTestControls,
+    controls: TestControls,
     webhook: Arc<Unreachable>,
 }
 
