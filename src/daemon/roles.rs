@@ -10,7 +10,7 @@ use base::health::{Kind, Registry};
 use base::task::{Supervisor, Tasks};
 use futures::future::LocalBoxFuture;
 use objects::quarantine::planted;
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use rpc::trusted_path;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -70,7 +70,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     master::install_metrics();
 
     // The node reports the problems of the process, because it may outlive the master. Without one, the master does.
-    let link = Arc::<KubeletKubeProxyChannels>::default();
+    let link = Arc::<ProxyLink>::default();
     let master_health = Registry::<master::Problem>::default();
     let tasks = match installation.node {
         Some(_) => start_tasks(data_dir, &link.problems),
@@ -163,7 +163,7 @@ fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kub
     Ok(())
 }
 
-fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, link: Arc<KubeletKubeProxyChannels>) {
+fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, link: Arc<ProxyLink>) {
     tasks.restarting("doctor-report", move || node_report::keep_writing(data_dir.clone(), link.clone()));
 
     // The upkeep limits the recorder's memory while nobody scrapes it.

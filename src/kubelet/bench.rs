@@ -163,7 +163,7 @@ impl MasterConnector for HollowConnector {
         self.0.set_addresses(addresses);
     }
 
-    fn client(&self) -> Option<rpc::client::MasterFailoverClient> {
+    fn client(&self) -> Option<rpc::client::FailoverClient> {
         self.0.client()
     }
 }

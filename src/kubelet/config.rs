@@ -35,7 +35,7 @@ pub struct Config {
     /// TCP port of the kubelet's read-only API, or 0 to serve it only through the masters.
     pub api_port: u16,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
-    pub proxy: Option<std::sync::Arc<rpc::link::KubeletKubeProxyChannels>>,
+    pub proxy: Option<std::sync::Arc<rpc::link::ProxyLink>>,
     /// The agent of this machine, which masters call through the node's streams; `None` on a hollow node.
     pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
     /// Overrides for the detected CPU, memory and pod capacity of the node.

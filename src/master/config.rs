@@ -160,10 +160,10 @@ impl Config {
     }
 
     /// Returns the names that this master's API certificate must have.
-    pub fn api_name(&self) -> rpc::pki::ApiServerCertSubject {
+    pub fn api_name(&self) -> rpc::pki::ApiServerSubject {
         let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
-        rpc::pki::ApiServerCertSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
+        rpc::pki::ApiServerSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
 }
 

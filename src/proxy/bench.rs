@@ -75,8 +75,7 @@ pub(crate) fn test_network_config() -> NodeNetworkConfig {
 pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
     let address = IpAddr::from([10, 244, 0, 2]);
     let (labels, host_ports) = Default::default();
-    let pod =
-        Arc::new(rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports });
+    let pod = Arc::new(rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports });
     let inputs = NftablesRuleInputs {
         view: NetworkState::default().updated(feed)?,
         pods: [(String::new(), pod)].into(),

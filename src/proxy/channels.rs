@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings};
+use rpc::link::{PodNetworkSettings, ProxyLink};
 use tokio::sync::watch::Sender;
 
 use crate::Error;
@@ -13,7 +13,7 @@ pub fn publish<T: PartialEq>(sender: &Sender<T>, new: T) {
 }
 
 /// Gives the kubelet the MTU and DNS address for pods, or the reason why the pod network is not ready.
-pub fn publish_pod_network(link: &KubeletKubeProxyChannels, offer: Result<PodNetworkSettings, Error>) {
+pub fn publish_pod_network(link: &ProxyLink, offer: Result<PodNetworkSettings, Error>) {
     link.pod_network.send_if_modified(|current| {
         let is_same = match (&*current, &offer) {
             (Some(Ok(old)), Ok(new)) => old == new,

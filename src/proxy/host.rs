@@ -9,7 +9,7 @@ use std::time::Duration;
 use base::error::BoxError;
 use base::health::Registry;
 use base::task::{Failure, Tasks};
-use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings};
+use rpc::link::{PodNetworkSettings, ProxyLink};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ pub struct HostNetwork {
     /// The proxy's configuration.
     pub config: Config,
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
@@ -194,7 +194,7 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
 }
 
 /// Gives the kubelet the MTU and the current DNS address for pods.
-async fn publish_pod_settings(link: Arc<KubeletKubeProxyChannels>, mut views: watch::Receiver<NetworkState>, mtu: u32) {
+async fn publish_pod_settings(link: Arc<ProxyLink>, mut views: watch::Receiver<NetworkState>, mtu: u32) {
     let mut dns = None;
     views.mark_changed();
     while views.changed().await.is_ok() {

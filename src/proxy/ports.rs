@@ -22,7 +22,7 @@ use base::task;
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
-use rpc::link::{HostPortClaims, KubeletKubeProxyChannels};
+use rpc::link::{HostPortClaims, ProxyLink};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
@@ -72,7 +72,7 @@ impl ServiceHostPort {
 
 /// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
 pub struct PortTracker {
-    link: Arc<KubeletKubeProxyChannels>,
+    link: Arc<ProxyLink>,
     node_ports: watch::Sender<NodePorts>,
     problems: ProxyProblemReporter,
     node: String,
@@ -91,7 +91,7 @@ pub struct PortTracker {
 impl PortTracker {
     /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
     pub fn new(
-        link: Arc<KubeletKubeProxyChannels>,
+        link: Arc<ProxyLink>,
         node_ports: watch::Sender<NodePorts>,
         problems: ProxyProblemReporter,
         node: String,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::task::{Tasks, blocking};
 use futures::future::BoxFuture;
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -28,11 +28,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Fails if the data directory cannot be used, or the dataplane's supervisor ends.
-pub fn run(
-    config: Config,
-    link: Arc<KubeletKubeProxyChannels>,
-    shutdown: CancellationToken,
-) -> BoxFuture<'static, Result<(), Error>> {
+pub fn run(config: Config, link: Arc<ProxyLink>, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     // This must happen before the caller starts roles that spawn child processes.
     let stored_sockets = systemd::take_stored_listeners();
     let has_stored_sockets = stored_sockets.is_some();
@@ -79,7 +75,7 @@ struct Components {
 
 impl Components {
     /// Creates the channels, which continue from `state`, and gives each component its ends.
-    fn connect(config: Config, link: &Arc<KubeletKubeProxyChannels>, state: DataplaneHandoverState) -> Self {
+    fn connect(config: Config, link: &Arc<ProxyLink>, state: DataplaneHandoverState) -> Self {
         let (view_sender, view) = watch::channel(state.view);
         let (node_ports_sender, node_ports) = watch::channel(state.node_ports);
         let (floating_sender, floating) = watch::channel(state.floating);

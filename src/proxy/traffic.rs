@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base::task::blocking;
 use parking_lot::Mutex;
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use rpc::pb::{self, feed_item::Item};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -120,7 +120,7 @@ struct ServiceTrafficMeter {
 #[derive(Clone)]
 pub struct Channels {
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
     /// The Ingress proxy's request counters.

@@ -31,7 +31,7 @@ pub struct MastersUnreachable(pub Vec<String>);
 /// Connects to any of the cluster's masters, with failover. It is cheap to clone; clones share the address list and the
 /// current master.
 #[derive(Clone)]
-pub struct MasterFailoverClient {
+pub struct FailoverClient {
     transport: Arc<dyn ByteStreamTransport>,
     tls: ReloadableTlsConfig<ClientConfig>,
     addresses: Arc<ArcSwap<Vec<String>>>,
@@ -44,7 +44,7 @@ pub struct MasterFailoverClient {
     keep_alive: Duration,
 }
 
-impl MasterFailoverClient {
+impl FailoverClient {
     /// Creates a client over TCP. `addresses` are the `host:port` of API ports, and `tls` comes from
     /// [`crate::tls::api_client`].
     pub fn new(addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {

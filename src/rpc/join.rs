@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
-use crate::http_proxy::{HttpProxyConnector, HttpProxyOrDirectTransport, HttpProxyRules};
+use crate::http_proxy::{FallbackTransport, HttpProxyConnector, HttpProxyRules};
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::{IssuersRequest, IssuersResponse};
 use crate::pki::CaBundles;
@@ -156,7 +156,7 @@ pub fn sign_founder_certificate(
 /// Returns `WrongCluster` if the server does not know the secret.
 pub async fn fetch_founder_certificate(address: &str, secret: &str) -> Result<(String, CaBundles), JoinConnectError> {
     // The cluster is created from a workstation, which may reach the cloud only through a proxy.
-    let transport = Arc::new(HttpProxyOrDirectTransport(HttpProxyConnector::new(HttpProxyRules::from_env())));
+    let transport = Arc::new(FallbackTransport(HttpProxyConnector::new(HttpProxyRules::from_env())));
     let (bundles, response) = fetch_ca_bundles(transport, address, IssuersRequest::default()).await?;
     let (_, certificate) = response.founder.split_once('\n').unwrap_or_default();
     if sign_founder_certificate(secret, certificate, &bundles)? != response.founder {

@@ -13,17 +13,17 @@ use std::sync::Arc;
 
 use tokio::sync::watch::Sender;
 
-use crate::client::MasterFailoverClient;
+use crate::client::FailoverClient;
 
 /// The proxy's latest failure to set up the pod network. The proxy retries by itself; the kubelet only reports it.
 pub type PodNetworkError = Arc<dyn std::error::Error + Send + Sync>;
 
 /// The watch channels through which a node's kubelet and proxy share state.
 #[derive(Default)]
-pub struct KubeletKubeProxyChannels {
+pub struct ProxyLink {
     /// The node's address and its client for the masters. It is first set once `pods` holds the pods that already run,
     /// and again when the address changes. `None` while another machine uses this Node object.
-    pub registration: Sender<Option<NodeRegistrationForProxy>>,
+    pub registration: Sender<Option<NodeRegistration>>,
     /// The pods that have an IP address on this node. Written by the kubelet.
     pub pods: Sender<LocalPods>,
     /// The host ports that pods request, including pods on the host network. The proxy does not use these ports.
@@ -37,7 +37,7 @@ pub struct KubeletKubeProxyChannels {
     /// The network settings for pods, or the reason why the pod network is not ready; `None` until that is known.
     pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
-    pub enforced: Sender<NetworkPolicyEnforcementAck>,
+    pub enforced: Sender<PolicyAck>,
     /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
     /// Notified by the kubelet whenever it serves `metrics`. The proxy counts bytes only while they are read.
@@ -50,7 +50,7 @@ pub struct KubeletKubeProxyChannels {
     pub problems: crate::node_problems::NodeProblemRegistry,
 }
 
-impl std::fmt::Debug for KubeletKubeProxyChannels {
+impl std::fmt::Debug for ProxyLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Link")
     }
@@ -67,19 +67,19 @@ pub struct DataplaneHealth {
 
 /// The information that the proxy needs from a registered kubelet to join the cluster's network.
 #[derive(Clone)]
-pub struct NodeRegistrationForProxy {
+pub struct NodeRegistration {
     /// Connects to the masters with the node's certificate.
-    pub masters: MasterFailoverClient,
+    pub masters: FailoverClient,
     /// The IP address at which other machines reach this node.
     pub address: IpAddr,
 }
 
 /// The pods that have an IP address on this node, by UID.
-pub type LocalPods = BTreeMap<String, Arc<LocalPodNetworkProperties>>;
+pub type LocalPods = BTreeMap<String, Arc<LocalPod>>;
 
 /// The network properties of a pod on this node, as the kubelet reports them to the proxy.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LocalPodNetworkProperties {
+pub struct LocalPod {
     /// The pod's namespace.
     pub namespace: String,
     /// The pod's labels, which NetworkPolicies select.
@@ -128,7 +128,7 @@ pub struct PodNetworkSettings {
 
 /// The proxy's confirmation that the kernel enforces the NetworkPolicies of a revision for a set of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetworkPolicyEnforcementAck {
+pub struct PolicyAck {
     /// The revision of the network feed whose policies are applied.
     pub revision: u64,
     /// The pods to which the policies are applied.

@@ -1,6 +1,6 @@
 //! gRPC clients for the peer port of other Raft members, and authentication of their calls.
 //!
-//! There are several connections to each member, one per [`RaftPeerTrafficClass`], so that neither a large append nor a
+//! There are several connections to each member, one per [`TrafficClass`], so that neither a large append nor a
 //! snapshot delays a heartbeat.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use tonic::{Request, Status};
 use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
 use crate::identity::AuthenticatedCertIdentity;
 use crate::pb::peer_client::PeerClient;
-use crate::pki::RaftPeerCertSubject;
+use crate::pki::PeerSubject;
 use crate::tls::ReloadableTlsConfig;
 use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT};
 use crate::version;
@@ -38,7 +38,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// The kind of traffic to another Raft member. Each kind has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RaftPeerTrafficClass {
+pub enum TrafficClass {
     /// Raft votes and heartbeats.
     Heartbeat,
     /// Raft log replication (AppendEntries with entries).
@@ -53,7 +53,7 @@ pub enum RaftPeerTrafficClass {
 }
 
 /// The identity of the local Raft member, as its certificate states it.
-pub type LocalPeerName = RaftPeerCertSubject;
+pub type LocalPeerName = PeerSubject;
 
 /// A gRPC client for another member's peer port, which identifies the caller in every call.
 pub type PeerRpcClient = PeerClient<InterceptedService<Channel, PeerMetadataInterceptor>>;
@@ -87,11 +87,11 @@ impl Interceptor for PeerMetadataInterceptor {
 }
 
 /// The gRPC channel for each member and traffic class, with the address that it connects to.
-type PeerChannels = BTreeMap<(u64, RaftPeerTrafficClass), (String, Channel)>;
+type PeerChannels = BTreeMap<(u64, TrafficClass), (String, Channel)>;
 
 /// A pool of gRPC clients for the other Raft members. It is cheap to clone.
 #[derive(Clone)]
-pub struct RaftPeerClientPool {
+pub struct PeerPool {
     transport: Arc<dyn ByteStreamTransport>,
     tls: ReloadableTlsConfig<ClientConfig>,
     me: Arc<LocalPeerName>,
@@ -104,7 +104,7 @@ pub struct RaftPeerClientPool {
     last_contact: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
-impl RaftPeerClientPool {
+impl PeerPool {
     /// Creates an empty client pool. `tls` comes from [`crate::tls::peer_client`].
     pub fn new(
         transport: Arc<dyn ByteStreamTransport>,
@@ -130,18 +130,16 @@ impl RaftPeerClientPool {
     /// Returns a client for member `id` at `address` (`host:port`). It connects on the first call and after a failure,
     /// and all callers of a traffic class share the connection. Call this in the runtime that should drive the
     /// connection.
-    pub fn client(&self, id: u64, address: &str, lane: RaftPeerTrafficClass) -> PeerRpcClient {
+    pub fn client(&self, id: u64, address: &str, lane: TrafficClass) -> PeerRpcClient {
         let mut channels = self.channels.lock();
         let channel = match channels.get(&(id, lane)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
-                let name = RaftPeerCertSubject::dns(&self.me.cluster_id, id);
+                let name = PeerSubject::dns(&self.me.cluster_id, id);
                 let severed = self.lock_cancel_tokens().entry(id).or_default().clone();
-                let channel = GrpcChannelConfig {
-                    bulk: lane == RaftPeerTrafficClass::Relay,
-                    ..self.target(address, name, severed)
-                }
-                .connect_lazy();
+                let channel =
+                    GrpcChannelConfig { bulk: lane == TrafficClass::Relay, ..self.target(address, name, severed) }
+                        .connect_lazy();
                 channels.insert((id, lane), (address.to_owned(), channel.clone()));
                 channel
             }
@@ -152,7 +150,7 @@ impl RaftPeerClientPool {
     /// Returns a client for whichever member of the cluster now has this address. The connection closes when the client
     /// is dropped.
     pub fn client_by_address(&self, address: &str) -> PeerRpcClient {
-        let name = RaftPeerCertSubject::any_dns(&self.me.cluster_id);
+        let name = PeerSubject::any_dns(&self.me.cluster_id);
         self.client_for_channel(self.target(address, name, CancellationToken::new()).connect_lazy())
     }
 

@@ -11,12 +11,12 @@ const AFFINITY_FACTOR: usize = 16;
 
 /// The estimated size of a Service's nftables rules, in entries.
 #[derive(Clone, Copy, Debug)]
-pub struct ServiceNftablesRuleCost {
+pub struct ServiceCost {
     per_endpoint: usize,
     source_ranges: usize,
 }
 
-impl ServiceNftablesRuleCost {
+impl ServiceCost {
     /// Estimates the cost. A Service without a cluster IP has no rules and costs nothing.
     pub fn estimate(service: &pb::Service) -> Self {
         let ports = if service.cluster_ips.is_empty() { &[][..] } else { &service.ports[..] };

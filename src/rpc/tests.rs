@@ -9,8 +9,8 @@ use tonic::{Request, Response, Status};
 use crate::identity::AuthenticatedCertIdentity;
 use crate::pb;
 use crate::pki::{
-    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject,
-    PkiDir, RaftPeerCertSubject, inspect, request, signing_request,
+    ApiServerSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeSubject,
+    PeerSubject, PkiDir, inspect, request, signing_request,
 };
 use crate::tls;
 use crate::token::JoinToken;
@@ -42,12 +42,12 @@ impl TestPki {
     }
 
     fn peer(&self, member: u64) -> CertifiedKeyPem {
-        let name = RaftPeerCertSubject { cluster_id: CLUSTER.into(), epoch: 1, member };
+        let name = PeerSubject { cluster_id: CLUSTER.into(), epoch: 1, member };
         self.issue_credential(|issuers, csr| issuers.issue_peer(csr, &name, LIFE, self.now))
     }
 
     fn node(&self) -> CertifiedKeyPem {
-        let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+        let name = NodeSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
         self.issue_credential(|issuers, csr| issuers.issue_node(csr, &name, LIFE, self.now))
     }
 
@@ -57,7 +57,7 @@ impl TestPki {
 
     fn api(&self) -> CertifiedKeyPem {
         let name =
-            ApiServerCertSubject { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
+            ApiServerSubject { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
         self.issue_credential(|issuers, csr| issuers.issue_api(csr, &name, LIFE, self.now))
     }
 }
@@ -141,7 +141,7 @@ fn a_certificate_is_back_dated_and_renewed_at_two_thirds() {
     assert!(!expiry.is_expired(pki.now) && expiry.is_expired(pki.now + 3600));
     assert!(!expiry.is_renewal_overdue(pki.now + 2700) && expiry.is_renewal_overdue(pki.now + 2701));
     for life in [10, 60, 90 * 24 * 3600] {
-        let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+        let name = NodeSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
         let life_ = Duration::from_secs(life);
         let made = pki.issue_credential(|issuers, csr| issuers.issue_node(csr, &name, life_, pki.now));
         let expiry = crate::pki::expiry(&made.certificate_pem, "node").expect("parses");
@@ -216,7 +216,7 @@ async fn the_peer_port_accepts_only_peer_certificates() {
     let pki = TestPki::new();
     let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
     let server = tls::peer_server(&certificate(pki.peer(1)), &pki.bundles).expect("server");
-    let name = RaftPeerCertSubject::dns(CLUSTER, 1);
+    let name = PeerSubject::dns(CLUSTER, 1);
     let member = tls::peer_client(&certificate(pki.peer(2)), &pki.bundles).expect("client");
     let got = handshake(server.clone(), member.clone(), &name, &pki.bundles).await;
     assert_eq!(got, Ok(AuthenticatedCertIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 2 }));
@@ -225,7 +225,7 @@ async fn the_peer_port_accepts_only_peer_certificates() {
         let got = handshake(server.clone(), client, &name, &pki.bundles).await;
         assert!(got.is_err(), "{what}: {got:?}");
     }
-    let got = handshake(server, member, &RaftPeerCertSubject::dns(CLUSTER, 3), &pki.bundles).await;
+    let got = handshake(server, member, &PeerSubject::dns(CLUSTER, 3), &pki.bundles).await;
     assert!(got.is_err(), "another member answered: {got:?}");
 }
 
@@ -257,10 +257,10 @@ async fn the_api_port_accepts_nodes_users_and_anonymous_clients() {
 }
 
 /// A fake cluster service that returns the given CA certificates and fails every other call.
-struct FakeClusterGrpcService(CaBundles);
+struct FakeClusterService(CaBundles);
 
 #[tonic::async_trait]
-impl pb::cluster_server::Cluster for FakeClusterGrpcService {
+impl pb::cluster_server::Cluster for FakeClusterService {
     type RotateStream = tokio_stream::Pending<Result<pb::Progress, Status>>;
 
     async fn rotate(&self, _: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
@@ -356,7 +356,7 @@ async fn serve_issuers(pki: &TestPki, shown: CaBundles) -> String {
         let (stream, _) = listener.accept().await.ok()?;
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
-    let service = pb::cluster_server::ClusterServer::new(FakeClusterGrpcService(shown));
+    let service = pb::cluster_server::ClusterServer::new(FakeClusterService(shown));
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
     address
 }
@@ -405,7 +405,7 @@ async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
     let silent = delayed(near.clone(), Duration::from_secs(600)).await;
     let tls = tls::api_client(&pki.bundles.client, None).expect("client");
     let masters = |addresses: &[&String]| {
-        crate::client::MasterFailoverClient::new(addresses.iter().map(ToString::to_string).collect(), tls.clone())
+        crate::client::FailoverClient::new(addresses.iter().map(ToString::to_string).collect(), tls.clone())
     };
 
     let start = std::time::Instant::now();
@@ -427,7 +427,7 @@ async fn a_random_failover_reaches_every_master_but_the_failed_one() {
     let tls = tls::api_client(&pki.bundles.client, None).expect("client");
     let mut reached = std::collections::BTreeSet::new();
     for _ in 0..32 {
-        let masters = crate::client::MasterFailoverClient::new(addresses.clone(), tls.clone());
+        let masters = crate::client::FailoverClient::new(addresses.clone(), tls.clone());
         masters.randomize_next_failover();
         masters.fail_over();
         reached.insert(masters.connect().await.expect("a master responds").0);
@@ -443,7 +443,7 @@ async fn a_client_fails_over_to_a_reachable_master() {
     let closed = free.local_addr().expect("address").to_string();
     drop(free);
     let tls = tls::api_client(&pki.bundles.client, None).expect("client");
-    let masters = crate::client::MasterFailoverClient::new(vec![closed.clone(), good.clone()], tls);
+    let masters = crate::client::FailoverClient::new(vec![closed.clone(), good.clone()], tls);
     for _ in 0..2 {
         let (address, _) = masters.connect().await.expect("one answers");
         assert_eq!(address, good);
@@ -479,7 +479,7 @@ async fn only_nodes_may_connect_with_a_recently_expired_or_future_certificate() 
     let pki = TestPki::new();
     let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
     let server = tls::api_server(&certificate(pki.api()), &pki.bundles, GRACE).expect("server");
-    let node = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+    let node = NodeSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
     let minute = Duration::from_secs(60);
     // Each certificate is valid for a minute. The argument is the number of seconds since it expired.
     let ended = |ago: i64| pki.now - 60 - ago;
@@ -510,7 +510,7 @@ async fn only_nodes_may_connect_with_a_recently_expired_or_future_certificate() 
 
 #[test]
 fn old_and_new_cas_overlap_during_rotation() {
-    use crate::pki::files::NextOrPreviousCa;
+    use crate::pki::files::CaGeneration;
     let pki = TestPki::new();
     let lifetimes = CertificateLifetimes::default();
     let old = pki.issuers.keys_pem();
@@ -527,13 +527,13 @@ fn old_and_new_cas_overlap_during_rotation() {
     // The new CAs are first trusted, then sign, and finally are the only ones.
     let trusted = CertificateAuthorities::from_parts(&both, &old).expect("fits");
     assert!(trusted.are_rotating() && trusted.signing_certificates() == pki.bundles);
-    dir.write_rotation_keys(NextOrPreviousCa::Next, Some(&new.keys_pem())).expect("writes");
+    dir.write_rotation_keys(CaGeneration::Next, Some(&new.keys_pem())).expect("writes");
     dir.write_authorities(&trusted).expect("writes");
-    assert_eq!(dir.rotation_keys(NextOrPreviousCa::Next).expect("reads"), Some(new.keys_pem()));
+    assert_eq!(dir.rotation_keys(CaGeneration::Next).expect("reads"), Some(new.keys_pem()));
     assert_eq!(dir.authorities().expect("opens").keys_pem(), old);
     let signing = CertificateAuthorities::from_parts(&both, &new.keys_pem()).expect("fits");
     let key = signing_request().expect("request");
-    let name = NodeCertSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+    let name = NodeSubject { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
     let made = signing.issue_node(&key.1, &name, LIFE, pki.now).expect("signs");
     let of_new = inspect::summarize(&made, &new.bundles().node, "node").expect("parses");
     assert!(
@@ -542,8 +542,8 @@ fn old_and_new_cas_overlap_during_rotation() {
     );
     assert_eq!(inspect::summarize(&made, &pki.bundles.node, "node").expect("parses").issuer, "");
     dir.write_authorities(&signing).expect("writes");
-    dir.write_rotation_keys(NextOrPreviousCa::Next, None).expect("removes");
-    dir.write_rotation_keys(NextOrPreviousCa::Next, None).expect("is gone already");
+    dir.write_rotation_keys(CaGeneration::Next, None).expect("removes");
+    dir.write_rotation_keys(CaGeneration::Next, None).expect("is gone already");
     assert_eq!(dir.authorities().expect("opens").signing_certificates(), new.bundles());
     // After a crash between writing the keys and the bundles, both CA certificates exist, so either key matches.
     dir.write_authorities(&new).expect("writes");

@@ -23,7 +23,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
 use crate::identity::AuthenticatedCertIdentity;
-use crate::pki::{CaBundles, CertificateAuthorityPurpose, CertifiedKeyPem, PkiError, inspect};
+use crate::pki::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
 
 /// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
@@ -184,19 +184,19 @@ pub fn api_server(
     };
     let all = verifier(&[("node", &bundles.node), ("client", &bundles.client)])?;
     let nodes = verifier(&[("node", &bundles.node)])?;
-    server(certificate, Arc::new(ExpiredNodeCertVerifier { all, nodes, grace }), &[H2, HTTP1])
+    server(certificate, Arc::new(GracePeriodVerifier { all, nodes, grace }), &[H2, HTTP1])
 }
 
 /// A client certificate verifier that also accepts node certificates that expired within `grace`, or that were issued
 /// by a master whose clock was ahead. Authorization of such nodes happens elsewhere.
 #[derive(Debug)]
-struct ExpiredNodeCertVerifier {
+struct GracePeriodVerifier {
     all: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
     grace: Duration,
 }
 
-impl ExpiredNodeCertVerifier {
+impl GracePeriodVerifier {
     /// Returns a time at which a rejected certificate is valid: its last second if it expired recently, or its first if
     /// it is not valid yet.
     fn valid_time(&self, leaf: &CertificateDer<'_>, rejection: &rustls::Error, now: UnixTime) -> Option<UnixTime> {
@@ -215,7 +215,7 @@ impl ExpiredNodeCertVerifier {
     }
 }
 
-impl ClientCertVerifier for ExpiredNodeCertVerifier {
+impl ClientCertVerifier for GracePeriodVerifier {
     fn offer_client_auth(&self) -> bool {
         self.all.offer_client_auth()
     }
@@ -506,16 +506,16 @@ fn any_server(
         .with_protocol_versions(versions)
         .map_err(|cause| PkiError::Issue(cause.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(InsecureServerCertVerifier(provider())))
+        .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider())))
         .with_no_client_auth();
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config))
 }
 
 #[derive(Debug)]
-struct InsecureServerCertVerifier(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for InsecureServerCertVerifier {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -554,9 +554,9 @@ impl ServerCertVerifier for InsecureServerCertVerifier {
 
 /// Maps the certificate of a completed handshake to the identity of its holder. Clones share the CA certificates.
 #[derive(Clone, Debug)]
-pub struct CertificateAuthenticator(tokio::sync::watch::Sender<CaCertificatesByRole>);
+pub struct CertificateAuthenticator(tokio::sync::watch::Sender<RootsByRole>);
 
-type CaCertificatesByRole = Vec<(CertificateAuthorityPurpose, Vec<CertificateDer<'static>>)>;
+type RootsByRole = Vec<(CaPurpose, Vec<CertificateDer<'static>>)>;
 
 impl CertificateAuthenticator {
     /// Creates an authenticator that trusts the CA certificates in `bundles`.
@@ -608,9 +608,9 @@ impl CertificateAuthenticator {
     }
 }
 
-fn parse_ca_certificates(bundles: &CaBundles) -> Result<CaCertificatesByRole, PkiError> {
+fn parse_ca_certificates(bundles: &CaBundles) -> Result<RootsByRole, PkiError> {
     let mut issuers = Vec::new();
-    for role in CertificateAuthorityPurpose::ALL {
+    for role in CaPurpose::ALL {
         issuers.push((role, inspect::certificates(bundles.for_role(role), &format!("the {} issuer", role.name()))?));
     }
     Ok(issuers)

@@ -13,7 +13,7 @@ pub const OLDEST: u32 = 2;
 
 /// An incompatibility between the wire protocols of this build and of `peer`. The variant says which to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WireProtocolVersionMismatch {
+pub enum VersionMismatch {
     /// This build must be upgraded.
     #[error(
         "{peer} speaks version {speaks} of the messages and understands none before {needs}; this hactl knows {WIRE}: \
@@ -40,8 +40,8 @@ pub enum WireProtocolVersionMismatch {
     },
 }
 
-impl From<WireProtocolVersionMismatch> for tonic::Status {
-    fn from(mismatch: WireProtocolVersionMismatch) -> Self {
+impl From<VersionMismatch> for tonic::Status {
+    fn from(mismatch: VersionMismatch) -> Self {
         Self::failed_precondition(mismatch.to_string())
     }
 }
@@ -51,12 +51,12 @@ impl From<WireProtocolVersionMismatch> for tonic::Status {
 ///
 /// # Errors
 /// Fails if either side must be upgraded.
-pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), WireProtocolVersionMismatch> {
+pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), VersionMismatch> {
     if needs > WIRE {
-        return Err(WireProtocolVersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
+        return Err(VersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
     }
     if speaks < OLDEST {
-        return Err(WireProtocolVersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks });
+        return Err(VersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks });
     }
     Ok(())
 }

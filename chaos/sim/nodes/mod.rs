@@ -16,7 +16,7 @@ use kubelet::{
     MasterConnector, NodeCapacityOverrides, RestartNotifier,
 };
 use parking_lot::{Mutex, MutexGuard};
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::pb;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -464,7 +464,7 @@ impl MasterConnector for SimConnector {
         *self.addresses.lock() = addresses;
     }
 
-    fn client(&self) -> Option<MasterFailoverClient> {
+    fn client(&self) -> Option<FailoverClient> {
         None
     }
 }

@@ -14,9 +14,9 @@ use super::credentials::{KubeconfigFlags, wrong_cluster_hint};
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns a gRPC client for the cluster's masters that authenticates with the administrator's certificate.
-pub async fn masters_client(access: &KubeconfigFlags) -> Result<rpc::client::MasterFailoverClient> {
+pub async fn masters_client(access: &KubeconfigFlags) -> Result<rpc::client::FailoverClient> {
     let (addresses, tls) = access.masters().await?.into_tls_config()?;
-    Ok(rpc::client::MasterFailoverClient::with_transport(access.transport()?, addresses, tls))
+    Ok(rpc::client::FailoverClient::with_transport(access.transport()?, addresses, tls))
 }
 
 /// Connects to any master.

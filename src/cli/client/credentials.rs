@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use daemon::advertise;
 use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, Installation};
 use kube::config::{Cluster, KubeConfigOptions, Kubeconfig};
-use rpc::http_proxy::{HttpProxyConnector, HttpProxyOrDirectTransport, HttpProxyRules};
+use rpc::http_proxy::{FallbackTransport, HttpProxyConnector, HttpProxyRules};
 use rpc::transport::ByteStreamTransport;
 
 use super::api::{self, client};
@@ -158,7 +158,7 @@ impl KubeconfigFlags {
         let (kubeconfig, path) = self.read()?;
         Ok(match api::configured_proxy(&kubeconfig, self.context.as_deref())? {
             Some(proxy) => Arc::new(HttpProxyConnector::new(HttpProxyRules::always(proxy))),
-            None => Arc::new(HttpProxyOrDirectTransport(HttpProxyConnector::new(self.environment_proxies(&path)))),
+            None => Arc::new(FallbackTransport(HttpProxyConnector::new(self.environment_proxies(&path)))),
         })
     }
 

@@ -158,7 +158,7 @@ impl ClusterLeaveArgs {
         let mut addresses = kubelet::checkpointed_masters(data_dir);
         addresses
             .extend(node.masters.iter().filter(|address| !addresses.contains(address)).cloned().collect::<Vec<_>>());
-        let (_, channel) = rpc::client::MasterFailoverClient::new(addresses, tls).connect().await?;
+        let (_, channel) = rpc::client::FailoverClient::new(addresses, tls).connect().await?;
         Ok(ClusterClient::new(channel))
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use control::object::json;
 use daemon::installation::{Installation, InstalledNodeConfig};
 use http_body_util::BodyExt;
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::pki;
 use serde_json::Value;
 use tower::ServiceExt;
@@ -124,7 +124,7 @@ fn problems(node: &Value) -> BTreeSet<String> {
 
 /// Reads this machine's Node from any master.
 struct NodeReader {
-    masters: MasterFailoverClient,
+    masters: FailoverClient,
     name: String,
 }
 
@@ -133,7 +133,7 @@ impl NodeReader {
         let dir = pki::PkiDir::new(data_dir);
         let certificate = rpc::tls::ReloadableCertificate::new(&dir.credential(pki::files::NODE)?, "node")?;
         let tls = rpc::tls::api_client(&dir.bundles()?.client, Some(&certificate))?;
-        Ok(Self { masters: MasterFailoverClient::new(role.masters.clone(), tls), name: role.name.clone() })
+        Ok(Self { masters: FailoverClient::new(role.masters.clone(), tls), name: role.name.clone() })
     }
 
     async fn get(&self) -> Result<Value> {

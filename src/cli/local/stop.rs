@@ -285,9 +285,7 @@ async fn accepts_connections(layout: &LocalClusterLayout, master: &LocalMaster) 
         // Connect without a client certificate, because ours may have expired.
         let bundles = pki::PkiDir::new(&layout.data_dir(&master.name)).bundles()?;
         let tls = rpc::tls::api_client(&bundles.client, None)?;
-        anyhow::Ok(
-            rpc::client::MasterFailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?,
-        )
+        anyhow::Ok(rpc::client::FailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?)
     };
     if connected.await.is_ok() { StartupState::Serving("serves") } else { StartupState::Waiting("no response yet") }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use http::{HeaderMap, Request, request};
 use parking_lot::Mutex;
-use rpc::pki::{ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
+use rpc::pki::{ApiServerSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -165,7 +165,7 @@ impl FakeMaster {
     /// Starts a master with a certificate of `issuers`, which reports the addresses `masters`.
     async fn start(issuers: &CertificateAuthorities, masters: String) -> (Arc<Self>, String) {
         let (key_pem, csr) = rpc::pki::signing_request().expect("a key");
-        let subject = ApiServerCertSubject { member: 1, hosts: Vec::new(), shared_ips: Vec::new() };
+        let subject = ApiServerSubject { member: 1, hosts: Vec::new(), shared_ips: Vec::new() };
         let certificate = issuers.issue_api(&csr, &subject, Duration::from_secs(3600), rpc::pki::unix_now());
         let credential = CertifiedKeyPem { certificate_pem: certificate.expect("a certificate"), key_pem };
         let tls = rpc::tls::web_server(&credential).expect("a configuration");

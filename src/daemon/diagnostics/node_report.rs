@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ErrorContextExt, Result};
@@ -35,7 +35,7 @@ pub(crate) fn read(data_dir: &Path) -> Option<NodeSelfReport> {
     serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()
 }
 
-fn observe(link: &KubeletKubeProxyChannels, previous: &NodeSelfReport) -> NodeSelfReport {
+fn observe(link: &ProxyLink, previous: &NodeSelfReport) -> NodeSelfReport {
     let problems = link.problems.current();
     let masters = link.registration.borrow().as_ref().map(|node| node.masters.addresses().to_vec());
     let is_probing = link.probe_report.borrow().is_some();
@@ -58,7 +58,7 @@ async fn write(path: PathBuf, report: &NodeSelfReport) -> Result<()> {
 }
 
 /// Writes the report whenever it changes. Never returns.
-pub(crate) async fn keep_writing(data_dir: PathBuf, link: Arc<KubeletKubeProxyChannels>) {
+pub(crate) async fn keep_writing(data_dir: PathBuf, link: Arc<ProxyLink>) {
     let mut report = NodeSelfReport::default();
     let mut is_written = false;
     loop {

@@ -13,7 +13,7 @@ use base::task::{self, Supervisor};
 use futures::StreamExt;
 use kubelet::RestartNotifier;
 use parking_lot::Mutex;
-use rpc::link::{DataplaneHealth, KubeletKubeProxyChannels};
+use rpc::link::{DataplaneHealth, ProxyLink};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, VersionInfo};
 use rpc::pb;
 use tokio::sync::watch;
@@ -136,7 +136,7 @@ impl LocalMachineAgent {
         cluster_id: &str,
         settings: &ResolvedSettings,
         commit: &str,
-        link: &KubeletKubeProxyChannels,
+        link: &ProxyLink,
         restart: &RestartNotifier,
         tasks: &Supervisor,
     ) -> Self {

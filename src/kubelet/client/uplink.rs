@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt as _};
-use rpc::client::{MasterFailoverClient, MastersUnreachable};
+use rpc::client::{FailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use tokio::sync::mpsc;
@@ -66,11 +66,11 @@ pub trait MasterConnector: Send + Sync + 'static {
     fn set_addresses(&self, addresses: Vec<String>);
 
     /// Returns a client for further connections to the masters, such as for exec and logs, or `None` in simulations.
-    fn client(&self) -> Option<MasterFailoverClient>;
+    fn client(&self) -> Option<FailoverClient>;
 }
 
 #[async_trait]
-impl MasterConnector for MasterFailoverClient {
+impl MasterConnector for FailoverClient {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
@@ -83,18 +83,18 @@ impl MasterConnector for MasterFailoverClient {
     }
 
     fn switch_master(&self) {
-        MasterFailoverClient::fail_over(self);
+        FailoverClient::fail_over(self);
     }
 
     fn addresses(&self) -> Vec<String> {
-        MasterFailoverClient::addresses(self).to_vec()
+        FailoverClient::addresses(self).to_vec()
     }
 
     fn set_addresses(&self, addresses: Vec<String>) {
-        MasterFailoverClient::set_addresses(self, addresses);
+        FailoverClient::set_addresses(self, addresses);
     }
 
-    fn client(&self) -> Option<MasterFailoverClient> {
+    fn client(&self) -> Option<FailoverClient> {
         Some(self.clone())
     }
 }
@@ -130,7 +130,7 @@ pub mod tests {
 
         fn set_addresses(&self, _: Vec<String>) {}
 
-        fn client(&self) -> Option<rpc::client::MasterFailoverClient> {
+        fn client(&self) -> Option<rpc::client::FailoverClient> {
             None
         }
     }

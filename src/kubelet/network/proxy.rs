@@ -8,10 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use rpc::link::{
-    HostPortClaim, HostPortMapping, KubeletKubeProxyChannels, LocalPodNetworkProperties, NetworkPolicyEnforcementAck,
-    PodNetworkSettings,
-};
+use rpc::link::{HostPortClaim, HostPortMapping, LocalPod, PodNetworkSettings, PolicyAck, ProxyLink};
 use tokio::sync::watch;
 
 use crate::pod::checkpoint::PodCheckpoint;
@@ -28,7 +25,7 @@ pub struct PoliciesNotEnforced;
 
 /// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
 #[derive(Clone, Default)]
-pub struct ProxyClient(pub Option<Arc<KubeletKubeProxyChannels>>);
+pub struct ProxyClient(pub Option<Arc<ProxyLink>>);
 
 impl ProxyClient {
     /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
@@ -55,7 +52,7 @@ impl ProxyClient {
 
     /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`
     /// without a proxy or an address.
-    pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPodNetworkProperties>> {
+    pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPod>> {
         let link = self.0.as_ref()?;
         let labels = pod.metadata.labels.clone().unwrap_or_default();
         let is_bound = record.status.as_ref().is_some_and(|status| {
@@ -80,12 +77,7 @@ impl ProxyClient {
             claims.insert(podspec::uid(pod).into(), claim.clone()) != Some(claim)
         });
         let address = record.address?.into();
-        let reported = Arc::new(LocalPodNetworkProperties {
-            namespace: podspec::namespace(pod).into(),
-            labels,
-            address,
-            host_ports,
-        });
+        let reported = Arc::new(LocalPod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
         link.pods.send_if_modified(|pods| {
             pods.insert(podspec::uid(pod).into(), reported.clone()).as_ref() != Some(&reported)
         });
@@ -100,8 +92,7 @@ impl ProxyClient {
         };
         let namespace = identity.namespace.clone();
         let labels = identity.labels.clone();
-        let pod =
-            Arc::new(LocalPodNetworkProperties { namespace, labels, address: address.into(), host_ports: Vec::new() });
+        let pod = Arc::new(LocalPod { namespace, labels, address: address.into(), host_ports: Vec::new() });
         link.pods.send_modify(|pods| {
             pods.entry(uid.into()).or_insert(pod);
         });
@@ -125,12 +116,12 @@ impl ProxyClient {
 
     /// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and
     /// pauses: it would compete for that node's floating addresses and tunnels.
-    pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::MasterFailoverClient>) {
+    pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::FailoverClient>) {
         let (Some(link), Some(masters)) = (&self.0, masters) else { return };
         let address: Option<IpAddr> = host_ip.parse().ok().filter(|_| !is_blocked);
         link.registration.send_if_modified(|site| {
             let is_changed = site.as_ref().map(|site| site.address) != address;
-            *site = address.map(|address| rpc::link::NodeRegistrationForProxy { masters, address });
+            *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
             is_changed
         });
     }
@@ -174,7 +165,7 @@ impl ProxyClient {
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
         link.required_revision.send_modify(|desired| *desired = revision.max(*desired));
-        let holds = |enforced: &NetworkPolicyEnforcementAck| {
+        let holds = |enforced: &PolicyAck| {
             enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&reported)
         };
         let waited =
@@ -190,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_pod_without_an_object_is_announced_from_its_record() {
-        let link = Arc::new(KubeletKubeProxyChannels::default());
+        let link = Arc::new(ProxyLink::default());
         let proxy = ProxyClient(Some(link.clone()));
         let identity = PolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
         let mut record = PodCheckpoint { policy_identity: Some(identity.clone()), ..PodCheckpoint::default() };

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use base::backoff::Backoff;
-use rpc::client::{MasterFailoverClient, MastersUnreachable};
+use rpc::client::{FailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
@@ -65,7 +65,7 @@ enum CertificateRenewalError {
 #[derive(Clone)]
 pub struct NodeCertificateManager {
     dir: PkiDir,
-    masters: MasterFailoverClient,
+    masters: FailoverClient,
     certificate: tls::ReloadableCertificate,
     /// The latest trust update from the masters.
     trust_updates: watch::Receiver<Option<pb::Trust>>,
@@ -75,7 +75,7 @@ pub struct NodeCertificateManager {
 /// Handles through which the session and the Node status task communicate with the certificate manager.
 pub struct CertificateChannels {
     /// Client for the masters that authenticates with the node's current certificate.
-    pub masters: MasterFailoverClient,
+    pub masters: FailoverClient,
     /// Passes trust updates from the session to the certificate manager.
     pub trust_updates: watch::Sender<Option<pb::Trust>>,
     /// Description of the current certificate, published in an annotation of the Node.
@@ -94,7 +94,7 @@ impl NodeCertificateManager {
                 .map_err(UnreadableCertificate)?;
         let client = tls::api_client(&dir.bundles().map_err(UnreadableCertificate)?.client, Some(&certificate))
             .map_err(UnreadableCertificate)?;
-        let masters = MasterFailoverClient::new(config.masters.clone(), client);
+        let masters = FailoverClient::new(config.masters.clone(), client);
         let (told, seen) = watch::channel(None);
         let reported = watch::Sender::new(read_report(&dir).map_err(UnreadableCertificate)?);
         let known = CertificateChannels { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };

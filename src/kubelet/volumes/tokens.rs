@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1 as core;
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tonic::transport::Channel;
@@ -106,13 +106,13 @@ pub fn due(
 #[derive(Default)]
 pub struct TokenClient {
     /// Connects to the masters. It is `None` in simulations, which request no tokens.
-    masters: Option<MasterFailoverClient>,
+    masters: Option<FailoverClient>,
     channel: Mutex<Option<Channel>>,
 }
 
 impl TokenClient {
     /// Creates a client that connects on its first request.
-    pub fn new(masters: Option<MasterFailoverClient>) -> Self {
+    pub fn new(masters: Option<FailoverClient>) -> Self {
         Self { masters, channel: Mutex::default() }
     }
 
@@ -165,7 +165,7 @@ impl TokenClient {
         if matches!(result, Err(TokenFetchError::Retryable(_))) {
             // Try another master next time.
             *self.channel.lock().await = None;
-            self.masters.iter().for_each(MasterFailoverClient::fail_over);
+            self.masters.iter().for_each(FailoverClient::fail_over);
         }
         result
     }

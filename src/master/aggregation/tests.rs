@@ -20,7 +20,7 @@ use control::object::encryption::{EncryptionError, SecretEncryptor};
 use futures::StreamExt;
 use hyper_util::rt::TokioIo;
 use replica::Replica;
-use rpc::pki::{ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
+use rpc::pki::{ApiServerSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
 use serde_json::{Value, json};
 use state::{Command, StoreTransactionOp};
 use tokio::io::AsyncWriteExt;
@@ -137,7 +137,7 @@ async fn client_and_node() -> (Arc<BackendHttpsClient>, Arc<FakeNode>, Bytes) {
     let now = rpc::pki::unix_now();
     let cas = CertificateAuthorities::create("c", &CertificateLifetimes::default(), now).expect("CAs");
     let (key_pem, request) = rpc::pki::signing_request().expect("a key");
-    let subject = ApiServerCertSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
+    let subject = ApiServerSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
     let certificate_pem = cas.issue_api(&request, &subject, HOUR, now).expect("a certificate");
     let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration");
     let node = Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0) });

@@ -13,8 +13,8 @@ use control::admission::{self, WriteBatchAuthor};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
-use rpc::pki::files::NextOrPreviousCa;
-use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject, unix_now};
+use rpc::pki::files::CaGeneration;
+use rpc::pki::{ApiServerSubject, NodeSubject, PeerSubject, unix_now};
 use rpc::token;
 use state::{Command, Key, Precondition, State, StateMachineRejection};
 use tonic::Status;
@@ -320,11 +320,8 @@ impl Registrar {
         }
         join_receipts::record(state, token, &join, &uid, Timestamp::now(), &mut command)?;
 
-        let name = NodeCertSubject {
-            cluster_id: self.config.cluster_id.clone(),
-            name: request.name.clone(),
-            uid: uid.clone(),
-        };
+        let name =
+            NodeSubject { cluster_id: self.config.cluster_id.clone(), name: request.name.clone(), uid: uid.clone() };
         let ttl = self.config.lifetimes.node;
         response.node_certificate_pem = self
             .trust
@@ -356,8 +353,8 @@ impl Registrar {
         };
         let now = unix_now();
         let (id, command) = records::registration(state, &record, Timestamp::now());
-        let peer = RaftPeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
-        let api = ApiServerCertSubject {
+        let peer = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
+        let api = ApiServerSubject {
             member: id,
             hosts: api_hosts(&request.api_address, &[]),
             shared_ips: shared_ips(&config.settings),
@@ -376,7 +373,7 @@ impl Registrar {
             .issue_api(&request.api_csr_pem, &api, lifetimes.api, now)
             .map_err(invalid_argument)?;
         response.master_secrets = serde_json::to_vec(&issuers.keys_pem()).map_err(invalid_argument)?.into();
-        if let Some(keys) = self.trust.other_keys(NextOrPreviousCa::Previous).map_err(invalid_argument)? {
+        if let Some(keys) = self.trust.other_keys(CaGeneration::Previous).map_err(invalid_argument)? {
             response.previous_secrets = serde_json::to_vec(&keys).map_err(invalid_argument)?.into();
         }
         response.data_keys = self.keys.to_json().map_err(invalid_argument)?.into();

@@ -6,7 +6,7 @@ use futures::StreamExt;
 use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, node_session_server::NodeSession};
-use rpc::pki::{NodeCertSubject, unix_now};
+use rpc::pki::{NodeSubject, unix_now};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -65,7 +65,7 @@ impl NodeSession for NodeGrpcService {
             return Err(Status::resource_exhausted(format!("node {name} renews its certificate too often")));
         }
         tracing::info!(node = name, late, "renewing node certificate");
-        let name = NodeCertSubject { cluster_id: self.config.cluster_id.clone(), name, uid };
+        let name = NodeSubject { cluster_id: self.config.cluster_id.clone(), name, uid };
         let ttl = self.config.lifetimes.node;
         let issuers = self.trust.signing_cas();
         let certificate_pem = issuers

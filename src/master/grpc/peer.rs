@@ -12,7 +12,7 @@ use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::membership_request::Change as RequestedChange;
 use rpc::pb::{self, peer_server::Peer};
-use rpc::peer::{self, RaftPeerClientPool};
+use rpc::peer::{self, PeerPool};
 use state::{Key, State};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -36,7 +36,7 @@ pub struct PeerService {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub heartbeats: NodeHeartbeats,
     pub sessions: SessionManager,
     pub authorizer: RequestAuthorizer,

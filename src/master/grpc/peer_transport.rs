@@ -14,7 +14,7 @@ use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use rpc::channel::NeverConnectedError;
 use rpc::pb::{self, membership_request};
-use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass};
+use rpc::peer::{PeerPool, PeerRpcClient, TrafficClass};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
@@ -28,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends Raft messages to the other masters over gRPC.
 pub struct GrpcPeerTransport {
-    peers: RaftPeerClientPool,
+    peers: PeerPool,
     /// The members' current addresses, which override the address of a call. openraft keeps replicating to the address
     /// that a member had when the term began.
     current: Option<MasterAddresses>,
@@ -47,12 +47,12 @@ struct RaftHeartbeatStream {
 
 impl GrpcPeerTransport {
     /// Creates a transport that calls each member at the address that Raft passes to it.
-    pub fn new(peers: RaftPeerClientPool) -> Self {
+    pub fn new(peers: PeerPool) -> Self {
         Self { peers, current: None, heartbeat_streams: Mutex::default() }
     }
 
     /// Creates a transport that calls the members listed in `current` at their addresses in that list.
-    pub fn with_current_addresses(peers: RaftPeerClientPool, current: MasterAddresses) -> Self {
+    pub fn with_current_addresses(peers: PeerPool, current: MasterAddresses) -> Self {
         Self { current: Some(current), ..Self::new(peers) }
     }
 
@@ -62,7 +62,7 @@ impl GrpcPeerTransport {
         classify_error(status)
     }
 
-    fn client(&self, to: &RaftMember, lane: RaftPeerTrafficClass) -> PeerRpcClient {
+    fn client(&self, to: &RaftMember, lane: TrafficClass) -> PeerRpcClient {
         let current = self.current.as_ref().and_then(|current| current.member(Some(to.id)));
         self.peers.client(to.id, current.as_ref().map_or(&to.peer_address, |member| &member.peer_address), lane)
     }
@@ -78,7 +78,7 @@ impl GrpcPeerTransport {
     async fn open_heartbeat_stream(&self, to: &RaftMember, first: Bytes) -> Result<RaftHeartbeatStream, Status> {
         let (requests, sent) = mpsc::channel(1);
         requests.try_send(raft_message(first)).map_err(|error| Status::internal(error.to_string()))?;
-        let responses = self.client(to, RaftPeerTrafficClass::Heartbeat).heartbeats(ReceiverStream::new(sent)).await;
+        let responses = self.client(to, TrafficClass::Heartbeat).heartbeats(ReceiverStream::new(sent)).await;
         let responses = responses.map_err(|status| self.observe_error(status))?;
         Ok(RaftHeartbeatStream { requests, responses: responses.into_inner() })
     }
@@ -102,10 +102,8 @@ fn classify_error(status: Status) -> Status {
 #[async_trait::async_trait]
 impl PeerTransport for GrpcPeerTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
-        let response = self
-            .client(to, RaftPeerTrafficClass::Heartbeat)
-            .vote(with_timeout(pb::RaftMessage { body }, VOTE_TIMEOUT))
-            .await;
+        let response =
+            self.client(to, TrafficClass::Heartbeat).vote(with_timeout(pb::RaftMessage { body }, VOTE_TIMEOUT)).await;
         let response = response.map_err(|status| self.observe_error(status))?;
         self.peers.record_contact(to.id);
         Ok(response.into_inner().body)
@@ -135,13 +133,13 @@ impl PeerTransport for GrpcPeerTransport {
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let requests = GrpcRequestStream(requests.map(raft_message).boxed());
         let responses =
-            self.client(to, RaftPeerTrafficClass::Append).append(requests).await.map_err(classify_error)?.into_inner();
+            self.client(to, TrafficClass::Append).append(requests).await.map_err(classify_error)?.into_inner();
         Ok(responses.map(|response| response.map(|message| message.body)).boxed())
     }
 
     async fn snapshot(&self, to: &RaftMember, chunks: BoxStream<'static, RaftSnapshotChunk>) -> Result<Bytes, Status> {
         let chunks = GrpcRequestStream(chunks.map(chunk_to_proto).boxed());
-        let response = self.client(to, RaftPeerTrafficClass::Snapshot).snapshot(chunks).await;
+        let response = self.client(to, TrafficClass::Snapshot).snapshot(chunks).await;
         Ok(response.map_err(classify_error)?.into_inner().body)
     }
 
@@ -150,14 +148,14 @@ impl PeerTransport for GrpcPeerTransport {
         to: &RaftMember,
         body: Bytes,
     ) -> Result<BoxStream<'static, Result<RaftSnapshotChunk, Status>>, Status> {
-        let response = self.client(to, RaftPeerTrafficClass::Snapshot).fetch_snapshot(raft_message(body)).await;
+        let response = self.client(to, TrafficClass::Snapshot).fetch_snapshot(raft_message(body)).await;
         let chunks = response.map_err(|status| self.observe_error(status))?.into_inner();
         Ok(chunks.map(|response| response.map(chunk_from_proto)).boxed())
     }
 
     async fn transfer_leader(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         let response = self
-            .client(to, RaftPeerTrafficClass::Heartbeat)
+            .client(to, TrafficClass::Heartbeat)
             .transfer_leader(with_timeout(pb::RaftMessage { body }, VOTE_TIMEOUT))
             .await;
         Ok(response.map_err(classify_error)?.into_inner().body)
@@ -166,24 +164,18 @@ impl PeerTransport for GrpcPeerTransport {
     async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status> {
         let request = with_timeout(pb::ProposeRequest { commands }, CALL_TIMEOUT);
         let response =
-            self.client(to, RaftPeerTrafficClass::General).propose(request).await.map_err(classify_error)?.into_inner();
+            self.client(to, TrafficClass::General).propose(request).await.map_err(classify_error)?.into_inner();
         Ok(ForwardedProposalOutcomes { outcomes: response.outcomes, index: response.index })
     }
 
     async fn read_index(&self, to: &RaftMember) -> Result<u64, Status> {
         let request = with_timeout(pb::ReadIndexRequest {}, CALL_TIMEOUT);
-        Ok(self
-            .client(to, RaftPeerTrafficClass::General)
-            .read_index(request)
-            .await
-            .map_err(classify_error)?
-            .into_inner()
-            .index)
+        Ok(self.client(to, TrafficClass::General).read_index(request).await.map_err(classify_error)?.into_inner().index)
     }
 
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
         let request = with_timeout(change_request(change), CALL_TIMEOUT);
-        self.client(to, RaftPeerTrafficClass::General).change_membership(request).await.map_err(classify_error)?;
+        self.client(to, TrafficClass::General).change_membership(request).await.map_err(classify_error)?;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use apiserver::StreamError;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use rpc::pb;
-use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
+use rpc::peer::{PeerPool, TrafficClass};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -24,7 +24,7 @@ pub struct GrpcStreamRelay {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// gRPC clients for the other masters.
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     /// The current masters and their addresses.
     pub addresses: MasterAddresses,
 }
@@ -35,7 +35,7 @@ impl StreamRelay for GrpcStreamRelay {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
         let mut attempts: FuturesUnordered<_> = others
             .map(|member| {
-                let mut client = self.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::Relay);
+                let mut client = self.peers.client(member.id, &member.peer_address, TrafficClass::Relay);
                 let first = pb::StreamFrame { open: Some(open.clone()), ..Default::default() };
                 async move {
                     // The request stream ends when `down` is dropped.

@@ -12,7 +12,7 @@ use apiserver::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQu
 use control::network::traffic::{ClusterTrafficRates, PodTrafficRate};
 use futures::StreamExt;
 use rpc::pb;
-use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
+use rpc::peer::{PeerPool, TrafficClass};
 use tonic::Status;
 
 use crate::membership::addresses::MasterAddresses;
@@ -27,7 +27,7 @@ pub struct UsageCollector {
     /// The node sessions of this master, which cache their nodes' latest samples.
     pub sessions: SessionManager,
     /// gRPC clients for the other masters.
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     /// The current masters and their addresses.
     pub addresses: MasterAddresses,
     /// The wall clock.
@@ -76,7 +76,7 @@ impl UsageCollector {
 
     async fn fetch_from(&self, member: pb::MemberInfo, requested: pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         // The lists are long, so use the connection for bulk traffic.
-        let mut client = self.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::Relay);
+        let mut client = self.peers.client(member.id, &member.peer_address, TrafficClass::Relay);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
             let mut cached = client.usages(requested).await?.into_inner();
             let mut all = Vec::new();

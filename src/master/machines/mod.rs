@@ -17,7 +17,7 @@ use futures::{StreamExt, future};
 use replica::Replica;
 use rpc::machine::{FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, RemoteMachineAgent};
 use rpc::pb;
-use rpc::peer::RaftPeerTrafficClass;
+use rpc::peer::TrafficClass;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -86,7 +86,7 @@ impl Machines {
         let (to_agent, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
         let first = futures::stream::iter([pb::StreamFrame { open: Some(open), ..Default::default() }]);
         let frames = first.chain(ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok())));
-        let mut client = self.members.client(member, RaftPeerTrafficClass::Relay);
+        let mut client = self.members.client(member, TrafficClass::Relay);
         Ok((to_agent, client.call_machine(frames).await?.into_inner().boxed()))
     }
 

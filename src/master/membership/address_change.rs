@@ -10,7 +10,7 @@ use consensus::raft::transport::MembershipChange;
 use consensus::{PeerTransport as _, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 
 use super::error::RaftMembershipError;
 use crate::config::Config;
@@ -29,7 +29,7 @@ pub struct Updater {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub fence: Fence,
 }
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use rpc::pb;
 use rpc::pki::{
-    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, DataEncryptionKeys,
-    NodeCertSubject, PkiDir, RaftPeerCertSubject, files, kubeconfig, signing_request, unix_now,
+    ApiServerSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, DataEncryptionKeys,
+    NodeSubject, PeerSubject, PkiDir, files, kubeconfig, signing_request, unix_now,
 };
 use rpc::token::JoinToken;
 
@@ -78,7 +78,7 @@ pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Err
     )?;
     let api = local_certificates::issue_api(
         &issuers,
-        &ApiServerCertSubject {
+        &ApiServerSubject {
             member: FIRST_MEMBER,
             hosts: api_hosts(&options.advertise_api, &options.api_names),
             shared_ips: shared_ips(&options.settings),
@@ -89,7 +89,7 @@ pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Err
     let node_uid = options.node.as_ref().map(|_| uuid::Uuid::new_v4().to_string());
     let node = match (&options.node, &node_uid) {
         (Some(name), Some(uid)) => {
-            let name = NodeCertSubject { cluster_id: cluster_id.clone(), name: name.clone(), uid: uid.clone() };
+            let name = NodeSubject { cluster_id: cluster_id.clone(), name: name.clone(), uid: uid.clone() };
             Some(local_certificates::issue_node(&issuers, &name, &options.lifetimes, now)?)
         }
         _ => None,
@@ -239,7 +239,7 @@ pub fn join_instance<'a>(
             if !response.previous_secrets.is_empty() {
                 let keys: [String; 3] = serde_json::from_slice(&response.previous_secrets)
                     .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-                dir.write_rotation_keys(files::NextOrPreviousCa::Previous, Some(&keys))?;
+                dir.write_rotation_keys(files::CaGeneration::Previous, Some(&keys))?;
             }
             if !response.data_keys.is_empty() {
                 dir.write_data_keys(&DataEncryptionKeys::from_json(&response.data_keys)?)?;
@@ -474,6 +474,6 @@ fn credential(certificate_pem: &str, key_pem: String) -> CertifiedKeyPem {
     CertifiedKeyPem { certificate_pem: certificate_pem.to_owned(), key_pem }
 }
 
-fn peer_name(cluster_id: &str, epoch: u64, member: u64) -> RaftPeerCertSubject {
-    RaftPeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member }
+fn peer_name(cluster_id: &str, epoch: u64, member: u64) -> PeerSubject {
+    PeerSubject { cluster_id: cluster_id.to_owned(), epoch, member }
 }

@@ -16,8 +16,8 @@ use consensus::recovery;
 use control::node::fencing_lease;
 use futures::future::BoxFuture;
 use rpc::pki::{
-    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeCertSubject,
-    PkiDir, RaftPeerCertSubject, files, kubeconfig, unix_now,
+    ApiServerSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeSubject,
+    PeerSubject, PkiDir, files, kubeconfig, unix_now,
 };
 use serde::{Deserialize, Serialize};
 use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
@@ -134,16 +134,16 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     if !manifest.data_keys.is_empty() {
         dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
     }
-    let peer = RaftPeerCertSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
+    let peer = PeerSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
     dir.write_credential(files::PEER, &local_certificates::issue_peer(&issuers, &peer, &options.lifetimes, seconds)?)?;
-    let api = ApiServerCertSubject {
+    let api = ApiServerSubject {
         member: member_id,
         hosts: api_hosts(&options.advertise_api, &options.api_names),
         shared_ips: shared_ips(&options.settings),
     };
     dir.write_credential(files::API, &local_certificates::issue_api(&issuers, &api, &options.lifetimes, seconds)?)?;
     if let (Some(name), Some(uid)) = (&options.node, &node_uid) {
-        let name = NodeCertSubject { cluster_id: header.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
+        let name = NodeSubject { cluster_id: header.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
         dir.write_credential(
             files::NODE,
             &local_certificates::issue_node(&issuers, &name, &options.lifetimes, seconds)?,
@@ -267,7 +267,7 @@ pub fn recover(
     base::fs::replace_private(&path, marker).map_err(|source| Error::File { path, source })?;
 
     let dir = PkiDir::new(data_dir);
-    let peer = RaftPeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
+    let peer = PeerSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
     dir.write_credential(
         files::PEER,
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
@@ -317,7 +317,7 @@ pub struct PeerProbe {
 /// Fails if the data directory does not hold a master's CA keys.
 pub fn probe_other_members<'a>(
     data_dir: &'a Path,
-    me: &'a RaftPeerCertSubject,
+    me: &'a PeerSubject,
     offline: &'a StoppedMember,
     lifetimes: &'a CertificateLifetimes,
 ) -> BoxFuture<'a, Result<Vec<PeerProbe>, Error>> {
@@ -326,14 +326,12 @@ pub fn probe_other_members<'a>(
         let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
         let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;
         let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
-        let peers =
-            rpc::peer::RaftPeerClientPool::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
+        let peers = rpc::peer::PeerPool::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
         let client_issuer = &issuers.bundles().client;
         let others = offline.members.iter().filter(|member| member.id != me.member).map(|member| {
             let peers = peers.clone();
             async move {
-                let mut client =
-                    peers.client(member.id, &member.peer_address, rpc::peer::RaftPeerTrafficClass::General);
+                let mut client = peers.client(member.id, &member.peer_address, rpc::peer::TrafficClass::General);
                 let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
                 let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
                     Ok(Ok(_)) => (true, String::new()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rpc::AuthenticatedCertIdentity;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 use rpc::pki::inspect;
 
 use crate::pki::trust::CertificateManager;
@@ -17,7 +17,7 @@ pub struct EpochSigner {
     /// ID of this cluster. Proofs from other clusters are ignored.
     pub cluster_id: String,
     /// The peer clients, which are notified of every verified epoch.
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
 }
 
 impl EpochSigner {

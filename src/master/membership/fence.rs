@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use consensus::RaftMemberHandle;
 use rpc::pb;
-use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
+use rpc::peer::{PeerPool, PeerRpcClient, TrafficClass, epoch_of, is_removed};
 use tonic::Status;
 
 use crate::membership::addresses::MasterAddresses;
@@ -65,12 +65,12 @@ async fn response_timeout(address: &str) {
 ///
 /// # Errors
 /// Fails if a process with the same member ID runs there.
-pub async fn check_no_duplicate(peers: &RaftPeerClientPool, config: &Config) -> Result<(), Error> {
+pub async fn check_no_duplicate(peers: &PeerPool, config: &Config) -> Result<(), Error> {
     if config.advertise_peer.ends_with(":0") {
         return Ok(());
     }
     let response = request_status(
-        peers.client(config.member_id, &config.advertise_peer, RaftPeerTrafficClass::General),
+        peers.client(config.member_id, &config.advertise_peer, TrafficClass::General),
         &config.advertise_peer,
     )
     .await;
@@ -86,14 +86,10 @@ pub async fn check_no_duplicate(peers: &RaftPeerClientPool, config: &Config) -> 
 ///
 /// # Errors
 /// Returns [`Error::Fenced`] if this data directory must not participate in Raft.
-pub async fn check_with_peers(
-    consensus: &RaftMemberHandle,
-    peers: &RaftPeerClientPool,
-    config: &Config,
-) -> Result<(), Error> {
+pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, config: &Config) -> Result<(), Error> {
     let recorded = consensus.members().into_iter().map(|known| known.member).find(|own| own.id == config.member_id);
     if let Some(former) = recorded.map(|own| own.peer_address).filter(|address| *address != config.advertise_peer)
-        && request_status(peers.client(config.member_id, &former, RaftPeerTrafficClass::General), &former).await.is_ok()
+        && request_status(peers.client(config.member_id, &former, TrafficClass::General), &former).await.is_ok()
     {
         return Err(Error::Fenced(duplicate_message(config, &former)));
     }
@@ -192,7 +188,7 @@ fn record_superseding_epoch(config: &Config, epoch: u64) {
 }
 
 /// Waits until a higher epoch is observed, records it on disk and returns the error message.
-pub async fn wait_until_superseded(peers: &RaftPeerClientPool, config: &Config) -> String {
+pub async fn wait_until_superseded(peers: &PeerPool, config: &Config) -> String {
     let epoch = peers.highest_epoch().wait_for(|epoch| *epoch > config.epoch).await.map(|epoch| *epoch);
     match epoch {
         Ok(epoch) => {
@@ -211,7 +207,7 @@ pub struct Fence {
     /// The random ID of this process.
     pub incarnation: u64,
     pub consensus: Arc<RaftMemberHandle>,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub addresses: MasterAddresses,
 }
 
@@ -241,8 +237,7 @@ impl Fence {
     /// Returns whether another process responds as this member at the peer address `address`.
     pub async fn has_duplicate_at(&self, address: &str) -> bool {
         let response =
-            request_status(self.peers.client(self.config.member_id, address, RaftPeerTrafficClass::General), address)
-                .await;
+            request_status(self.peers.client(self.config.member_id, address, TrafficClass::General), address).await;
         response.is_ok_and(|response| response.incarnation != self.incarnation)
     }
 
@@ -260,7 +255,7 @@ impl Fence {
             let checks = silent.map(|member| async move {
                 // Followers exchange no Raft traffic. Try the open connection first, which needs no handshake.
                 if request_status(
-                    peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General),
+                    peers.client(member.id, &member.peer_address, TrafficClass::General),
                     &member.peer_address,
                 )
                 .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensus::RaftMemberHandle;
 use replica::Replica;
 use rpc::pb;
-use rpc::peer::RaftPeerTrafficClass;
+use rpc::peer::TrafficClass;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -97,7 +97,7 @@ impl Relay {
             return true;
         }
         // Forwarded proposals do not delay this connection.
-        let response = self.call_leader(report, RaftPeerTrafficClass::Heartbeat).await;
+        let response = self.call_leader(report, TrafficClass::Heartbeat).await;
         metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "relay").record(started.elapsed());
         response.is_some()
     }
@@ -114,16 +114,12 @@ impl Relay {
             return self.heartbeats.reachability().exchange(&ping_results);
         }
         let request = pb::NodesAliveRequest { ping_results, ..Default::default() };
-        let response = self.call_leader(request, RaftPeerTrafficClass::General).await;
+        let response = self.call_leader(request, TrafficClass::General).await;
         response.map(|response| response.ping_targets).unwrap_or_default()
     }
 
     /// Sends a node health report to the leader. Returns `None` if no other master is known to lead, or the call fails.
-    async fn call_leader(
-        &self,
-        request: pb::NodesAliveRequest,
-        class: RaftPeerTrafficClass,
-    ) -> Option<pb::NodesAliveResponse> {
+    async fn call_leader(&self, request: pb::NodesAliveRequest, class: TrafficClass) -> Option<pb::NodesAliveResponse> {
         let leader = self.members.remote_leader()?;
         let mut request = Request::new(request);
         let limit = REPORT_TIMEOUT + 2 * self.consensus.round_trip();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use control::Services;
 use rpc::pb::MemberInfo;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -22,7 +22,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Clone)]
 pub struct Refresher {
     pub members: Members,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub trust: Arc<CertificateManager>,
     pub settings: watch::Sender<Arc<Services>>,
 }

@@ -7,7 +7,7 @@ use consensus::{Error as ConsensusError, RaftMemberHandle};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
-use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass};
+use rpc::peer::{PeerPool, PeerRpcClient, TrafficClass};
 use tonic::{Request, Status};
 
 use super::addresses::{MasterAddresses, raft_members};
@@ -24,7 +24,7 @@ pub struct Members {
     config: Arc<Config>,
     consensus: Arc<RaftMemberHandle>,
     replica: Replica,
-    peers: RaftPeerClientPool,
+    peers: PeerPool,
     addresses: MasterAddresses,
 }
 
@@ -34,7 +34,7 @@ impl Members {
         config: Arc<Config>,
         consensus: Arc<RaftMemberHandle>,
         replica: Replica,
-        peers: RaftPeerClientPool,
+        peers: PeerPool,
         addresses: MasterAddresses,
     ) -> Self {
         Self { config, consensus, replica, peers, addresses }
@@ -63,7 +63,7 @@ impl Members {
     }
 
     /// Returns a client for a member's peer port.
-    pub fn client(&self, member: &pb::MemberInfo, class: RaftPeerTrafficClass) -> PeerRpcClient {
+    pub fn client(&self, member: &pb::MemberInfo, class: TrafficClass) -> PeerRpcClient {
         self.peers.client(member.id, &member.peer_address, class)
     }
 
@@ -88,7 +88,7 @@ impl Members {
         let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log });
         let limit = self.status_timeout();
         request.set_timeout(limit);
-        let mut client = self.client(member, RaftPeerTrafficClass::General);
+        let mut client = self.client(member, TrafficClass::General);
         let response = tokio::time::timeout(limit, client.member_status(request)).await;
         match response {
             Ok(Ok(response)) => {

@@ -24,7 +24,7 @@ pub async fn connect(address: &str) -> io::Result<()> {
 /// Returns whether a master of this cluster, verified against the CA `client_issuer_pem`, serves the API at `address`.
 pub async fn serves_api(client_issuer_pem: &str, address: &str) -> bool {
     let Ok(tls) = rpc::tls::api_client(client_issuer_pem, None) else { return false };
-    let masters = rpc::client::MasterFailoverClient::new(Vec::new(), tls);
+    let masters = rpc::client::FailoverClient::new(Vec::new(), tls);
     matches!(tokio::time::timeout(CONNECT_TIMEOUT, masters.connect_to(address)).await, Ok(Ok(_)))
 }
 

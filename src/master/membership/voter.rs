@@ -7,7 +7,7 @@ use consensus::raft::transport::MembershipChange;
 use consensus::{MemberProgress, PeerTransport, RaftMember, RaftMemberHandle};
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 use rpc::pki::{files, inspect};
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +31,7 @@ pub struct Promoter {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub addresses: MasterAddresses,
     pub members: Members,
     pub sessions: SessionManager,

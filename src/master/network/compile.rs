@@ -18,7 +18,7 @@ use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
-use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceNftablesRuleCost};
+use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
 use state::{Key, ObjectChangeEvent, Record, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
@@ -90,7 +90,7 @@ pub struct FeedWarning {
 #[derive(Clone, Copy)]
 struct BaseCost {
     item: FeedCost,
-    rules: ServiceNftablesRuleCost,
+    rules: ServiceCost,
 }
 
 /// Compiles Nodes, Services, EndpointSlices, NetworkPolicies and Ingresses into network feed items, and updates them
@@ -285,7 +285,7 @@ impl FeedCompiler {
         self.services.remove(key);
         let item = current.and_then(|current| {
             let item = items::service(&record::parse(current).ok()?, &self.settings.network);
-            let rules = ServiceNftablesRuleCost::estimate(&item);
+            let rules = ServiceCost::estimate(&item);
             if rules.max_endpoints() == 0 {
                 let message = format!(
                     "it is not served, because spec.ports with its addresses and source ranges need more than \

@@ -20,8 +20,8 @@ use base::task;
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
-use rpc::peer::RaftPeerTrafficClass;
-use rpc::pki::files::NextOrPreviousCa;
+use rpc::peer::TrafficClass;
+use rpc::pki::files::CaGeneration;
 use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect, unix_now};
 use state::State;
 use tokio::time::Instant;
@@ -75,9 +75,9 @@ impl CaRotationStage {
         Self::new(CaKeySet {
             bundles: issuers.bundles(),
             // Next keys that are already the signing keys were left behind by a crash.
-            next: trust.other_keys(NextOrPreviousCa::Next)?.filter(|next| *next != issuers.keys_pem()),
+            next: trust.other_keys(CaGeneration::Next)?.filter(|next| *next != issuers.keys_pem()),
             keys: issuers.keys_pem(),
-            previous: trust.other_keys(NextOrPreviousCa::Previous)?,
+            previous: trust.other_keys(CaGeneration::Previous)?,
         })
     }
 
@@ -263,7 +263,7 @@ impl Authorities {
         }
         let mut request = Request::new(stage.request()?);
         request.set_timeout(CALL_TIMEOUT);
-        let mut client = self.members.client(member, RaftPeerTrafficClass::General);
+        let mut client = self.members.client(member, TrafficClass::General);
         let response = tokio::time::timeout(CALL_TIMEOUT, client.install_issuers(request)).await;
         response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
         Ok(())
@@ -323,7 +323,7 @@ impl Authorities {
         }
         let mut request = Request::new(pb::RenewOwnRequest {});
         request.set_timeout(CALL_TIMEOUT);
-        let mut client = self.members.client(member, RaftPeerTrafficClass::General);
+        let mut client = self.members.client(member, TrafficClass::General);
         let response = tokio::time::timeout(CALL_TIMEOUT, client.renew_own(request)).await;
         Ok(response.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner().nodes)
     }

@@ -16,7 +16,7 @@ use control::object::{encryption, quarantine};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
-use rpc::peer::RaftPeerTrafficClass;
+use rpc::peer::TrafficClass;
 use state::{Command, Precondition, State, StoreTransactionOp};
 use tonic::{Request, Status};
 
@@ -133,7 +133,7 @@ impl EncryptionKeys {
         }
         let mut request = Request::new(pb::InstallDataKeysRequest { data_keys: json.into(), only: only.to_owned() });
         request.set_timeout(INSTALL_TIMEOUT);
-        let mut client = self.members.client(member, RaftPeerTrafficClass::General);
+        let mut client = self.members.client(member, TrafficClass::General);
         let response = tokio::time::timeout(INSTALL_TIMEOUT, client.install_data_keys(request)).await;
         response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
         Ok(())

@@ -1,14 +1,14 @@
 //! Issues the certificates of this master and of the node on its machine directly, because a master holds the CA keys.
 
 use rpc::pki::{
-    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PkiError,
-    RaftPeerCertSubject, signing_request,
+    ApiServerSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeSubject, PeerSubject,
+    PkiError, signing_request,
 };
 
 /// Generates a key and issues a peer certificate for it. `now` is in Unix seconds.
 pub fn issue_peer(
     issuers: &CertificateAuthorities,
-    name: &RaftPeerCertSubject,
+    name: &PeerSubject,
     lifetimes: &CertificateLifetimes,
     now: i64,
 ) -> Result<CertifiedKeyPem, PkiError> {
@@ -19,7 +19,7 @@ pub fn issue_peer(
 /// Generates a key and issues an API serving certificate for it. `now` is in Unix seconds.
 pub fn issue_api(
     issuers: &CertificateAuthorities,
-    name: &ApiServerCertSubject,
+    name: &ApiServerSubject,
     lifetimes: &CertificateLifetimes,
     now: i64,
 ) -> Result<CertifiedKeyPem, PkiError> {
@@ -30,7 +30,7 @@ pub fn issue_api(
 /// Generates a key and issues a node certificate for it. `now` is in Unix seconds.
 pub fn issue_node(
     issuers: &CertificateAuthorities,
-    name: &NodeCertSubject,
+    name: &NodeSubject,
     lifetimes: &CertificateLifetimes,
     now: i64,
 ) -> Result<CertifiedKeyPem, PkiError> {

@@ -5,7 +5,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use replica::Replica;
 use rpc::pb::{self, rotate_request::What};
-use rpc::peer::RaftPeerTrafficClass;
+use rpc::peer::TrafficClass;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -48,7 +48,7 @@ impl Rotations {
             return self.rotate_as_leader(what);
         }
         let leader = self.members.remote_leader().ok_or_else(|| Status::unavailable("no leader; try again"))?;
-        let mut client = self.members.client(&leader, RaftPeerTrafficClass::General);
+        let mut client = self.members.client(&leader, TrafficClass::General);
         let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
         Ok(steps.boxed())
     }

@@ -15,10 +15,10 @@ use arc_swap::ArcSwap;
 use base::task;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
-use rpc::pki::files::NextOrPreviousCa;
+use rpc::pki::files::CaGeneration;
 use rpc::pki::{
-    CaBundles, CertificateAuthorities, CertificateAuthorityPurpose, PkiDir, PkiError, RaftPeerCertSubject, expiry,
-    files, inspect, kubeconfig, signing_request_for_key, summarize,
+    CaBundles, CaPurpose, CertificateAuthorities, PeerSubject, PkiDir, PkiError, expiry, files, inspect, kubeconfig,
+    signing_request_for_key, summarize,
 };
 use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
 use rustls::{ClientConfig, ServerConfig};
@@ -149,7 +149,7 @@ impl CertificateManager {
     ///
     /// # Errors
     /// Fails if the key files are corrupt.
-    pub fn other_keys(&self, file_name: NextOrPreviousCa) -> Result<Option<[String; 3]>, PkiError> {
+    pub fn other_keys(&self, file_name: CaGeneration) -> Result<Option<[String; 3]>, PkiError> {
         self.dir.rotation_keys(file_name)
     }
 
@@ -172,12 +172,12 @@ impl CertificateManager {
         // This order ensures that after a crash every key has its certificate and no key that is still needed is lost.
         self.dir.write_bundles(&bundles.union(&self.bundles())?)?;
         if next.is_some() {
-            self.dir.write_rotation_keys(NextOrPreviousCa::Next, next.as_ref())?;
+            self.dir.write_rotation_keys(CaGeneration::Next, next.as_ref())?;
         }
-        self.dir.write_rotation_keys(NextOrPreviousCa::Previous, previous.as_ref())?;
+        self.dir.write_rotation_keys(CaGeneration::Previous, previous.as_ref())?;
         self.dir.write_authorities(&signing_cas)?;
         if next.is_none() {
-            self.dir.write_rotation_keys(NextOrPreviousCa::Next, None)?;
+            self.dir.write_rotation_keys(CaGeneration::Next, None)?;
         }
         let (signing_cas, serving_cas) = read_cas(&self.dir)?;
         self.identifier.replace(&bundles)?;
@@ -266,10 +266,8 @@ impl CertificateManager {
     /// Returns a warning if a signing CA has expired or has less than a tenth of its lifetime left.
     pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
         let own = self.signing_cas.load().signing_certificates();
-        let ends: Vec<_> = CertificateAuthorityPurpose::ALL
-            .into_iter()
-            .filter_map(|role| expiry(own.for_role(role), role.name()).ok())
-            .collect();
+        let ends: Vec<_> =
+            CaPurpose::ALL.into_iter().filter_map(|role| expiry(own.for_role(role), role.name()).ok()).collect();
         if ends.iter().any(|end| end.is_expired(now)) {
             return Some(
                 "has expired CAs, so kubectl and other clients reject its certificates: `hactl cluster certs rotate-issuers` and \
@@ -282,7 +280,7 @@ impl CertificateManager {
 
     fn export_metrics(&self) {
         let own = self.signing_cas.load().signing_certificates();
-        let ends = CertificateAuthorityPurpose::ALL.map(|role| expiry(own.for_role(role), role.name()));
+        let ends = CaPurpose::ALL.map(|role| expiry(own.for_role(role), role.name()));
         if let Some(first) = ends.into_iter().flatten().map(|end| end.not_after).min() {
             metrics::gauge!("hactl_certificate_end_seconds", "certificate" => "ca").set(first as f64);
         }
@@ -353,7 +351,7 @@ fn fingerprint(bundle: &str, what: &str) -> Result<String, PkiError> {
 /// Reads the signing CAs and the CAs for API serving certificates from disk.
 fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
     let signing_cas = Arc::new(dir.authorities()?);
-    let serving_cas = match dir.rotation_keys(NextOrPreviousCa::Previous)? {
+    let serving_cas = match dir.rotation_keys(CaGeneration::Previous)? {
         Some(keys) => Arc::new(CertificateAuthorities::from_parts(&signing_cas.bundles(), &keys)?),
         None => signing_cas.clone(),
     };
@@ -379,7 +377,7 @@ fn bundle_for<'a>(file_name: &str, bundles: &'a CaBundles) -> &'a str {
 
 fn is_issued_by(issuers: &CertificateAuthorities, about: &inspect::CertificateSummary) -> bool {
     let own = issuers.signing_certificates();
-    CertificateAuthorityPurpose::ALL
+    CaPurpose::ALL
         .into_iter()
         .any(|role| fingerprint(own.for_role(role), role.name()).is_ok_and(|own| own == about.issuer))
 }
@@ -406,11 +404,7 @@ fn renew(
 ) -> Result<(), PkiError> {
     let csr = signing_request_for_key(&dir.credential(file_name)?.key_pem)?;
     let pem = if file_name == files::PEER {
-        let name = RaftPeerCertSubject {
-            cluster_id: config.cluster_id.clone(),
-            epoch: config.epoch,
-            member: config.member_id,
-        };
+        let name = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
         issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
     } else {
         issuers.issue_api(&csr, &config.api_name(), config.lifetimes.api, now)?
@@ -436,7 +430,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
         .filter_map(|file_name| Some((file_name, describe_certificate(dir, bundles, file_name).ok()?)))
         .map(|(file_name, about)| info(holder, (*file_name).to_owned(), about, file(&format!("{file_name}.pem"))))
         .collect();
-    for role in CertificateAuthorityPurpose::ALL {
+    for role in CaPurpose::ALL {
         let certificates = inspect::certificates(bundles.for_role(role), role.name()).unwrap_or_default();
         for certificate in certificates {
             let pem = rpc::pki::certificate_to_pem(&certificate);
@@ -476,7 +470,7 @@ pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<V
     if let Some((name, uid)) = &offline.node {
         let csr = signing_request_for_key(&dir.credential(files::NODE)?.key_pem)?;
         let name =
-            rpc::pki::NodeCertSubject { cluster_id: config.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
+            rpc::pki::NodeSubject { cluster_id: config.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
         dir.write_certificate(files::NODE, &issuers.issue_node(&csr, &name, config.lifetimes.node, now)?)?;
         file_name.push(files::NODE);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use apiserver::{HealthCheckResult, HealthChecker};
 use consensus::RaftMemberHandle;
 use replica::Replica;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 
 use crate::config::Config;
 
@@ -15,7 +15,7 @@ pub struct HealthChecks {
     pub config: Arc<Config>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
 }
 
 const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);

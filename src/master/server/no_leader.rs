@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensus::RaftMemberHandle;
 use replica::Leadership;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 
 use crate::config::Config;
 
@@ -30,7 +30,7 @@ pub fn no_leader_message(
     config: &Config,
     leadership: &Leadership,
     consensus: &RaftMemberHandle,
-    peers: &RaftPeerClientPool,
+    peers: &PeerPool,
 ) -> String {
     // A leader without a quorum still names itself, and it calls its own address to detect duplicates.
     let led = leadership

@@ -23,7 +23,7 @@ use control::object::{event, json, quarantine, record, write};
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
-use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
+use rpc::peer::{PeerPool, TrafficClass};
 use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
@@ -63,7 +63,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The clients and addresses of the other masters, used to ask whether a node has a session with them.
 pub struct OtherMasterClients {
     pub(crate) own_id: u64,
-    pub(crate) clients: RaftPeerClientPool,
+    pub(crate) clients: PeerPool,
     pub(crate) addresses: MasterAddresses,
 }
 
@@ -338,7 +338,7 @@ impl SessionManager {
         let mut queries = Vec::new();
         if let Some(others) = &self.0.deps.other_masters {
             for member in others.addresses.members().into_iter().filter(|member| member.id != others.own_id) {
-                let mut client = others.clients.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
+                let mut client = others.clients.client(member.id, &member.peer_address, TrafficClass::General);
                 let request = pb::SessionSilenceRequest { node: node.to_owned() };
                 queries.push(async move {
                     let response = tokio::time::timeout(timeout, client.session_silence(request)).await;

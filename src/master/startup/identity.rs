@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use rpc::AuthenticatedCertIdentity;
-use rpc::peer::RaftPeerClientPool;
-use rpc::pki::{CaBundles, PkiDir, RaftPeerCertSubject, files, inspect, unix_now};
+use rpc::peer::PeerPool;
+use rpc::pki::{CaBundles, PeerSubject, PkiDir, files, inspect, unix_now};
 use rpc::transport::TcpTransport;
 
 use crate::Error;
@@ -42,13 +42,10 @@ impl Identity {
     }
 
     /// Creates the clients with which this master calls the others.
-    pub fn peer_clients(&self, config: &Config) -> RaftPeerClientPool {
-        let subject = RaftPeerCertSubject {
-            cluster_id: config.cluster_id.clone(),
-            epoch: config.epoch,
-            member: config.member_id,
-        };
-        RaftPeerClientPool::new(Arc::new(TcpTransport), self.trust.peer_client.clone(), subject)
+    pub fn peer_clients(&self, config: &Config) -> PeerPool {
+        let subject =
+            PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+        PeerPool::new(Arc::new(TcpTransport), self.trust.peer_client.clone(), subject)
     }
 }
 

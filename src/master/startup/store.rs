@@ -9,7 +9,7 @@ use consensus::RaftMemberHandle;
 use control::registry::KindRegistry;
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::peer::RaftPeerClientPool;
+use rpc::peer::PeerPool;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::Identity;
@@ -25,7 +25,7 @@ pub struct Store {
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
     pub kinds: Arc<KindRegistry>,
-    pub peers: RaftPeerClientPool,
+    pub peers: PeerPool,
     pub addresses: MasterAddresses,
     pub members: Members,
 }
@@ -38,7 +38,7 @@ impl Store {
     pub async fn open(
         config: &Arc<Config>,
         identity: &Identity,
-        peers: RaftPeerClientPool,
+        peers: PeerPool,
         shutdown: &CancellationToken,
     ) -> Result<Option<Self>, Error> {
         make_private(&config.data_dir)?;

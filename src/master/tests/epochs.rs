@@ -1,8 +1,8 @@
 //! Tests that a master stops for good when it learns of a later epoch.
 
 use rpc::AuthenticatedCertIdentity;
-use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
-use rpc::pki::{RaftPeerCertSubject, files, inspect};
+use rpc::peer::{PeerPool, TrafficClass};
+use rpc::pki::{PeerSubject, files, inspect};
 
 use super::*;
 
@@ -14,9 +14,9 @@ impl RunningTestMaster {
     }
 
     /// Issues the peer credential of a master in a later epoch of this cluster.
-    fn later_epoch_credential(&self) -> (RaftPeerCertSubject, rpc::pki::CertifiedKeyPem) {
+    fn later_epoch_credential(&self) -> (PeerSubject, rpc::pki::CertifiedKeyPem) {
         let issuers = self.dir().authorities().expect("issuers");
-        let name = RaftPeerCertSubject { cluster_id: self.config.cluster_id.clone(), epoch: LATER_EPOCH, member: 7 };
+        let name = PeerSubject { cluster_id: self.config.cluster_id.clone(), epoch: LATER_EPOCH, member: 7 };
         let credential =
             crate::pki::local_certificates::issue_peer(&issuers, &name, &CertificateLifetimes::default(), unix_now())
                 .expect("signed");
@@ -37,7 +37,7 @@ impl RunningTestMaster {
         };
         let certificate = tls::ReloadableCertificate::new(&node, "node").expect("pair");
         let tls = tls::api_client(&bundles.client, Some(&certificate)).expect("client");
-        let masters = rpc::client::MasterFailoverClient::new(vec![self.addresses.api.to_string()], tls);
+        let masters = rpc::client::FailoverClient::new(vec![self.addresses.api.to_string()], tls);
         let channel = connect_with_retries(&masters).await;
         let mut hello = pb::Hello {
             node: "node-1".into(),
@@ -97,8 +97,8 @@ async fn a_peer_call_from_a_later_epoch_fences_the_master() {
     let (name, credential) = one.later_epoch_credential();
     let certificate = tls::ReloadableCertificate::new(&credential, "peer").expect("pair");
     let tls = tls::peer_client(&certificate, &one.dir().bundles().expect("bundles")).expect("client");
-    let peers = RaftPeerClientPool::new(std::sync::Arc::new(TcpTransport), tls, name);
-    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), RaftPeerTrafficClass::General);
+    let peers = PeerPool::new(std::sync::Arc::new(TcpTransport), tls, name);
+    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), TrafficClass::General);
     let rejected = client.member_status(pb::MemberStatusRequest::default()).await.expect_err("of another epoch");
     assert_eq!(rejected.code(), tonic::Code::PermissionDenied, "{rejected}");
     one.assert_fenced().await;
@@ -113,14 +113,14 @@ async fn callers_from_an_earlier_epoch_learn_the_current_one() {
 
     // A master of an earlier epoch is rejected and learns the current epoch, which fences it.
     let issuers = one.dir().authorities().expect("issuers");
-    let name = RaftPeerCertSubject { cluster_id: one.config.cluster_id.clone(), epoch: NOW - 1, member: 7 };
+    let name = PeerSubject { cluster_id: one.config.cluster_id.clone(), epoch: NOW - 1, member: 7 };
     let credential =
         crate::pki::local_certificates::issue_peer(&issuers, &name, &CertificateLifetimes::default(), unix_now())
             .expect("signed");
     let certificate = tls::ReloadableCertificate::new(&credential, "peer").expect("pair");
     let tls = tls::peer_client(&certificate, &one.dir().bundles().expect("bundles")).expect("client");
-    let peers = RaftPeerClientPool::new(std::sync::Arc::new(TcpTransport), tls, name);
-    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), RaftPeerTrafficClass::General);
+    let peers = PeerPool::new(std::sync::Arc::new(TcpTransport), tls, name);
+    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), TrafficClass::General);
     let rejected = client.member_status(pb::MemberStatusRequest::default()).await.expect_err("of another epoch");
     assert_eq!(rejected.code(), tonic::Code::PermissionDenied, "{rejected}");
     peers.record_rejection(&rejected);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rpc::pki::{CertificateAuthorities, RaftPeerCertSubject, signing_request};
+use rpc::pki::{CertificateAuthorities, PeerSubject, signing_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -35,7 +35,7 @@ struct PeerTlsFixture {
 fn peers() -> PeerTlsFixture {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
     let peer = |member| {
-        let name = RaftPeerCertSubject { cluster_id: "c".into(), epoch: 1, member };
+        let name = PeerSubject { cluster_id: "c".into(), epoch: 1, member };
         let (key_pem, csr) = signing_request().expect("a key");
         let certificate_pem = issuers.issue_peer(&csr, &name, TIMEOUT * 60, unix_now()).expect("signed");
         tls::ReloadableCertificate::new(&rpc::pki::CertifiedKeyPem { certificate_pem, key_pem }, "peer").expect("pair")
@@ -45,7 +45,7 @@ fn peers() -> PeerTlsFixture {
         server: tls::peer_server(&peer(1), &bundles).expect("a server"),
         client: tls::peer_client(&peer(2), &bundles).expect("a client"),
         identifier: tls::CertificateAuthenticator::new(&bundles).expect("an identifier"),
-        name: RaftPeerCertSubject::dns("c", 1),
+        name: PeerSubject::dns("c", 1),
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use rpc::pb;
-use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
-use rpc::pki::{PkiDir, RaftPeerCertSubject, files};
+use rpc::peer::{PeerPool, TrafficClass};
+use rpc::pki::{PeerSubject, PkiDir, files};
 use rpc::tls::{self, ReloadableCertificate};
 use rpc::transport::TcpTransport;
 use tonic::Code;
@@ -30,9 +30,9 @@ pub async fn only_a_master_calls_an_agent(master: &RunningTestMaster) {
     let peer_client = |credential: &str| {
         let certificate = ReloadableCertificate::new(&dir.credential(credential).expect("pair"), "test").expect("pair");
         let tls = tls::peer_client(&certificate, &dir.bundles().expect("bundles")).expect("client");
-        let me = RaftPeerCertSubject { cluster_id: master.config.cluster_id.clone(), epoch: 1, member: 1 };
-        let pool = RaftPeerClientPool::new(Arc::new(TcpTransport), tls, me);
-        pool.client(1, &master.addresses.peer.to_string(), RaftPeerTrafficClass::Relay)
+        let me = PeerSubject { cluster_id: master.config.cluster_id.clone(), epoch: 1, member: 1 };
+        let pool = PeerPool::new(Arc::new(TcpTransport), tls, me);
+        pool.client(1, &master.addresses.peer.to_string(), TrafficClass::Relay)
     };
 
     let mut peer = peer_client(files::PEER);
@@ -51,7 +51,7 @@ pub async fn only_a_master_calls_an_agent(master: &RunningTestMaster) {
     assert_eq!(peer.relay(call("node-1")).await.expect_err("for API requests").code(), Code::PermissionDenied);
 
     peer_client("node").call_machine(call("")).await.expect_err("the peer port is for masters");
-    let api = rpc::client::MasterFailoverClient::new(vec![master.addresses.api.to_string()], master.admin_tls());
+    let api = rpc::client::FailoverClient::new(vec![master.addresses.api.to_string()], master.admin_tls());
     let mut admin = pb::peer_client::PeerClient::new(connect_with_retries(&api).await);
     assert_eq!(admin.call_machine(call("")).await.expect_err("not on the API port").code(), Code::Unimplemented);
 }

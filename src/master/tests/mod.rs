@@ -83,7 +83,7 @@ fn on_loopback(config: Config) -> Config {
 }
 
 /// Connects to a master, retrying because a handshake on a loaded machine can exceed the client's timeout.
-async fn connect_with_retries(masters: &rpc::client::MasterFailoverClient) -> tonic::transport::Channel {
+async fn connect_with_retries(masters: &rpc::client::FailoverClient) -> tonic::transport::Channel {
     let connected = async {
         loop {
             if let Ok((_, channel)) = masters.connect().await {
@@ -105,7 +105,7 @@ impl RunningTestMaster {
     }
 
     async fn cluster_client(&self) -> pb::cluster_client::ClusterClient<tonic::transport::Channel> {
-        let masters = rpc::client::MasterFailoverClient::new(vec![self.addresses.api.to_string()], self.admin_tls());
+        let masters = rpc::client::FailoverClient::new(vec![self.addresses.api.to_string()], self.admin_tls());
         pb::cluster_client::ClusterClient::new(connect_with_retries(&masters).await)
     }
 
@@ -234,7 +234,7 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
     let dir = PkiDir::new(&one.config.data_dir);
     let certificate = tls::ReloadableCertificate::new(&dir.credential("node").expect("pair"), "node").expect("pair");
     let tls = tls::api_client(&dir.bundles().expect("bundles").client, Some(&certificate)).expect("client");
-    let masters = rpc::client::MasterFailoverClient::new(vec![one.addresses.api.to_string()], tls);
+    let masters = rpc::client::FailoverClient::new(vec![one.addresses.api.to_string()], tls);
     let channel = connect_with_retries(&masters).await;
     let mut client = pb::node_session_client::NodeSessionClient::new(channel.clone());
     let pem = dir.credential("node").expect("pair").certificate_pem;

@@ -63,7 +63,7 @@ impl HeartbeatSession {
         let pair = dir.credential("node").expect("pair");
         let certificate = tls::ReloadableCertificate::new(&pair, "node").expect("pair");
         let tls = tls::api_client(&bundles.client, Some(&certificate)).expect("client");
-        let masters = rpc::client::MasterFailoverClient::new(vec![one.addresses.api.to_string()], tls);
+        let masters = rpc::client::FailoverClient::new(vec![one.addresses.api.to_string()], tls);
         let channel = connect_with_retries(&masters).await;
         let uid = match rpc::pki::inspect::identity_of_pem(&pair.certificate_pem, &bundles) {
             Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid, .. })) => uid,

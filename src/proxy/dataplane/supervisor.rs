@@ -14,7 +14,7 @@ use base::backoff::Backoff;
 use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -59,7 +59,7 @@ pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>
 /// What the supervisor sends to the dataplane, and where it puts the reports.
 pub struct Channels {
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use base::task::blocking;
 use futures::stream::{StreamExt as _, select};
-use rpc::client::MasterFailoverClient;
-use rpc::link::{KubeletKubeProxyChannels, NetworkPolicyEnforcementAck, PodNetworkSettings};
+use rpc::client::FailoverClient;
+use rpc::link::{PodNetworkSettings, PolicyAck, ProxyLink};
 use rpc::pb::{self, ProxyReport, network_client::NetworkClient};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Follower {
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The network state, which only the follower writes.
     pub view: watch::Sender<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
@@ -87,7 +87,7 @@ impl Follower {
     }
 
     /// Runs sessions forever, and reconnects to the next master with back-off.
-    async fn follow(&self, masters: MasterFailoverClient, problems: &mut mpsc::Receiver<pb::Problem>) {
+    async fn follow(&self, masters: FailoverClient, problems: &mut mpsc::Receiver<pb::Problem>) {
         let mut backoff = Backoff::new(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         let mut last_contact = Instant::now();
         let masters = masters.independent(PING_TIMEOUT);
@@ -111,10 +111,9 @@ impl Follower {
                 // The masters are too old to serve a network feed, so pods start without waiting for one.
                 Err(status) if status.code() == Code::Unimplemented && self.view.borrow().cluster().is_none() => {
                     publish_pod_network(&self.link, Ok(PodNetworkSettings::default()));
-                    self.link.enforced.send_replace(NetworkPolicyEnforcementAck {
-                        revision: u64::MAX,
-                        pods: self.link.pods.borrow().clone(),
-                    });
+                    self.link
+                        .enforced
+                        .send_replace(PolicyAck { revision: u64::MAX, pods: self.link.pods.borrow().clone() });
                 }
                 Err(status) => tracing::debug!(address, why = status.message(), "network feed is unavailable"),
             }

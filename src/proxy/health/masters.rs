@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::join_all;
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::clock::{self, ClockOffset};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, network_client::NetworkClient};
@@ -23,7 +23,7 @@ const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Another master is asked about a master after this many failed connections.
 const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
 
-fn masters(channels: &Channels) -> Result<MasterFailoverClient, Status> {
+fn masters(channels: &Channels) -> Result<FailoverClient, Status> {
     let masters = channels.link.registration.borrow().as_ref().map(|site| site.masters.clone());
     masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rpc::link::KubeletKubeProxyChannels;
+use rpc::link::ProxyLink;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::sync::watch;
@@ -53,7 +53,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Channels {
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
     /// The DNS server's query and failure counters.

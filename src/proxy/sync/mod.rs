@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::task::blocking;
-use rpc::link::{KubeletKubeProxyChannels, LocalPods, NetworkPolicyEnforcementAck};
+use rpc::link::{LocalPods, PolicyAck, ProxyLink};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -54,7 +54,7 @@ const MAX_NOTIFIED_OBJECTS: usize = 4;
 #[derive(Clone)]
 pub struct Channels {
     /// The channels to the kubelet.
-    pub link: Arc<KubeletKubeProxyChannels>,
+    pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
     /// The state of the floating addresses, which the dataplane decides.
@@ -233,7 +233,7 @@ impl NftablesSyncer {
         let started = Instant::now();
         let view = self.channels.view.borrow().clone();
         let pods = self.channels.link.pods.borrow().clone();
-        let enforced = NetworkPolicyEnforcementAck { revision: view.position.revision, pods: pods.clone() };
+        let enforced = PolicyAck { revision: view.position.revision, pods: pods.clone() };
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }

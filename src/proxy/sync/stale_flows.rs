@@ -183,7 +183,7 @@ fn host_port_frontends(pods: &LocalPods) -> Vec<ServiceFrontend> {
 mod tests {
     use std::sync::Arc;
 
-    use rpc::link::{HostPortMapping, LocalPodNetworkProperties};
+    use rpc::link::{HostPortMapping, LocalPod};
     use rpc::pb::{self, feed_item::Item};
 
     use super::*;
@@ -281,7 +281,7 @@ mod tests {
                 is_bound: true,
             }];
             let address = address.parse().expect("an address");
-            let pod = LocalPodNetworkProperties { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
+            let pod = LocalPod { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
             LocalPods::from([(uid.to_owned(), Arc::new(pod))])
         };
         let old = pods("old", "10.244.0.2");

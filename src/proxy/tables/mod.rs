@@ -22,7 +22,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use rpc::link::LocalPods;
 use rpc::pb::{Builtin, Protocol};
-use rpc::service_cost::ServiceNftablesRuleCost;
+use rpc::service_cost::ServiceCost;
 
 use crate::feed::network_state::{ChangedKeys, NetworkState};
 use crate::mesh::PodNetworkMode;
@@ -250,7 +250,7 @@ impl NftablesRuleSet {
                 continue;
             }
             for view in [&old.view, &inputs.view] {
-                let cost = view.service(&name).map(ServiceNftablesRuleCost::estimate);
+                let cost = view.service(&name).map(ServiceCost::estimate);
                 *entries += cost.map_or(0, |cost| cost.entries(view.endpoints(&name).count()));
             }
             let is_builtin = inputs.view.service(&name).is_some_and(|service| service.builtin() != Builtin::None);

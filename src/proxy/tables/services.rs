@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rpc::pb::{self, Builtin, Protocol};
-use rpc::service_cost::ServiceNftablesRuleCost;
+use rpc::service_cost::ServiceCost;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
@@ -116,7 +116,7 @@ pub fn frontends(
             || taken.addresses.contains(ip))
     };
     let index = view.port_index(name);
-    let max_endpoints = ServiceNftablesRuleCost::estimate(service).max_endpoints();
+    let max_endpoints = ServiceCost::estimate(service).max_endpoints();
     // Only a master of an older version sends such a Service.
     if max_endpoints == 0 {
         return all;

@@ -20,7 +20,7 @@ use crate::transport::{BoxedConnection, ByteStreamTransport, TcpTransport, Trans
 
 /// Timeout for connecting, including the handshake with the proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// [`HttpProxyOrDirectTransport`] starts the direct connection this long after the one through the proxy.
+/// [`FallbackTransport`] starts the direct connection this long after the one through the proxy.
 const PROXY_HEAD_START: Duration = Duration::from_millis(300);
 
 /// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to
@@ -158,10 +158,10 @@ impl ByteStreamTransport for HttpProxyConnector {
 /// The `hactl cluster` commands use it. They are needed when things are broken, and run both on workstations that only
 /// have the proxy and on masters whose proxy cannot reach the cluster's own network.
 #[derive(Clone, Debug)]
-pub struct HttpProxyOrDirectTransport(pub HttpProxyConnector);
+pub struct FallbackTransport(pub HttpProxyConnector);
 
 #[async_trait::async_trait]
-impl ByteStreamTransport for HttpProxyOrDirectTransport {
+impl ByteStreamTransport for FallbackTransport {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         TcpTransport.listen(address).await
     }
@@ -279,6 +279,6 @@ mod tests {
         let proxy = scripted(vec![(CONNECT, b"HTTP/1.1 200 OK\r\n\r\n"), (b"ping", b"pong")]).await;
         assert_echo(through(&format!("me:secret@{proxy}")).connect("api:6443").await.expect("tunnel")).await;
         let server = scripted(vec![(b"ping", b"pong")]).await;
-        assert_echo(HttpProxyOrDirectTransport(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
+        assert_echo(FallbackTransport(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
     }
 }

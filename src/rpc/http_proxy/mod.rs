@@ -8,5 +8,5 @@
 mod connector;
 mod rules;
 
-pub use connector::{HttpProxyConnector, HttpProxyOrDirectTransport};
+pub use connector::{FallbackTransport, HttpProxyConnector};
 pub use rules::{HttpProxyRules, HttpProxyScheme, HttpProxyServer, InvalidProxyUrl};

@@ -11,7 +11,7 @@ use rcgen::{
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::request::{self, CertificateKeyUsages, CertificateSigningParams};
-use super::{CaBundles, CertificateAuthorityPurpose, CertifiedKeyPem, PkiError, inspect};
+use super::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
 
 /// The lifetimes of the cluster's certificates. Each is renewed after two thirds of its lifetime.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
@@ -43,7 +43,7 @@ impl Default for CertificateLifetimes {
 
 /// The identity in a Raft member's peer certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftPeerCertSubject {
+pub struct PeerSubject {
     /// ID of the cluster that the member belongs to.
     pub cluster_id: String,
     /// The cluster's epoch when the certificate was issued. A restore or recovery raises it.
@@ -52,7 +52,7 @@ pub struct RaftPeerCertSubject {
     pub member: u64,
 }
 
-impl RaftPeerCertSubject {
+impl PeerSubject {
     /// Returns the DNS name by which other members verify that they reached this member.
     pub fn dns(cluster_id: &str, member: u64) -> String {
         format!("member-{member}.{cluster_id}.hactl")
@@ -71,7 +71,7 @@ impl RaftPeerCertSubject {
 
 /// The identity in a kubelet's client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeCertSubject {
+pub struct NodeSubject {
     /// ID of the cluster that the node belongs to.
     pub cluster_id: String,
     /// Name of the Node object.
@@ -80,7 +80,7 @@ pub struct NodeCertSubject {
     pub uid: String,
 }
 
-impl NodeCertSubject {
+impl NodeSubject {
     fn uri(&self) -> String {
         format!("hactl://{}/node/{}/{}", self.cluster_id, self.name, self.uid)
     }
@@ -88,7 +88,7 @@ impl NodeCertSubject {
 
 /// The names and addresses in an API server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ApiServerCertSubject {
+pub struct ApiServerSubject {
     /// The Raft member ID of the master that runs the API server.
     pub member: u64,
     /// Host names and IP addresses, without ports, at which users reach this API server.
@@ -97,7 +97,7 @@ pub struct ApiServerCertSubject {
     pub shared_ips: Vec<IpAddr>,
 }
 
-impl ApiServerCertSubject {
+impl ApiServerSubject {
     /// Returns the certificate's subject alternative names, in the form of [`inspect::server_names`].
     pub fn subject_alt_names(&self) -> Vec<String> {
         let fixed = [
@@ -124,7 +124,7 @@ impl ApiServerCertSubject {
 
 /// A certificate authority for one role, with its signing key.
 pub struct CertificateAuthority {
-    role: CertificateAuthorityPurpose,
+    role: CaPurpose,
     /// The trusted CA certificates. The key belongs to the first; the others are present only during a rotation.
     bundle_pem: String,
     certificate_pem: String,
@@ -188,7 +188,7 @@ pub fn signing_request_for_key(key_pem: &str) -> Result<String, PkiError> {
 /// # Errors
 /// Fails if the system's random number generator fails.
 pub fn front_proxy(client_name: &str, life: Duration, now: i64) -> Result<(String, CertifiedKeyPem), PkiError> {
-    let ca = CertificateAuthority::create(CertificateAuthorityPurpose::Client, "front-proxy", life, now)?;
+    let ca = CertificateAuthority::create(CaPurpose::Client, "front-proxy", life, now)?;
     let (key_pem, csr_pem) = signing_request()?;
     let mut params = params(client_name, None, life, now)?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -216,11 +216,7 @@ impl CertificateAuthorities {
     /// Fails if the system's random number generator fails.
     pub fn create(cluster_id: &str, lifetimes: &CertificateLifetimes, now: i64) -> Result<Self, PkiError> {
         let make = |role| CertificateAuthority::create(role, cluster_id, lifetimes.issuer, now);
-        Ok(Self {
-            peer: make(CertificateAuthorityPurpose::Peer)?,
-            node: make(CertificateAuthorityPurpose::Node)?,
-            client: make(CertificateAuthorityPurpose::Client)?,
-        })
+        Ok(Self { peer: make(CaPurpose::Peer)?, node: make(CaPurpose::Node)?, client: make(CaPurpose::Client)? })
     }
 
     /// Returns all trusted CA certificates, including the other generation during a rotation.
@@ -256,13 +252,11 @@ impl CertificateAuthorities {
     /// # Errors
     /// Fails if a key is malformed or matches no certificate of its bundle.
     pub fn from_parts(bundles: &CaBundles, keys_pem: &[String; 3]) -> Result<Self, PkiError> {
-        let load = |role: CertificateAuthorityPurpose, key: &str| {
-            CertificateAuthority::load(role, bundles.for_role(role), key)
-        };
+        let load = |role: CaPurpose, key: &str| CertificateAuthority::load(role, bundles.for_role(role), key);
         Ok(Self {
-            peer: load(CertificateAuthorityPurpose::Peer, &keys_pem[0])?,
-            node: load(CertificateAuthorityPurpose::Node, &keys_pem[1])?,
-            client: load(CertificateAuthorityPurpose::Client, &keys_pem[2])?,
+            peer: load(CaPurpose::Peer, &keys_pem[0])?,
+            node: load(CaPurpose::Node, &keys_pem[1])?,
+            client: load(CaPurpose::Client, &keys_pem[2])?,
         })
     }
 
@@ -270,18 +264,12 @@ impl CertificateAuthorities {
     ///
     /// # Errors
     /// When the request is malformed.
-    pub fn issue_peer(
-        &self,
-        csr_pem: &str,
-        name: &RaftPeerCertSubject,
-        life: Duration,
-        now: i64,
-    ) -> Result<String, PkiError> {
+    pub fn issue_peer(&self, csr_pem: &str, name: &PeerSubject, life: Duration, now: i64) -> Result<String, PkiError> {
         let mut params = params(&format!("hactl:member:{}", name.member), Some("hactl:members"), life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.subject_alt_names = vec![
-            dns(&RaftPeerCertSubject::dns(&name.cluster_id, name.member))?,
-            dns(&RaftPeerCertSubject::any_dns(&name.cluster_id))?,
+            dns(&PeerSubject::dns(&name.cluster_id, name.member))?,
+            dns(&PeerSubject::any_dns(&name.cluster_id))?,
             uri(&name.uri())?,
         ];
         self.peer.sign(csr_pem, &params)
@@ -291,13 +279,7 @@ impl CertificateAuthorities {
     ///
     /// # Errors
     /// When the request is malformed.
-    pub fn issue_node(
-        &self,
-        csr_pem: &str,
-        name: &NodeCertSubject,
-        life: Duration,
-        now: i64,
-    ) -> Result<String, PkiError> {
+    pub fn issue_node(&self, csr_pem: &str, name: &NodeSubject, life: Duration, now: i64) -> Result<String, PkiError> {
         let mut params = params(&format!("system:node:{}", name.name), Some("system:nodes"), life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.subject_alt_names = vec![uri(&name.uri())?];
@@ -350,7 +332,7 @@ impl CertificateAuthorities {
     pub fn issue_api(
         &self,
         csr_pem: &str,
-        name: &ApiServerCertSubject,
+        name: &ApiServerSubject,
         life: Duration,
         now: i64,
     ) -> Result<String, PkiError> {
@@ -363,7 +345,7 @@ impl CertificateAuthorities {
 }
 
 impl CertificateAuthority {
-    fn create(role: CertificateAuthorityPurpose, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
+    fn create(role: CaPurpose, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
         let key = new_key()?;
         // Each generation has a distinct name, so that a client of another generation reports an unknown CA and not a
         // bad signature.
@@ -375,7 +357,7 @@ impl CertificateAuthority {
         Ok(Self { role, bundle_pem: certificate.clone(), certificate_pem: certificate, key })
     }
 
-    fn load(role: CertificateAuthorityPurpose, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    fn load(role: CaPurpose, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let what = format!("the {} issuer", role.name());
         let key =
             KeyPair::from_pem(key_pem).map_err(|cause| PkiError::malformed(format!("the key of {what}"), cause))?;

@@ -32,7 +32,7 @@ impl std::fmt::Debug for DataEncryptionKeys {
 }
 
 #[derive(Serialize, Deserialize)]
-struct StoredDataEncryptionKeys {
+struct StoredKeys {
     active: String,
     /// The hex-encoded keys, by ID.
     keys: BTreeMap<String, String>,
@@ -105,7 +105,7 @@ impl DataEncryptionKeys {
     /// Does not fail in practice.
     pub fn to_json(&self) -> Result<Vec<u8>, PkiError> {
         let keys = self.keys.iter().map(|(id, key)| (id.clone(), hex::encode(key))).collect();
-        let written = StoredDataEncryptionKeys { active: self.active.clone(), keys };
+        let written = StoredKeys { active: self.active.clone(), keys };
         serde_json::to_vec(&written).map_err(|cause| PkiError::Issue(cause.to_string()))
     }
 
@@ -115,7 +115,7 @@ impl DataEncryptionKeys {
     /// Fails if the JSON or a key is malformed.
     pub fn from_json(bytes: &[u8]) -> Result<Self, PkiError> {
         let malformed = |cause: &dyn std::fmt::Display| PkiError::malformed("the keys for Secrets", cause);
-        let written: StoredDataEncryptionKeys = serde_json::from_slice(bytes).map_err(|cause| malformed(&cause))?;
+        let written: StoredKeys = serde_json::from_slice(bytes).map_err(|cause| malformed(&cause))?;
         let mut keys = BTreeMap::new();
         for (id, text) in written.keys {
             let mut key = [0; 32];

@@ -44,7 +44,7 @@ const ISSUERS: &str = "issuers.sealed";
 
 /// A generation of CAs that exists beside the signing one during a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextOrPreviousCa {
+pub enum CaGeneration {
     /// The new CAs, which are already trusted and will sign later.
     Next,
     /// The old CAs, which are still trusted. They still sign API server certificates, because users may not know the
@@ -52,11 +52,11 @@ pub enum NextOrPreviousCa {
     Previous,
 }
 
-impl NextOrPreviousCa {
+impl CaGeneration {
     fn file(self) -> &'static str {
         match self {
-            NextOrPreviousCa::Next => "next-issuers.sealed",
-            NextOrPreviousCa::Previous => "previous-issuers.sealed",
+            CaGeneration::Next => "next-issuers.sealed",
+            CaGeneration::Previous => "previous-issuers.sealed",
         }
     }
 }
@@ -145,7 +145,7 @@ impl PkiDir {
     ///
     /// # Errors
     /// Fails if the file cannot be written or removed.
-    pub fn write_rotation_keys(&self, which: NextOrPreviousCa, keys_pem: Option<&[String; 3]>) -> Result<(), PkiError> {
+    pub fn write_rotation_keys(&self, which: CaGeneration, keys_pem: Option<&[String; 3]>) -> Result<(), PkiError> {
         if let Some(keys) = keys_pem {
             return self.write_keys(which.file(), keys);
         }
@@ -160,7 +160,7 @@ impl PkiDir {
     ///
     /// # Errors
     /// Fails if the file cannot be read or decrypted.
-    pub fn rotation_keys(&self, which: NextOrPreviousCa) -> Result<Option<[String; 3]>, PkiError> {
+    pub fn rotation_keys(&self, which: CaGeneration) -> Result<Option<[String; 3]>, PkiError> {
         match self.read_keys(which.file()) {
             Err(PkiError::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some),

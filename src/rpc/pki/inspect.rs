@@ -5,7 +5,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::request::CertificateSubject;
-use super::{CaBundles, CertificateAuthorityPurpose, PkiError};
+use super::{CaBundles, CaPurpose, PkiError};
 use crate::identity::AuthenticatedCertIdentity;
 
 /// Certificates are back-dated by this many seconds, so that a machine whose clock is behind accepts them. A
@@ -166,14 +166,14 @@ pub(super) fn public_key(der: &[u8], what: &str) -> Result<Vec<u8>, PkiError> {
 /// did, or if it names no identity. The TLS stack must already have verified validity and key usage.
 pub fn identity(
     leaf: &[u8],
-    bundles: &[(CertificateAuthorityPurpose, Vec<CertificateDer<'static>>)],
+    bundles: &[(CaPurpose, Vec<CertificateDer<'static>>)],
 ) -> Option<AuthenticatedCertIdentity> {
     let certificate = parse(leaf, "the peer's certificate").ok()?;
     let (role, _) = bundles.iter().find(|(_, issuers)| issuers.iter().any(|issuer| signed_by(&certificate, issuer)))?;
     match role {
-        CertificateAuthorityPurpose::Peer => peer(&certificate),
-        CertificateAuthorityPurpose::Node => node(&certificate),
-        CertificateAuthorityPurpose::Client => user(&certificate),
+        CaPurpose::Peer => peer(&certificate),
+        CaPurpose::Node => node(&certificate),
+        CaPurpose::Client => user(&certificate),
     }
 }
 
@@ -184,7 +184,7 @@ pub fn identity(
 pub fn identity_of_pem(pem: &str, bundles: &CaBundles) -> Result<Option<AuthenticatedCertIdentity>, PkiError> {
     let chain = certificates(pem, "the certificate")?;
     let mut roots = Vec::new();
-    for role in CertificateAuthorityPurpose::ALL {
+    for role in CaPurpose::ALL {
         roots.push((role, certificates(bundles.for_role(role), role.name())?));
     }
     Ok(identity(&chain[0], &roots))

@@ -23,8 +23,8 @@ pub mod kubeconfig;
 pub mod request;
 
 pub use authority::{
-    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, NodeCertSubject, RaftPeerCertSubject,
-    signing_request, signing_request_for_key,
+    ApiServerSubject, CertificateAuthorities, CertificateLifetimes, NodeSubject, PeerSubject, signing_request,
+    signing_request_for_key,
 };
 pub use data_keys::DataEncryptionKeys;
 pub use files::{CertifiedKeyPem, PkiDir};
@@ -34,7 +34,7 @@ use ring::digest;
 
 /// The kind of identity that a certificate authority signs certificates for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CertificateAuthorityPurpose {
+pub enum CaPurpose {
     /// Raft members, which authenticate each other on the peer port.
     Peer,
     /// Kubelets, which authenticate to the masters on the API port.
@@ -43,17 +43,16 @@ pub enum CertificateAuthorityPurpose {
     Client,
 }
 
-impl CertificateAuthorityPurpose {
+impl CaPurpose {
     /// All CA roles, in the order in which their bundles and keys are stored.
-    pub const ALL: [CertificateAuthorityPurpose; 3] =
-        [CertificateAuthorityPurpose::Peer, CertificateAuthorityPurpose::Node, CertificateAuthorityPurpose::Client];
+    pub const ALL: [CaPurpose; 3] = [CaPurpose::Peer, CaPurpose::Node, CaPurpose::Client];
 
     /// Returns the role's lower-case name, as used in file names and messages.
     pub fn name(self) -> &'static str {
         match self {
-            CertificateAuthorityPurpose::Peer => "peer",
-            CertificateAuthorityPurpose::Node => "node",
-            CertificateAuthorityPurpose::Client => "client",
+            CaPurpose::Peer => "peer",
+            CaPurpose::Node => "node",
+            CaPurpose::Client => "client",
         }
     }
 }
@@ -109,11 +108,11 @@ pub struct CaBundles {
 
 impl CaBundles {
     /// Returns the PEM bundle of one role.
-    pub fn for_role(&self, role: CertificateAuthorityPurpose) -> &str {
+    pub fn for_role(&self, role: CaPurpose) -> &str {
         match role {
-            CertificateAuthorityPurpose::Peer => &self.peer,
-            CertificateAuthorityPurpose::Node => &self.node,
-            CertificateAuthorityPurpose::Client => &self.client,
+            CaPurpose::Peer => &self.peer,
+            CaPurpose::Node => &self.node,
+            CaPurpose::Client => &self.client,
         }
     }
 
@@ -124,7 +123,7 @@ impl CaBundles {
     /// When a bundle holds no certificate.
     pub fn pin(&self) -> Result<String, PkiError> {
         let mut context = digest::Context::new(&digest::SHA256);
-        for role in CertificateAuthorityPurpose::ALL {
+        for role in CaPurpose::ALL {
             let certificates = inspect::certificates(self.for_role(role), role.name())?;
             context.update(role.name().as_bytes());
             context.update(&(certificates.len() as u64).to_be_bytes());
@@ -143,7 +142,7 @@ impl CaBundles {
     /// # Errors
     /// When a bundle holds no certificate.
     pub fn union(&self, others: &Self) -> Result<Self, PkiError> {
-        let both = |role: CertificateAuthorityPurpose| -> Result<String, PkiError> {
+        let both = |role: CaPurpose| -> Result<String, PkiError> {
             let mut all = inspect::certificates(self.for_role(role), role.name())?;
             for other in inspect::certificates(others.for_role(role), role.name())? {
                 if !all.contains(&other) {
@@ -152,11 +151,7 @@ impl CaBundles {
             }
             Ok(all.iter().map(|certificate| certificate_to_pem(certificate)).collect())
         };
-        Ok(Self {
-            peer: both(CertificateAuthorityPurpose::Peer)?,
-            node: both(CertificateAuthorityPurpose::Node)?,
-            client: both(CertificateAuthorityPurpose::Client)?,
-        })
+        Ok(Self { peer: both(CaPurpose::Peer)?, node: both(CaPurpose::Node)?, client: both(CaPurpose::Client)? })
     }
 }
 

@@ -112,7 +112,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
     let installation = std::fs::read(local.dir().join("master-1/hactl.json")).expect("hactl.json");
     let installation: serde_json::Value = serde_json::from_slice(&installation).expect("JSON");
     let cluster_id = installation["cluster_id"].as_str().expect("an id").to_owned();
-    let name = rpc::pki::NodeCertSubject { cluster_id: cluster_id.clone(), name: "intruder".into(), uid };
+    let name = rpc::pki::NodeSubject { cluster_id: cluster_id.clone(), name: "intruder".into(), uid };
     let hour = std::time::Duration::from_secs(3600);
     let certificate_pem = issuers.issue_node(&csr, &name, hour, rpc::pki::unix_now()).expect("certificate");
     let credential = rpc::pki::CertifiedKeyPem { certificate_pem: certificate_pem.clone(), key_pem: key_pem.clone() };
@@ -123,7 +123,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
         transport: std::sync::Arc::new(rpc::transport::TcpTransport),
         tls: tls.into(),
         address: format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]),
-        name: rpc::pki::RaftPeerCertSubject::dns(&cluster_id, 1),
+        name: rpc::pki::PeerSubject::dns(&cluster_id, 1),
         connect_timeout: std::time::Duration::from_secs(5),
         ping_interval: rpc::channel::PING_INTERVAL,
         keep_alive: std::time::Duration::from_secs(5),

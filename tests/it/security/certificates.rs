@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use rpc::pki::{NodeCertSubject, PkiDir, RaftPeerCertSubject, kubeconfig, signing_request_for_key, unix_now};
+use rpc::pki::{NodeSubject, PeerSubject, PkiDir, kubeconfig, signing_request_for_key, unix_now};
 use serde_json::{Value, json};
 
 use crate::support::{HACTL, LocalTestCluster, WAIT_TIMEOUT, eventually, eventually_async, text};
@@ -129,10 +129,10 @@ fn installation(data: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(data.join("hactl.json")).expect("hactl.json")).expect("JSON")
 }
 
-fn node_name(data: &Path) -> NodeCertSubject {
+fn node_name(data: &Path) -> NodeSubject {
     let installation = installation(data);
     let word = |value: &Value| value.as_str().expect("a text").to_owned();
-    NodeCertSubject {
+    NodeSubject {
         cluster_id: word(&installation["cluster_id"]),
         name: word(&installation["node"]["name"]),
         uid: word(&installation["node"]["uid"]),
@@ -247,7 +247,7 @@ async fn a_cluster_with_expired_certificates_can_be_restarted() {
     let issuers = dir.authorities().expect("issuers");
     let cluster_id = node_name(&machine.data()).cluster_id;
     let csr = signing_request_for_key(&dir.credential("peer").expect("a pair").key_pem).expect("request");
-    let name = RaftPeerCertSubject { cluster_id, epoch: 1, member: 1 };
+    let name = PeerSubject { cluster_id, epoch: 1, member: 1 };
     let ended = issuers.issue_peer(&csr, &name, Duration::from_secs(60), unix_now() - 3600).expect("signed");
     dir.write_certificate("peer", &ended).expect("written");
     expire_kubeconfig(&local);
@@ -385,7 +385,7 @@ async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
         let log = machine.log();
         if log.contains("node removed was deleted") { Ok(()) } else { Err(log) }
     });
-    let masters = rpc::client::MasterFailoverClient::new(vec![address], tls);
+    let masters = rpc::client::FailoverClient::new(vec![address], tls);
     let (_, channel) = masters.connect().await.expect("the certificate still opens the port");
     let (_, csr_pem) = rpc::pki::signing_request().expect("request");
     let rejected = NodeSessionClient::new(channel).renew_certificate(pb::RenewRequest { csr_pem }).await;
@@ -404,7 +404,7 @@ async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
     let other = local.masters().into_iter().find(|name| *name != victim && *name != leader).expect("a third");
     let place = plan["masters"].as_array().expect("masters").iter().find(|one| one["name"] == *other).expect("it");
     let address = format!("127.0.0.1:{}", place["peer"]);
-    let (mut sender, mut connection) = open_connection(&address, &RaftPeerCertSubject::any_dns(&cluster_id), tls).await;
+    let (mut sender, mut connection) = open_connection(&address, &PeerSubject::any_dns(&cluster_id), tls).await;
     assert_eq!(livez_status(&mut sender).await, 404, "only masters' calls are answered there");
     local.ok(&["cluster", "remove", &victim]);
     tokio::time::timeout(WAIT_TIMEOUT, &mut connection).await.expect("its connection is closed").expect("ends");

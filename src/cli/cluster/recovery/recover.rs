@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
 use master::membership::epoch::{self, PeerProbe, StoppedMember};
-use rpc::pki::{CertificateLifetimes, RaftPeerCertSubject};
+use rpc::pki::{CertificateLifetimes, PeerSubject};
 
 use super::{next_steps, replace};
 use crate::cli::client::admin;
@@ -102,7 +102,7 @@ impl ClusterRecoverArgs {
         let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await?;
         progress.done("intact");
         let progress = ProgressLine::start("probing the other members");
-        let me = RaftPeerCertSubject {
+        let me = PeerSubject {
             cluster_id: installation.cluster_id.clone(),
             epoch: installation.epoch,
             member: role.member_id,

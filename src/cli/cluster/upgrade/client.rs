@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pb::cluster_upgrade_client::ClusterUpgradeClient;
@@ -44,7 +44,7 @@ type Attempt<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 
 /// A client of the masters' upgrade service that keeps its connection until a call fails.
 pub struct UpgradeClient {
-    masters: MasterFailoverClient,
+    masters: FailoverClient,
     channel: Mutex<Option<Channel>>,
 }
 

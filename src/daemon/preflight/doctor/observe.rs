@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::command::Command;
 use base::task;
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::join::JoinConnectError;
 use rpc::pb::{self, network_client::NetworkClient};
 use rpc::pki::{CertificateValidity, PkiDir, files, inspect};
@@ -207,7 +207,7 @@ pub(super) async fn authenticate_node(data_dir: PathBuf, masters: Vec<String>) -
     };
     let tls =
         task::catch_panic("doctor", "credentials", task::blocking(load)).await.context(FAILED)?.context(FAILED)?;
-    let (_, channel) = MasterFailoverClient::new(masters, tls).connect().await.context("cannot connect")?;
+    let (_, channel) = FailoverClient::new(masters, tls).connect().await.context("cannot connect")?;
     let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await;
     response.map(drop).map_err(|status| io::Error::other(status.message().to_owned())).context("the call failed")
 }

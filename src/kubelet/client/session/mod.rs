@@ -109,7 +109,7 @@ enum SessionError {
     OlderEpoch { address: String, theirs: u64, ours: u64 },
     /// The wire versions of the master and this node do not overlap.
     #[error("{0}")]
-    Incompatible(rpc::version::WireProtocolVersionMismatch),
+    Incompatible(rpc::version::VersionMismatch),
     /// The node's address changed, so the connection is dead.
     #[error("this node's address changed")]
     AddressChanged,

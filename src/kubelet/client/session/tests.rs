@@ -9,8 +9,8 @@ use rpc::pb::node_message::Message as Up;
 use rpc::pb::node_session_server::{NodeSession, NodeSessionServer};
 use rpc::pb::{self, write::Write as W};
 use rpc::pki::{
-    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PkiDir,
-    files, signing_request, unix_now,
+    ApiServerSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeSubject, PkiDir, files,
+    signing_request, unix_now,
 };
 use rpc::tls;
 use serde_json::json;
@@ -102,7 +102,7 @@ fn signed(sign: impl FnOnce(&str) -> Result<String, rpc::pki::PkiError>) -> Cert
 }
 
 async fn master(issuers: &CertificateAuthorities) -> FakeMaster {
-    let name = ApiServerCertSubject { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
+    let name = ApiServerSubject { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
     let credential = signed(|csr| issuers.issue_api(csr, &name, CERTIFICATE_TTL, unix_now()));
     let certificate = tls::ReloadableCertificate::new(&credential, "api").expect("a pair");
     let acceptor =
@@ -199,7 +199,7 @@ fn the_parts_of_an_assignment_are_applied_together() {
 }
 
 fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) -> Config {
-    let name = NodeCertSubject { cluster_id: "c".into(), name: "node-1".into(), uid: "n".into() };
+    let name = NodeSubject { cluster_id: "c".into(), name: "node-1".into(), uid: "n".into() };
     let credential = signed(|csr| issuers.issue_node(csr, &name, CERTIFICATE_TTL, unix_now()));
     let pki = PkiDir::new(dir);
     pki.write_bundles(&issuers.bundles()).expect("written");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use http::{HeaderMap, Method, StatusCode, header};
 use parking_lot::Mutex;
-use rpc::client::{HttpPostError, MasterFailoverClient, MastersUnreachable};
+use rpc::client::{FailoverClient, HttpPostError, MastersUnreachable};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -68,13 +68,13 @@ pub trait ReviewClient: Send + Sync {
 
 /// The [`ReviewClient`] that asks a master, with the node's certificate.
 pub struct MasterReviewClient {
-    masters: MasterFailoverClient,
+    masters: FailoverClient,
     channel: tokio::sync::Mutex<Option<Channel>>,
 }
 
 impl MasterReviewClient {
     /// Creates a client that connects on its first review.
-    pub fn new(masters: MasterFailoverClient) -> Self {
+    pub fn new(masters: FailoverClient) -> Self {
         Self { masters, channel: tokio::sync::Mutex::default() }
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rpc::client::MasterFailoverClient;
+use rpc::client::FailoverClient;
 use rpc::pki::{self, CaBundles, PkiDir, PkiError};
 use rpc::tls::{CertificateAuthenticator, ReloadableCertificate};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -82,7 +82,7 @@ pub struct ApiListener {
 impl ApiListener {
     /// Opens the configured port or, if another program has it, a free one. Returns `None` if the port is turned off,
     /// and logs the reason if it cannot be opened.
-    pub async fn open(config: &Config, masters: MasterFailoverClient) -> Option<Self> {
+    pub async fn open(config: &Config, masters: FailoverClient) -> Option<Self> {
         if config.api_port == 0 {
             return None;
         }
@@ -90,7 +90,7 @@ impl ApiListener {
         opened.inspect_err(|error| tracing::error!(%error, "failed to open the kubelet's port for metrics")).ok()
     }
 
-    async fn try_open(config: &Config, masters: MasterFailoverClient) -> Result<Self, PortError> {
+    async fn try_open(config: &Config, masters: FailoverClient) -> Result<Self, PortError> {
         let credential = pki::authority::self_signed_server(&config.node_name, CERTIFICATE_TTL, pki::unix_now())?;
         let certificate = ReloadableCertificate::new(&credential, "kubelet's serving")?;
         let tls = PortTls::new(&certificate, &PkiDir::new(&config.data_dir).bundles()?)?;

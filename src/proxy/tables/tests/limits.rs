@@ -20,12 +20,8 @@ fn ports(count: u32) -> Vec<pb::Port> {
 
 fn add_pod(inputs: &mut NftablesRuleInputs, namespace: &str, last: u8) {
     let address = Ipv4Addr::new(10, 244, 0, last).into();
-    let pod = rpc::link::LocalPodNetworkProperties {
-        namespace: namespace.into(),
-        labels: BTreeMap::new(),
-        address,
-        host_ports: Vec::new(),
-    };
+    let pod =
+        rpc::link::LocalPod { namespace: namespace.into(), labels: BTreeMap::new(), address, host_ports: Vec::new() };
     inputs.pods.insert(last.to_string(), Arc::new(pod));
 }
 

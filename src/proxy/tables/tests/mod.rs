@@ -109,8 +109,7 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
                 container: 80,
                 is_bound: random.random(),
             };
-            let pod =
-                rpc::link::LocalPodNetworkProperties { namespace: "a".into(), labels, address, host_ports: vec![port] };
+            let pod = rpc::link::LocalPod { namespace: "a".into(), labels, address, host_ports: vec![port] };
             inputs.pods.insert(name.to_string(), Arc::new(pod));
             return;
         }
