@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::watch::WatchFilter;
-use state::ObjectChangeEvent;
+use state::ChangeEvent;
 
 use super::checkers::SimWatchEvent;
 use super::cluster::{SimCluster, SimMasterProcess};
@@ -153,7 +153,7 @@ pub async fn roam(cluster: Arc<SimCluster>) {
 }
 
 /// Converts a watch event for the checkers. Returns `None` if the object does not belong to a checked workload.
-fn to_observed_change(event: &ObjectChangeEvent) -> Option<SimWatchEvent> {
+fn to_observed_change(event: &ChangeEvent) -> Option<SimWatchEvent> {
     let name = &event.key.name;
     let (name, value) = if event.key.resource == configs::RESOURCE {
         let value = event

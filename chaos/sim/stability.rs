@@ -14,7 +14,7 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
 use kubelet::runtime::{RuntimeContainer, label};
 use parking_lot::{Mutex, MutexGuard};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 use tokio::time::Instant;
 
 use super::workloads::steady;
@@ -182,7 +182,7 @@ impl CheckerState {
         })
     }
 
-    fn check_event(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+    fn check_event(&mut self, event: &ChangeEvent) -> Option<String> {
         self.is_outdated |= matches!(event.key.resource.as_str(), "nodes" | "pods");
         if event.key.resource == "nodes" {
             if event.new.as_deref().is_some_and(|node| !NodeHeader::new(node).is_ready()) {
@@ -231,18 +231,14 @@ fn is_evicted(pod: &Record) -> bool {
 mod tests {
     use kubelet::runtime::hollow::HollowRuntime;
     use kubelet::runtime::{ContainerConfig, ImageService as _, RuntimeService as _};
-    use state::{Command, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
+    use state::{Command, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
 
     use super::*;
 
     /// Returns a checker that knows one Ready pod on node n1, and the running containers of that pod.
     async fn one_pod() -> (StaticStabilityChecker, Vec<RuntimeContainer>) {
         let put = |key: Key, node: &str| {
-            let mut header = StoredObjectIndexedMetadata {
-                uid: key.name.clone(),
-                node: node.to_owned(),
-                ..StoredObjectIndexedMetadata::default()
-            };
+            let mut header = RecordHeader { uid: key.name.clone(), node: node.to_owned(), ..RecordHeader::default() };
             header.fields = [("ready".to_owned(), "true".to_owned())].into_iter().collect();
             StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() })
         };

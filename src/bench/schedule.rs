@@ -174,7 +174,7 @@ impl SchedulerBenchCluster {
     fn new(nodes: usize, pod_capacity: usize) -> Result<Self> {
         let cx = ReconcileContext::new(&state::State::default(), jiff::Timestamp::now(), 1, Arc::default());
         let mut model = Self { root: State::default(), scheduler: Scheduler::default(), cx, index: 0 };
-        let version = state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: state::VERSION });
+        let version = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
         model.apply(&Command { ops: vec![StoreTransactionOp { kind: Some(version) }], ..Command::default() });
         // Run the controllers twice: first to create the namespaces, then the objects in them.
         for controller in [control::controllers::ALL; 2].into_iter().flatten() {

@@ -16,7 +16,7 @@ use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use replica::hub::WatchNotificationHub;
 use replica::{Backend, Leadership, MemberId, Replica, Term};
-use state::{Command, Revision, State, StateMachineCommandOutcome, StateMachineRejection};
+use state::{Command, CommandOutcome, CommandRejection, Revision, State};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -739,7 +739,7 @@ impl RaftInstance {
 
 #[async_trait::async_trait]
 impl Backend for RaftInstance {
-    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
         self.ensure_writable()?;
         let bytes = self.encode(command)?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
@@ -773,11 +773,7 @@ impl Backend for RaftInstance {
         }
     }
 
-    async fn propose_as_leader(
-        &self,
-        term: Term,
-        mut command: Command,
-    ) -> Result<StateMachineCommandOutcome, replica::Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, replica::Error> {
         let leads = || self.leadership.borrow().leading == Some(term);
         if !leads() {
             return Err(replica::Error::Deposed(term));
@@ -789,7 +785,7 @@ impl Backend for RaftInstance {
             RaftProposalResult::Applied { outcomes, .. } => {
                 let outcome = outcomes.into_iter().next().unwrap_or_default();
                 match outcome.rejection {
-                    Some(StateMachineRejection::Deposed(_)) => Err(replica::Error::Deposed(term)),
+                    Some(CommandRejection::Deposed(_)) => Err(replica::Error::Deposed(term)),
                     _ => Ok(outcome),
                 }
             }

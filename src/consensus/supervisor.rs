@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use replica::hub::WatchNotificationHub;
 use replica::{Backend, Leadership, Term};
-use state::{Command, Revision, State, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome, Revision, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -238,15 +238,11 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
 
 #[async_trait::async_trait]
 impl Backend for RaftSupervisor {
-    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
         self.current().propose(command).await
     }
 
-    async fn propose_as_leader(
-        &self,
-        term: Term,
-        command: Command,
-    ) -> Result<StateMachineCommandOutcome, replica::Error> {
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, replica::Error> {
         self.current().propose_as_leader(term, command).await
     }
 

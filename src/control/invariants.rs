@@ -10,7 +10,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::quota;
 use objects::typed::TypedJson;
 use objects::{ServedKindSet, crd};
-use state::{Key, ObjectChangeEvent, QuotaLimits, Record, Revision, State, namespace_quota};
+use state::{ChangeEvent, Key, QuotaLimits, Record, Revision, State, namespace_quota};
 
 use crate::controllers::core::garbage_collector;
 use crate::eviction;
@@ -56,7 +56,7 @@ const QUIESCENT: &[InvariantCheck<State>] = &[
 ];
 
 /// Invariants that hold for every change to an object.
-const CHANGES: &[InvariantCheck<ObjectChangeEvent>] = &[
+const CHANGES: &[InvariantCheck<ChangeEvent>] = &[
     ("a bound pod never moves", pods_stay),
     ("a key changes its uid only by deletion", uids_stay),
     ("a pod's phase never goes back", phases_advance),
@@ -76,16 +76,16 @@ pub fn check_quiescent(state: &State) -> Vec<InvariantViolation> {
 }
 
 /// Checks the invariants that hold for a single change to an object.
-pub fn check_event(event: &ObjectChangeEvent) -> Vec<InvariantViolation> {
+pub fn check_event(event: &ChangeEvent) -> Vec<InvariantViolation> {
     run_checks(CHANGES, event)
 }
 
 /// Checks that no change after revision `since` exceeded a ResourceQuota of its namespace, or created an object of a
 /// terminating CustomResourceDefinition. Reports nothing if the history has been compacted past `since`.
 pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> {
-    let events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
+    let events: Vec<&Arc<ChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
     let bounds = |record: &Arc<Record>| QuotaLimits::from_header(&record.header).is_some();
-    let concerned = |event: &ObjectChangeEvent| {
+    let concerned = |event: &ChangeEvent| {
         state.namespace_quotas(&event.key.namespace).next().is_some()
             || [&event.old, &event.new].into_iter().flatten().any(bounds)
     };
@@ -105,7 +105,7 @@ fn definition_of(key: &Key) -> Key {
     registry::definition_key(&format!("{}.{}", key.resource, key.group))
 }
 
-fn created_without_definition(state: &State, event: &ObjectChangeEvent) -> Option<InvariantViolation> {
+fn created_without_definition(state: &State, event: &ChangeEvent) -> Option<InvariantViolation> {
     if event.old.is_some() || !is_custom(&event.key) {
         return None;
     }
@@ -117,13 +117,12 @@ fn created_without_definition(state: &State, event: &ObjectChangeEvent) -> Optio
 }
 
 /// Rewinds the namespace to before the events and replays them, recomputing quota usage object by object.
-fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ObjectChangeEvent>]) -> Vec<String> {
+fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]) -> Vec<String> {
     let kinds = KindRegistry::default().kinds(state);
     let namespaced = kinds.all().filter(|kind| kind.namespaced);
     let all = namespaced.flat_map(|kind| state.list(&kind.group, &kind.plural, Some(namespace)));
     let mut objects: BTreeMap<&Key, &Arc<Record>> = all.collect();
-    let events: Vec<&&Arc<ObjectChangeEvent>> =
-        events.iter().filter(|event| event.key.namespace == namespace).collect();
+    let events: Vec<&&Arc<ChangeEvent>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
     let put = |objects: &mut BTreeMap<_, _>, key, record| match record {
         Some(record) => objects.insert(key, record),
         None => objects.remove(key),
@@ -346,13 +345,13 @@ fn deployments_complete(state: &State) -> Vec<String> {
 }
 
 /// Returns the old and new version of an object if the event is an update that keeps its UID.
-fn versions(event: &ObjectChangeEvent) -> Option<(&Record, &Record)> {
+fn versions(event: &ChangeEvent) -> Option<(&Record, &Record)> {
     let old = event.old.as_ref()?;
     let new = event.new.as_ref()?;
     (old.header.uid == new.header.uid).then_some((old, new))
 }
 
-fn pods_stay(event: &ObjectChangeEvent) -> Vec<String> {
+fn pods_stay(event: &ChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| !old.header.node.is_empty() && old.header.node != new.header.node)
         .map(|(old, new)| format!("{} from {} to {:?}", event.key, old.header.node, new.header.node))
@@ -360,14 +359,14 @@ fn pods_stay(event: &ObjectChangeEvent) -> Vec<String> {
         .collect()
 }
 
-fn uids_stay(event: &ObjectChangeEvent) -> Vec<String> {
+fn uids_stay(event: &ChangeEvent) -> Vec<String> {
     match (&event.old, &event.new) {
         (Some(old), Some(new)) if old.header.uid != new.header.uid => vec![event.key.to_string()],
         _ => Vec::new(),
     }
 }
 
-fn phases_advance(event: &ObjectChangeEvent) -> Vec<String> {
+fn phases_advance(event: &ChangeEvent) -> Vec<String> {
     let finished =
         |(old, new): &(&Record, &Record)| PodHeader::new(old).is_finished() && !PodHeader::new(new).is_finished();
     let pod = event.key.group.is_empty() && event.key.resource == "pods";
@@ -380,7 +379,7 @@ fn phases_advance(event: &ObjectChangeEvent) -> Vec<String> {
         .collect()
 }
 
-fn deletions_stay(event: &ObjectChangeEvent) -> Vec<String> {
+fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| old.header.deletion_ms != 0 && new.header.deletion_ms == 0)
         .map(|_| event.key.to_string())
@@ -427,13 +426,13 @@ mod tests {
         assert!(broken.is_empty(), "{broken:?}");
 
         // The state machine has rejected `c`, so the event that the check must find is forged.
-        let forged = Arc::new(ObjectChangeEvent {
+        let forged = Arc::new(ChangeEvent {
             revision: state.revision() + 1,
             key: Key::new("", "configmaps", "x", "c"),
             old: None,
             new: state.get(&Key::new("", "configmaps", "x", "a")).cloned(),
         });
-        let mut events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(0).into_iter().flatten().collect();
+        let mut events: Vec<&Arc<ChangeEvent>> = state.events_after(0).into_iter().flatten().collect();
         events.push(&forged);
         let broken = quota_violations(&state, "x", &events);
         assert_eq!(broken.len(), 1, "{broken:?}");

@@ -25,7 +25,7 @@ use jiff::Timestamp;
 use objects::ServedKindSet;
 use objects::typed::DecodeError;
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::write;
 pub use crate::object::write::WriteBatch;
@@ -310,7 +310,7 @@ pub struct Controller {
     /// The (group, resource) pairs whose changes trigger the controller. An empty list means all resources.
     pub watches: &'static [(&'static str, &'static str)],
     /// Maps a watch event to the keys to enqueue. The event itself is never passed to the reconcile function.
-    pub keys: fn(&State, &ObjectChangeEvent) -> Vec<Key>,
+    pub keys: fn(&State, &ChangeEvent) -> Vec<Key>,
     /// Computes the plan that moves the object at one key towards its desired state. It fails if a record that it
     /// needs is damaged.
     pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError>,

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use state::{ObjectChangeEvent, WatchTopic};
+use state::{ChangeEvent, WatchTopic};
 use tokio::sync::Notify;
 
 /// The number of subscribers and the shared notifier of each watch topic.
@@ -28,7 +28,7 @@ impl WatchNotificationHub {
     }
 
     /// Wakes the watchers of these events. Call it after publishing the state that contains them.
-    pub fn publish(&self, events: &[Arc<ObjectChangeEvent>]) {
+    pub fn publish(&self, events: &[Arc<ChangeEvent>]) {
         if events.is_empty() {
             return;
         }

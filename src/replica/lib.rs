@@ -17,7 +17,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use state::{Command, Revision, State, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome, Revision, State};
 use tokio::sync::watch::Receiver;
 
 use crate::hub::WatchNotificationHub;
@@ -66,9 +66,9 @@ pub struct Leadership {
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Proposes a command through the current leader; see [`Replica::propose`].
-    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error>;
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error>;
     /// Proposes a command only if this member leads `term`; see [`Replica::propose_as_leader`].
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateMachineCommandOutcome, Error>;
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error>;
     /// Performs a linearizable read; see [`Replica::read`].
     async fn read(&self) -> Result<Arc<State>, Error>;
     /// Returns the latest locally applied state, which may lag behind the leader.
@@ -99,7 +99,7 @@ impl Replica {
     /// # Errors
     /// Fails if no leader is reachable, the command is too large, or its outcome is unknown. A rejected command is an
     /// `Ok` outcome.
-    pub async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error> {
+    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
         self.0.propose(command).await
     }
 
@@ -108,7 +108,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`Error::Deposed`] if this member does not lead `term`; otherwise fails like [`Self::propose`].
-    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateMachineCommandOutcome, Error> {
+    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error> {
         self.0.propose_as_leader(term, command).await
     }
 

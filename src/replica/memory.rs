@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use state::{Command, ProposalId, RaftEntryId, Revision, State, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome, ProposalId, RaftEntryId, Revision, State};
 use tokio::sync::watch;
 
 use crate::hub::WatchNotificationHub;
@@ -114,7 +114,7 @@ impl MemoryBackend {
         self.leadership.borrow().leading.ok_or_else(|| Error::Unavailable("no leader".into()))
     }
 
-    fn apply(&self, term: Term, mut command: Command) -> StateMachineCommandOutcome {
+    fn apply(&self, term: Term, mut command: Command) -> CommandOutcome {
         let mut writer = self.writer.lock();
         let MemoryWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
@@ -136,12 +136,12 @@ impl MemoryBackend {
 
 #[async_trait::async_trait]
 impl Backend for MemoryBackend {
-    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error> {
+    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
         self.wait_until_resumed().await;
         Ok(self.apply(self.term()?, command))
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateMachineCommandOutcome, Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, Error> {
         self.wait_until_resumed().await;
         if self.leadership.borrow().leading != Some(term) {
             return Err(Error::Deposed(term));

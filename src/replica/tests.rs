@@ -7,15 +7,15 @@ use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
 use state::{
-    Command, CompactHistoryOp, Key, Precondition, PutObjectOp, State, StateMachineRejection, StoreTransactionOp,
-    StoredObjectIndexedMetadata, op,
+    Command, CommandRejection, CompactHistoryOp, Key, Precondition, PutObjectOp, RecordHeader, State,
+    StoreTransactionOp, op,
 };
 
 use crate::watch::{MAX_BATCH_EVENTS, StoreWatchCursor, WatchEventBatch, WatchFilter};
 use crate::{Error, Replica, memory};
 
 fn put(key: Key, node: &str, body: u64) -> StoreTransactionOp {
-    let header = StoredObjectIndexedMetadata { node: node.into(), ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { node: node.into(), ..RecordHeader::default() };
     StoreTransactionOp::put(PutObjectOp { key, header, body: body.to_string().into(), ..PutObjectOp::default() })
 }
 
@@ -69,7 +69,7 @@ async fn proposals_apply_at_once_and_in_order() {
         .propose(Command { preconditions: vec![Precondition::absent(Key::node("n1"))], ..Command::default() })
         .await
         .expect("leads");
-    assert_eq!(refused.rejection, Some(StateMachineRejection::AlreadyExists(Key::node("n1"))));
+    assert_eq!(refused.rejection, Some(CommandRejection::AlreadyExists(Key::node("n1"))));
 }
 
 #[tokio::test]

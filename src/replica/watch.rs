@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use state::{CompactedError, ObjectChangeEvent, Record, Revision, State, WatchTopic};
+use state::{ChangeEvent, CompactedError, Record, Revision, State, WatchTopic};
 
 use crate::Replica;
 use crate::hub::WatchTopicSubscription;
@@ -66,7 +66,7 @@ impl WatchFilter {
     }
 
     /// Returns whether a change event passes the watch filter.
-    pub fn matches(&self, event: &ObjectChangeEvent) -> bool {
+    pub fn matches(&self, event: &ChangeEvent) -> bool {
         let same = |expected: &Option<String>, is: &str| expected.as_deref().is_none_or(|expected| expected == is);
         let on_node = |record: &Option<Arc<Record>>| record.as_ref().is_some_and(|r| same(&self.node, &r.header.node));
         event.key.group == self.group
@@ -93,7 +93,7 @@ impl WatchFilter {
 #[derive(Clone, Debug, PartialEq)]
 pub struct WatchEventBatch {
     /// The matching change events, in revision order.
-    pub events: Vec<Arc<ObjectChangeEvent>>,
+    pub events: Vec<Arc<ChangeEvent>>,
     /// Revision up to which the watch has delivered every matching event. At least the last event's revision.
     pub revision: Revision,
 }

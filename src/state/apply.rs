@@ -15,11 +15,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::index::size;
-use crate::key::RefCountedObjectKey;
+use crate::key::SharedKey;
 use crate::{
-    AppliedCommandEffects, Command, Key, ObjectChangeEvent, Precondition, PreconditionKind, ProposalId, PutObjectOp,
-    RaftEntryId, Record, Revision, State, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp,
-    StoredObjectIndexedMetadata, op,
+    AppliedCommandEffects, ChangeEvent, Command, CommandOutcome, CommandRejection, Key, Precondition, PreconditionKind,
+    ProposalId, PutObjectOp, RaftEntryId, Record, RecordHeader, Revision, State, StoreTransactionOp, op,
 };
 
 impl State {
@@ -54,20 +53,15 @@ impl State {
         applied
     }
 
-    fn rejected(&self, rejection: StateMachineRejection) -> AppliedCommandEffects {
-        let outcome =
-            StateMachineCommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
+    fn rejected(&self, rejection: CommandRejection) -> AppliedCommandEffects {
+        let outcome = CommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
         AppliedCommandEffects { outcome, events: Vec::new(), compacted_events: Vec::new(), recorded_outcome: None }
     }
 
-    fn execute(
-        &mut self,
-        entry: RaftEntryId,
-        command: &Command,
-    ) -> Result<AppliedCommandEffects, StateMachineRejection> {
+    fn execute(&mut self, entry: RaftEntryId, command: &Command) -> Result<AppliedCommandEffects, CommandRejection> {
         let ops = command.ops.iter().map(validate_op).collect::<Result<Vec<_>, _>>()?;
         if command.term != 0 && command.term != entry.term {
-            return Err(StateMachineRejection::Deposed(command.term));
+            return Err(CommandRejection::Deposed(command.term));
         }
         for precondition in &command.preconditions {
             self.check_precondition(precondition)?;
@@ -100,24 +94,24 @@ impl State {
             }
         }
 
-        let outcome = StateMachineCommandOutcome { revision: self.revision, revisions, rejection: None };
+        let outcome = CommandOutcome { revision: self.revision, revisions, rejection: None };
         Ok(AppliedCommandEffects { outcome, events, compacted_events, recorded_outcome: None })
     }
 
-    fn check_precondition(&self, precondition: &Precondition) -> Result<(), StateMachineRejection> {
+    fn check_precondition(&self, precondition: &Precondition) -> Result<(), CommandRejection> {
         let key = &precondition.key;
-        let record = || self.get(key).ok_or_else(|| StateMachineRejection::NotFound(key.clone()));
+        let record = || self.get(key).ok_or_else(|| CommandRejection::NotFound(key.clone()));
         let holds = match &precondition.condition {
             Some(PreconditionKind::Absent(_)) if self.get(key).is_some() => {
-                return Err(StateMachineRejection::AlreadyExists(key.clone()));
+                return Err(CommandRejection::AlreadyExists(key.clone()));
             }
             Some(PreconditionKind::Absent(_)) => true,
             Some(PreconditionKind::Exists(_)) => record().map(|_| true)?,
             Some(PreconditionKind::Revision(revision)) => record()?.revision == *revision,
             Some(PreconditionKind::Uid(uid)) => record()?.header.uid == *uid,
-            None => return Err(StateMachineRejection::Invalid(format!("an unknown condition on {key}"))),
+            None => return Err(CommandRejection::Invalid(format!("an unknown condition on {key}"))),
         };
-        if holds { Ok(()) } else { Err(StateMachineRejection::Conflict(key.clone())) }
+        if holds { Ok(()) } else { Err(CommandRejection::Conflict(key.clone())) }
     }
 
     /// Applies one op to the objects. Returns the new revision, or the current revision of the object (0 if absent) if
@@ -126,8 +120,8 @@ impl State {
         &mut self,
         op: &op::OpKind,
         is_system: bool,
-        events: &mut Vec<Arc<ObjectChangeEvent>>,
-    ) -> Result<Revision, StateMachineRejection> {
+        events: &mut Vec<Arc<ChangeEvent>>,
+    ) -> Result<Revision, CommandRejection> {
         let (key, new) = match op {
             op::OpKind::Put(put) => {
                 let (key, old) = self.get_entry(&put.key).unzip();
@@ -141,7 +135,7 @@ impl State {
                 let revision = self.revision + 1;
                 let new = build_record(put, old.map_or(revision, |old| old.created), revision);
                 self.check_store_quota(&put.key, old, &new, is_system)?;
-                (key.cloned().unwrap_or_else(|| RefCountedObjectKey::new(put.key.clone())), Some(Arc::new(new)))
+                (key.cloned().unwrap_or_else(|| SharedKey::new(put.key.clone())), Some(Arc::new(new)))
             }
             op::OpKind::Delete(key) => match self.get_entry(key) {
                 Some((key, _)) => (key.clone(), None),
@@ -152,23 +146,19 @@ impl State {
 
         self.revision += 1;
         let old = self.replace(&key, new.clone());
-        events.push(Arc::new(ObjectChangeEvent { revision: self.revision, key: Key::clone(&key), old, new }));
+        events.push(Arc::new(ChangeEvent { revision: self.revision, key: Key::clone(&key), old, new }));
         Ok(self.revision)
     }
 
-    fn undo(&mut self, events: &[Arc<ObjectChangeEvent>]) {
+    fn undo(&mut self, events: &[Arc<ChangeEvent>]) {
         for event in events.iter().rev() {
-            self.replace(&RefCountedObjectKey::new(event.key.clone()), event.old.clone());
+            self.replace(&SharedKey::new(event.key.clone()), event.old.clone());
         }
         self.revision -= events.len() as u64;
     }
 
     /// Checks the cross-object rules for a put before it is stored.
-    fn check_put(
-        &self,
-        put: &PutObjectOp,
-        old: Option<&StoredObjectIndexedMetadata>,
-    ) -> Result<(), StateMachineRejection> {
+    fn check_put(&self, put: &PutObjectOp, old: Option<&RecordHeader>) -> Result<(), CommandRejection> {
         if old.is_none() {
             self.check_namespace_active(&put.key)?;
         }
@@ -186,7 +176,7 @@ impl State {
         old: Option<&Arc<Record>>,
         new: &Record,
         is_system: bool,
-    ) -> Result<(), StateMachineRejection> {
+    ) -> Result<(), CommandRejection> {
         if self.quota == 0 || new.header.deletion_ms != 0 {
             return Ok(());
         }
@@ -206,7 +196,7 @@ impl State {
         if after <= before || projected_bytes <= limit {
             return Ok(());
         }
-        Err(StateMachineRejection::StoreFull(format!(
+        Err(CommandRejection::StoreFull(format!(
             "the store is full: with {key} its objects would take {projected_bytes} bytes of {} (setting store-quota); \
              delete objects, which is always possible, or raise the setting",
             self.quota
@@ -214,17 +204,15 @@ impl State {
     }
 
     /// Checks that a new object's namespace exists and is not terminating.
-    fn check_namespace_active(&self, key: &Key) -> Result<(), StateMachineRejection> {
+    fn check_namespace_active(&self, key: &Key) -> Result<(), CommandRejection> {
         if key.namespace.is_empty() {
             return Ok(());
         }
 
         let namespace = Key::namespace(key.namespace.as_str());
         match self.get(&namespace) {
-            None => Err(StateMachineRejection::NamespaceMissing(namespace)),
-            Some(record) if record.header.deletion_ms != 0 => {
-                Err(StateMachineRejection::NamespaceTerminating(namespace))
-            }
+            None => Err(CommandRejection::NamespaceMissing(namespace)),
+            Some(record) if record.header.deletion_ms != 0 => Err(CommandRejection::NamespaceTerminating(namespace)),
             Some(_) => Ok(()),
         }
     }
@@ -233,9 +221,9 @@ impl State {
     fn check_allocations(
         &self,
         key: &Key,
-        old: Option<&StoredObjectIndexedMetadata>,
-        header: &StoredObjectIndexedMetadata,
-    ) -> Result<(), StateMachineRejection> {
+        old: Option<&RecordHeader>,
+        header: &RecordHeader,
+    ) -> Result<(), CommandRejection> {
         if old.is_some_and(|old| old.uid == header.uid && old.allocations == header.allocations) {
             return Ok(());
         }
@@ -243,31 +231,29 @@ impl State {
         let other = |holder: Option<&Key>| holder.filter(|holder| *holder != key).cloned();
         for claim in &header.allocations {
             if let Some(holder) = other(self.allocation_holder(claim)) {
-                return Err(StateMachineRejection::AlreadyAllocated(format!("{claim} held by {holder}")));
+                return Err(CommandRejection::AlreadyAllocated(format!("{claim} held by {holder}")));
             }
         }
         match other(self.by_uid(&header.uid)) {
-            Some(holder) => {
-                Err(StateMachineRejection::AlreadyAllocated(format!("uid/{} held by {holder}", header.uid)))
-            }
+            Some(holder) => Err(CommandRejection::AlreadyAllocated(format!("uid/{} held by {holder}", header.uid))),
             None => Ok(()),
         }
     }
 }
 
 /// Checks that a pod is bound only once and is never moved. Its node need not exist yet.
-fn check_binding(key: &Key, old: &str, new: &str) -> Result<(), StateMachineRejection> {
+fn check_binding(key: &Key, old: &str, new: &str) -> Result<(), CommandRejection> {
     if old.is_empty() || old == new {
         return Ok(());
     }
-    Err(StateMachineRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")))
+    Err(CommandRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")))
 }
 
-fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, StateMachineRejection> {
+fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, CommandRejection> {
     match <[u8; 16]>::try_from(bytes.as_ref()) {
         Ok(id) => Ok(Some(ProposalId::from_be_bytes(id))),
         Err(_) if bytes.is_empty() => Ok(None),
-        Err(_) => Err(StateMachineRejection::Invalid(format!("a proposal id of {} bytes", bytes.len()))),
+        Err(_) => Err(CommandRejection::Invalid(format!("a proposal id of {} bytes", bytes.len()))),
     }
 }
 
@@ -276,22 +262,22 @@ fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, StateMachineRejectio
 const HEADROOM_DIVISOR: u64 = 16;
 
 /// Validates an op without reading any object, and returns its kind.
-fn validate_op(op: &StoreTransactionOp) -> Result<&op::OpKind, StateMachineRejection> {
-    let kind = op.kind.as_ref().ok_or_else(|| StateMachineRejection::Invalid("an unknown operation".into()))?;
+fn validate_op(op: &StoreTransactionOp) -> Result<&op::OpKind, CommandRejection> {
+    let kind = op.kind.as_ref().ok_or_else(|| CommandRejection::Invalid("an unknown operation".into()))?;
     if let op::OpKind::Put(put) = kind {
         validate_key(&put.key)?;
         if put.split as usize > put.body.len() {
-            return Err(StateMachineRejection::Invalid(format!("{} is split behind its end", put.key)));
+            return Err(CommandRejection::Invalid(format!("{} is split behind its end", put.key)));
         }
     }
     Ok(kind)
 }
 
 /// Validates that a key has a resource and a name and no zero byte, which separates its parts in storage.
-fn validate_key(key: &Key) -> Result<(), StateMachineRejection> {
+fn validate_key(key: &Key) -> Result<(), CommandRejection> {
     let parts = [&key.group, &key.resource, &key.namespace, &key.name];
     if key.resource.is_empty() || key.name.is_empty() || parts.iter().any(|part| part.contains('\0')) {
-        return Err(StateMachineRejection::Invalid(format!("{:?} cannot be a key", key.to_string())));
+        return Err(CommandRejection::Invalid(format!("{:?} cannot be a key", key.to_string())));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::{Key, QuotaExceeded, Revision, StoredObjectIndexedMetadata};
+use crate::{Key, QuotaExceeded, RecordHeader, Revision};
 
 /// A random 128-bit ID of a proposal. It ensures that a retried proposal gets its original outcome and is not applied
 /// twice.
@@ -88,10 +88,10 @@ pub mod op {
         Compact(super::CompactHistoryOp),
         /// Raises the state version, which enables newer apply rules.
         #[prost(message, tag = "4")]
-        RaiseVersion(super::RaiseStateVersionOp),
+        RaiseVersion(super::RaiseVersionOp),
         /// Sets the store's byte quota.
         #[prost(message, tag = "5")]
-        SetQuota(super::SetStoreSizeQuotaOp),
+        SetQuota(super::SetQuotaOp),
     }
 }
 
@@ -103,7 +103,7 @@ pub struct PutObjectOp {
     pub key: Key,
     /// Record header that the proposer computed from the object.
     #[prost(message, required, tag = "2")]
-    pub header: StoredObjectIndexedMetadata,
+    pub header: RecordHeader,
     /// The object's JSON without `resourceVersion` and `managedFields`; see [`crate::Record::body`].
     #[prost(bytes = "bytes", tag = "3")]
     pub body: Bytes,
@@ -125,7 +125,7 @@ pub struct CompactHistoryOp {
 
 /// An operation that raises the state version once all members support it.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RaiseStateVersionOp {
+pub struct RaiseVersionOp {
     /// New state version. A value below the current version has no effect.
     #[prost(uint32, tag = "1")]
     pub version: u32,
@@ -134,7 +134,7 @@ pub struct RaiseStateVersionOp {
 /// An operation that limits the total size of all current objects, as [`crate::State::bytes`] counts it. The limit is
 /// in the Raft log, so that every member rejects the same commands regardless of its local settings.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct SetStoreSizeQuotaOp {
+pub struct SetQuotaOp {
     /// The store's quota in bytes; 0 means unlimited.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
@@ -176,7 +176,7 @@ impl Precondition {
 
 /// The result of applying a command, which is identical on every replica. A rejection is a normal outcome.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct StateMachineCommandOutcome {
+pub struct CommandOutcome {
     /// The store's revision after the command, even if nothing changed.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
@@ -184,13 +184,13 @@ pub struct StateMachineCommandOutcome {
     #[prost(uint64, repeated, tag = "2")]
     pub revisions: Vec<Revision>,
     /// Reason the command was rejected; `None` if it was accepted.
-    #[prost(oneof = "StateMachineRejection", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
-    pub rejection: Option<StateMachineRejection>,
+    #[prost(oneof = "CommandRejection", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    pub rejection: Option<CommandRejection>,
 }
 
 /// The reason the state machine rejected a command. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum StateMachineRejection {
+pub enum CommandRejection {
     /// A precondition required the object to be absent, but it exists.
     #[prost(message, tag = "3")]
     AlreadyExists(Key),

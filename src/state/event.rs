@@ -6,7 +6,7 @@ use crate::{Key, Record, Revision, hash};
 
 /// One change to a stored object, as watchers see it. At least one of `old` and `new` is set.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ObjectChangeEvent {
+pub struct ChangeEvent {
     /// Revision at which the change happened, including for a deletion.
     pub revision: Revision,
     /// Key of the changed object.
@@ -19,7 +19,7 @@ pub struct ObjectChangeEvent {
 
 /// Whether a change event created, updated or deleted its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ObjectChangeEventKind {
+pub enum ChangeKind {
     /// The object did not exist before the change.
     Created,
     /// The object was replaced by a new version.
@@ -28,13 +28,13 @@ pub enum ObjectChangeEventKind {
     Deleted,
 }
 
-impl ObjectChangeEvent {
+impl ChangeEvent {
     /// Returns whether this event is a creation, an update or a deletion.
-    pub fn kind(&self) -> ObjectChangeEventKind {
+    pub fn kind(&self) -> ChangeKind {
         match (&self.old, &self.new) {
-            (None, _) => ObjectChangeEventKind::Created,
-            (Some(_), Some(_)) => ObjectChangeEventKind::Updated,
-            (Some(_), None) => ObjectChangeEventKind::Deleted,
+            (None, _) => ChangeKind::Created,
+            (Some(_), Some(_)) => ChangeKind::Updated,
+            (Some(_), None) => ChangeKind::Deleted,
         }
     }
 

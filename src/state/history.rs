@@ -8,17 +8,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::index::history_size;
-use crate::{CompactedError, Key, ObjectChangeEvent, Record, Revision, State, WatchTopic, visits};
+use crate::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic, visits};
 
 impl State {
     /// Iterates over the change events after `revision`, in order.
     ///
     /// # Errors
     /// Fails if `revision` has been compacted.
-    pub fn events_after(
-        &self,
-        revision: Revision,
-    ) -> Result<impl Iterator<Item = &Arc<ObjectChangeEvent>>, CompactedError> {
+    pub fn events_after(&self, revision: Revision) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
         self.check_not_compacted(revision)?;
         Ok(self.events.range((Bound::Excluded(revision), Bound::Unbounded)).map(|(_, event)| event))
     }
@@ -32,7 +29,7 @@ impl State {
         &self,
         topic: WatchTopic,
         revision: Revision,
-    ) -> Result<impl Iterator<Item = &Arc<ObjectChangeEvent>>, CompactedError> {
+    ) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
         self.check_not_compacted(revision)?;
         let range = (Bound::Excluded((topic, revision)), Bound::Included((topic, Revision::MAX)));
         Ok(self
@@ -112,7 +109,7 @@ impl State {
 
     /// Drops history up to and including `revision` and returns the dropped events. The cost is proportional to their
     /// number, so compact often.
-    pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Arc<ObjectChangeEvent>> {
+    pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Arc<ChangeEvent>> {
         let revision = revision.min(self.revision);
         if revision <= self.compacted {
             return Vec::new();

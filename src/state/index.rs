@@ -6,17 +6,15 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
-use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
-use crate::{
-    Key, ObjectChangeEvent, PutObjectOp, Record, State, StoredObjectIndexedMetadata, WatchTopic, hash, visits,
-};
+use crate::key::{BorrowedObjectKey, SharedKey};
+use crate::{ChangeEvent, Key, PutObjectOp, Record, RecordHeader, State, WatchTopic, hash, visits};
 
 /// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
 const OVERHEAD_BYTES: u64 = 256;
 
 impl State {
     /// Sets the current version of `key`, or removes the object if `new` is `None`. Returns the previous version.
-    pub(crate) fn replace(&mut self, key: &RefCountedObjectKey, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
+    pub(crate) fn replace(&mut self, key: &SharedKey, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
         let old = match &new {
             Some(record) => self.objects.insert(key.clone(), record.clone()),
             None => self.objects.remove(&BorrowedObjectKey::new(key)),
@@ -25,7 +23,7 @@ impl State {
         old
     }
 
-    fn reindex(&mut self, key: &RefCountedObjectKey, old: Option<&Record>, new: Option<&Record>) {
+    fn reindex(&mut self, key: &SharedKey, old: Option<&Record>, new: Option<&Record>) {
         let old_bytes = old.map_or(0, size);
         let new_bytes = new.map_or(0, size);
         self.bytes = self.bytes - old_bytes + new_bytes;
@@ -58,20 +56,13 @@ impl State {
     }
 
     /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.
-    fn update_index(
-        &mut self,
-        key: &RefCountedObjectKey,
-        old: Option<&StoredObjectIndexedMetadata>,
-        new: Option<&StoredObjectIndexedMetadata>,
-    ) {
+    fn update_index(&mut self, key: &SharedKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
         if let (Some(old), Some(new)) = (old, new)
             && has_same_index_keys(old, new)
         {
             return;
         }
-        let of = |header: Option<&StoredObjectIndexedMetadata>| {
-            header.map_or_else(Vec::new, |header| index_keys(key, header))
-        };
+        let of = |header: Option<&RecordHeader>| header.map_or_else(Vec::new, |header| index_keys(key, header));
         let mut old = of(old);
         let mut new = of(new);
         old.sort_unstable();
@@ -102,7 +93,7 @@ impl State {
     }
 
     /// Appends an applied change to the history.
-    pub(crate) fn append_to_history(&mut self, event: &Arc<ObjectChangeEvent>) {
+    pub(crate) fn append_to_history(&mut self, event: &Arc<ChangeEvent>) {
         for topic in event.topics() {
             self.topics.insert((topic, event.revision));
         }
@@ -111,7 +102,7 @@ impl State {
     }
 
     /// Removes the oldest change from the history.
-    pub(crate) fn remove_from_history(&mut self, event: &ObjectChangeEvent) {
+    pub(crate) fn remove_from_history(&mut self, event: &ChangeEvent) {
         for topic in event.topics() {
             self.topics.remove(&(topic, event.revision));
         }
@@ -141,7 +132,7 @@ impl PutObjectOp {
 
 /// Returns the bytes that history holds for one event. `new` is not counted, because it is the current version or the
 /// next event's `old`.
-pub(crate) fn history_size(event: &ObjectChangeEvent) -> u64 {
+pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
     OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
 }
 
@@ -182,26 +173,26 @@ const SELECTOR: &str = "selector";
 
 /// All secondary index entries in one ordered set. A separate set per index key would cost a tree node for only a few
 /// objects.
-pub(crate) type SecondaryIndex = OrdSet<(SecondaryIndexKey, RefCountedObjectKey)>;
+pub(crate) type SecondaryIndex = OrdSet<(SecondaryIndexKey, SharedKey)>;
 
 /// Iterates over the object keys under an index key, in key order. Hashes can collide, so the caller must check each
 /// object.
 pub(crate) fn keys(index: &SecondaryIndex, entry: SecondaryIndexKey) -> impl Iterator<Item = &Key> {
-    keys_from(index, entry, RefCountedObjectKey::first())
+    keys_from(index, entry, SharedKey::first())
 }
 
 /// Like [`keys`], but starts at the first object key that is not less than `start`.
 pub(crate) fn keys_from(
     index: &SecondaryIndex,
     entry: SecondaryIndexKey,
-    start: RefCountedObjectKey,
+    start: SharedKey,
 ) -> impl Iterator<Item = &Key> {
     let from = index.range((entry, start)..).inspect(|_| visits::increment());
     from.take_while(move |(found, _)| *found == entry).map(|(_, key)| &**key)
 }
 
 /// Returns all secondary index keys of one object.
-fn index_keys(key: &Key, header: &StoredObjectIndexedMetadata) -> Vec<SecondaryIndexKey> {
+fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
     let mut all = Vec::with_capacity(8);
     if !header.uid.is_empty() {
         all.push(SecondaryIndexKey::uid(&header.uid));
@@ -219,7 +210,7 @@ fn index_keys(key: &Key, header: &StoredObjectIndexedMetadata) -> Vec<SecondaryI
 }
 
 /// Returns whether two versions of an object have the same index keys, without computing the hashes.
-fn has_same_index_keys(old: &StoredObjectIndexedMetadata, new: &StoredObjectIndexedMetadata) -> bool {
+fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
     old.uid == new.uid
         && old.node == new.node
         && old.labels == new.labels
@@ -227,14 +218,14 @@ fn has_same_index_keys(old: &StoredObjectIndexedMetadata, new: &StoredObjectInde
         && old.owners.iter().map(|owner| &owner.uid).eq(new.owners.iter().map(|owner| &owner.uid))
 }
 
-fn allocations(header: Option<&StoredObjectIndexedMetadata>) -> impl Iterator<Item = &str> + Clone {
+fn allocations(header: Option<&RecordHeader>) -> impl Iterator<Item = &str> + Clone {
     header.into_iter().flat_map(|header| header.allocations.iter().map(String::as_str))
 }
 
 /// Updates a unique index, in which each entry maps to exactly one object.
 fn update_unique_index<'a>(
-    index: &mut OrdMap<Arc<str>, RefCountedObjectKey>,
-    key: &RefCountedObjectKey,
+    index: &mut OrdMap<Arc<str>, SharedKey>,
+    key: &SharedKey,
     old: impl Iterator<Item = &'a str> + Clone,
     new: impl Iterator<Item = &'a str> + Clone,
 ) {

@@ -77,9 +77,9 @@ fn sort_prefix(key: &Key) -> KeySortPrefix {
 /// A reference-counted object key with an inline sort prefix. Comparing the prefix first avoids reading four separate
 /// strings, and cache misses dominate lookups in a large map.
 #[derive(Clone, Debug)]
-pub(crate) struct RefCountedObjectKey(Arc<(KeySortPrefix, Key)>);
+pub(crate) struct SharedKey(Arc<(KeySortPrefix, Key)>);
 
-impl RefCountedObjectKey {
+impl SharedKey {
     /// Wraps an object key and computes its sort prefix.
     pub fn new(key: Key) -> Self {
         Self(Arc::new((sort_prefix(&key), key)))
@@ -91,7 +91,7 @@ impl RefCountedObjectKey {
     }
 }
 
-impl Deref for RefCountedObjectKey {
+impl Deref for SharedKey {
     type Target = Key;
 
     fn deref(&self) -> &Key {
@@ -99,21 +99,21 @@ impl Deref for RefCountedObjectKey {
     }
 }
 
-impl PartialEq for RefCountedObjectKey {
+impl PartialEq for SharedKey {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for RefCountedObjectKey {}
+impl Eq for SharedKey {}
 
-impl PartialOrd for RefCountedObjectKey {
+impl PartialOrd for SharedKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for RefCountedObjectKey {
+impl Ord for SharedKey {
     fn cmp(&self, other: &Self) -> Ordering {
         let (head, key) = &*self.0;
         let (other_head, other_key) = &*other.0;
@@ -121,7 +121,7 @@ impl Ord for RefCountedObjectKey {
     }
 }
 
-/// A borrowed object key with its sort prefix, for lookups in maps of `RefCountedObjectKey`.
+/// A borrowed object key with its sort prefix, for lookups in maps of `SharedKey`.
 pub(crate) struct BorrowedObjectKey<'a>(KeySortPrefix, &'a Key);
 
 impl<'a> BorrowedObjectKey<'a> {
@@ -131,14 +131,14 @@ impl<'a> BorrowedObjectKey<'a> {
     }
 }
 
-impl Equivalent<RefCountedObjectKey> for BorrowedObjectKey<'_> {
-    fn equivalent(&self, key: &RefCountedObjectKey) -> bool {
+impl Equivalent<SharedKey> for BorrowedObjectKey<'_> {
+    fn equivalent(&self, key: &SharedKey) -> bool {
         self.compare(key).is_eq()
     }
 }
 
-impl Comparable<RefCountedObjectKey> for BorrowedObjectKey<'_> {
-    fn compare(&self, key: &RefCountedObjectKey) -> Ordering {
+impl Comparable<SharedKey> for BorrowedObjectKey<'_> {
+    fn compare(&self, key: &SharedKey) -> Ordering {
         self.0.cmp(&key.0.0).then_with(|| self.1.cmp(&key.0.1))
     }
 }
@@ -156,8 +156,8 @@ mod tests {
             let left = Key::new(a, b, c, d);
             let right = Key::new(e, f, g, h);
             let expected = left.cmp(&right);
-            prop_assert_eq!(RefCountedObjectKey::new(left.clone()).cmp(&RefCountedObjectKey::new(right.clone())), expected);
-            prop_assert_eq!(BorrowedObjectKey::new(&left).compare(&RefCountedObjectKey::new(right)), expected);
+            prop_assert_eq!(SharedKey::new(left.clone()).cmp(&SharedKey::new(right.clone())), expected);
+            prop_assert_eq!(BorrowedObjectKey::new(&left).compare(&SharedKey::new(right)), expected);
         }
     }
 }

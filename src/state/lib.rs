@@ -32,18 +32,18 @@ pub mod visits;
 mod tests;
 
 pub use codec::export::EPOCH_REVISION_BUMP;
-pub use codec::restore::{CorruptStateError, StateFromRowsLoader};
+pub use codec::restore::{CorruptStateError, StateLoader};
 pub use command::{
-    Command, CompactHistoryOp, Precondition, PreconditionKind, ProposalId, PutObjectOp, RaiseStateVersionOp,
-    SetStoreSizeQuotaOp, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp, op,
+    Command, CommandOutcome, CommandRejection, CompactHistoryOp, Precondition, PreconditionKind, ProposalId,
+    PutObjectOp, RaiseVersionOp, SetQuotaOp, StoreTransactionOp, op,
 };
-pub use event::{ObjectChangeEvent, ObjectChangeEventKind, WatchTopic};
+pub use event::{ChangeEvent, ChangeKind, WatchTopic};
 pub use key::Key;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
 pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
-pub use record::{Record, StoredObjectIndexedMetadata, StoredOwnerReference};
+pub use record::{Record, RecordHeader, StoredOwnerReference};
 pub use store::{AppliedCommandEffects, CompactedError, RaftEntryId, State};
-pub use string_map::CompactStringMap;
+pub use string_map::StringMap;
 
 /// The store-wide change counter. An object's `resourceVersion` is a revision in decimal form.
 pub type Revision = u64;

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
 
-use crate::key::RefCountedObjectKey;
-use crate::{Key, State, StateMachineRejection, StoredObjectIndexedMetadata};
+use crate::key::SharedKey;
+use crate::{CommandRejection, Key, RecordHeader, State};
 
 /// Prefix of the header fields that hold an object's quota usage. The resource name follows it.
 pub const USAGE_PREFIX: &str = "uses/";
@@ -49,19 +49,19 @@ pub struct QuotaLimit {
 pub struct QuotaLimits {
     /// The quota's limits, sorted by name.
     pub limits: Vec<QuotaLimit>,
-    scope: Vec<QuotaScopeTagMatcher>,
+    scope: Vec<ScopeMatcher>,
 }
 
 /// A quota scope requirement: an object must have one of the tags or, if negated, none of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct QuotaScopeTagMatcher {
+struct ScopeMatcher {
     negated: bool,
     tags: Vec<String>,
 }
 
 impl QuotaLimits {
     /// Parses the quota limits in a record header, skipping malformed ones. Returns `None` if there are none.
-    pub fn from_header(header: &StoredObjectIndexedMetadata) -> Option<Self> {
+    pub fn from_header(header: &RecordHeader) -> Option<Self> {
         let all: Vec<QuotaLimit> = header
             .fields
             .iter()
@@ -71,8 +71,7 @@ impl QuotaLimits {
                 Some(QuotaLimit { name, resource: resource.to_owned(), limit: limit.parse().ok()? })
             })
             .collect();
-        let scope =
-            header.fields.get(SCOPE_FIELD).unwrap_or("").split_whitespace().map(QuotaScopeTagMatcher::parse).collect();
+        let scope = header.fields.get(SCOPE_FIELD).unwrap_or("").split_whitespace().map(ScopeMatcher::parse).collect();
         (!all.is_empty()).then_some(Self { limits: all, scope })
     }
 
@@ -82,7 +81,7 @@ impl QuotaLimits {
     }
 }
 
-impl QuotaScopeTagMatcher {
+impl ScopeMatcher {
     fn parse(text: &str) -> Self {
         let words = text.strip_prefix('!');
         Self { negated: words.is_some(), tags: words.unwrap_or(text).split('|').map(str::to_owned).collect() }
@@ -123,34 +122,34 @@ pub struct ExceededQuotaLimit {
 
 /// Key under which quota usage is summed: a namespace, a resource and a combination of scope tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct QuotaUsageKey {
+pub(crate) struct UsageKey {
     namespace: Arc<str>,
     resource: Arc<str>,
     scope_tags: Arc<str>,
 }
 
-/// A borrowed `QuotaUsageKey`, for lookups without allocation.
-struct QuotaUsageKeyRef<'a>(&'a str, &'a str, &'a str);
+/// A borrowed `UsageKey`, for lookups without allocation.
+struct UsageKeyRef<'a>(&'a str, &'a str, &'a str);
 
-impl Equivalent<QuotaUsageKey> for QuotaUsageKeyRef<'_> {
-    fn equivalent(&self, slot: &QuotaUsageKey) -> bool {
+impl Equivalent<UsageKey> for UsageKeyRef<'_> {
+    fn equivalent(&self, slot: &UsageKey) -> bool {
         self.compare(slot).is_eq()
     }
 }
 
-impl Comparable<QuotaUsageKey> for QuotaUsageKeyRef<'_> {
-    fn compare(&self, slot: &QuotaUsageKey) -> Ordering {
+impl Comparable<UsageKey> for UsageKeyRef<'_> {
+    fn compare(&self, slot: &UsageKey) -> Ordering {
         (self.0, self.1, self.2).cmp(&(&slot.namespace, &slot.resource, &slot.scope_tags))
     }
 }
 
 /// Total quota usage per namespace, resource and scope tags. Entries with zero usage are removed.
-pub(crate) type QuotaUsageTotals = OrdMap<QuotaUsageKey, u128>;
+pub(crate) type QuotaUsageTotals = OrdMap<UsageKey, u128>;
 /// The quota objects of each namespace with their limits, in key order.
-pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(RefCountedObjectKey, QuotaLimits)>>>;
+pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(SharedKey, QuotaLimits)>>>;
 
 /// Iterates over the quota usage in a record header, which does not include the object count.
-pub fn usage(header: &StoredObjectIndexedMetadata) -> impl Iterator<Item = (&str, u64)> + Clone {
+pub fn usage(header: &RecordHeader) -> impl Iterator<Item = (&str, u64)> + Clone {
     header.fields.iter().filter_map(|(field, amount)| Some((field.strip_prefix(USAGE_PREFIX)?, amount.parse().ok()?)))
 }
 
@@ -163,7 +162,7 @@ pub fn count_resource(key: &Key) -> String {
 }
 
 /// Returns the comma-separated quota scope tags in a record header.
-pub fn scope_tags(header: &StoredObjectIndexedMetadata) -> &str {
+pub fn scope_tags(header: &RecordHeader) -> &str {
     header.fields.get(SCOPE_TAGS_FIELD).unwrap_or("")
 }
 
@@ -178,7 +177,7 @@ impl State {
 
     /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope.
     pub fn quota_used(&self, namespace: &str, limits: &QuotaLimits, resource: &str) -> u64 {
-        let from = self.quota_usage.range(QuotaUsageKeyRef(namespace, resource, "")..);
+        let from = self.quota_usage.range(UsageKeyRef(namespace, resource, "")..);
         let of_resource = from.take_while(|(slot, _)| *slot.namespace == *namespace && *slot.resource == *resource);
         let sum: u128 =
             of_resource.filter(|(slot, _)| limits.matches_scope(&slot.scope_tags)).map(|(_, total)| *total).sum();
@@ -186,24 +185,24 @@ impl State {
     }
 
     /// Returns the first quota whose limits a put of this header would exceed, if any.
-    pub fn exceeded_quota(&self, key: &Key, header: &StoredObjectIndexedMetadata) -> Option<QuotaExceeded> {
+    pub fn exceeded_quota(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
         self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header)
     }
 
     fn quota_exceeded_by_change(
         &self,
         key: &Key,
-        old: Option<&StoredObjectIndexedMetadata>,
-        new: &StoredObjectIndexedMetadata,
+        old: Option<&RecordHeader>,
+        new: &RecordHeader,
     ) -> Option<QuotaExceeded> {
         let quotas = self.quotas.get(key.namespace.as_str())?;
         let counted = count_resource(key);
-        let usage_of = |header: &StoredObjectIndexedMetadata, resource: &str| {
+        let usage_of = |header: &RecordHeader, resource: &str| {
             let used = usage(header).find(|(used, _)| *used == resource).map_or(0, |(_, amount)| amount);
             u128::from(used) + u128::from(resource == counted)
         };
         quotas.iter().find_map(|(by, limits)| {
-            let usage_of = |header: Option<&StoredObjectIndexedMetadata>, resource: &str| {
+            let usage_of = |header: Option<&RecordHeader>, resource: &str| {
                 header
                     .filter(|header| limits.matches_scope(scope_tags(header)))
                     .map_or(0, |header| usage_of(header, resource))
@@ -228,23 +227,22 @@ impl State {
     pub(crate) fn check_namespace_quota(
         &self,
         key: &Key,
-        old: Option<&StoredObjectIndexedMetadata>,
-        new: &StoredObjectIndexedMetadata,
-    ) -> Result<(), StateMachineRejection> {
+        old: Option<&RecordHeader>,
+        new: &RecordHeader,
+    ) -> Result<(), CommandRejection> {
         self.quota_exceeded_by_change(key, old, new)
-            .map_or(Ok(()), |exceeded| Err(StateMachineRejection::QuotaExceeded(exceeded)))
+            .map_or(Ok(()), |exceeded| Err(CommandRejection::QuotaExceeded(exceeded)))
     }
 
     /// Updates usage totals and quota limits when one version of a namespaced object replaces another.
     pub(crate) fn update_quota_accounting(
         &mut self,
-        key: &RefCountedObjectKey,
-        old: Option<&StoredObjectIndexedMetadata>,
-        new: Option<&StoredObjectIndexedMetadata>,
+        key: &SharedKey,
+        old: Option<&RecordHeader>,
+        new: Option<&RecordHeader>,
     ) {
-        let unchanged = |old: &StoredObjectIndexedMetadata, new: &StoredObjectIndexedMetadata| {
-            scope_tags(old) == scope_tags(new) && usage(old).eq(usage(new))
-        };
+        let unchanged =
+            |old: &RecordHeader, new: &RecordHeader| scope_tags(old) == scope_tags(new) && usage(old).eq(usage(new));
         if !old.zip(new).is_some_and(|(old, new)| unchanged(old, new)) {
             if let Some(header) = old {
                 self.adjust_object_usage(key, header, |total, n| total - n);
@@ -260,7 +258,7 @@ impl State {
         }
     }
 
-    fn adjust_object_usage(&mut self, key: &Key, header: &StoredObjectIndexedMetadata, change: fn(u128, u128) -> u128) {
+    fn adjust_object_usage(&mut self, key: &Key, header: &RecordHeader, change: fn(u128, u128) -> u128) {
         self.adjust_usage(key, scope_tags(header), &count_resource(key), |total| change(total, 1));
         for (resource, n) in usage(header) {
             self.adjust_usage(key, scope_tags(header), resource, |total| change(total, n.into()));
@@ -268,7 +266,7 @@ impl State {
     }
 
     fn adjust_usage(&mut self, key: &Key, class: &str, resource: &str, change: impl FnOnce(u128) -> u128) {
-        let lookup = QuotaUsageKeyRef(&key.namespace, resource, class);
+        let lookup = UsageKeyRef(&key.namespace, resource, class);
         match self.quota_usage.get_mut(&lookup) {
             Some(total) => {
                 *total = change(*total);
@@ -279,7 +277,7 @@ impl State {
             None => {
                 let total = change(0);
                 if total != 0 {
-                    let slot = QuotaUsageKey {
+                    let slot = UsageKey {
                         namespace: key.namespace.as_str().into(),
                         resource: resource.into(),
                         scope_tags: class.into(),
@@ -290,7 +288,7 @@ impl State {
         }
     }
 
-    fn set_quota_limits(&mut self, key: &RefCountedObjectKey, limits: Option<QuotaLimits>) {
+    fn set_quota_limits(&mut self, key: &SharedKey, limits: Option<QuotaLimits>) {
         let namespace = key.namespace.as_str();
         let mut all: Vec<_> = self.quotas.get(namespace).map_or_else(Vec::new, |all| all.to_vec());
         all.retain(|(other, _)| other != key);

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, int64, message, skip_field, string};
 
-use crate::{CompactStringMap, Revision};
+use crate::{Revision, StringMap};
 
 /// One entry of `metadata.ownerReferences`, reduced to the fields that controllers and the garbage collector need.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -25,16 +25,16 @@ pub struct StoredOwnerReference {
 /// The metadata of a stored object that selectors, controllers and indexes read without parsing its JSON. The proposer
 /// computes it from the body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoredObjectIndexedMetadata {
+pub struct RecordHeader {
     /// The object's `metadata.uid`.
     pub uid: String,
     /// The object's `metadata.labels`.
-    pub labels: CompactStringMap,
+    pub labels: StringMap,
     /// The object's `metadata.ownerReferences`, in reduced form.
     pub owners: Vec<StoredOwnerReference>,
     /// Values extracted from the body for field selectors and controllers, keyed by names such as `status.phase` or
     /// `spec.nodeName`.
-    pub fields: CompactStringMap,
+    pub fields: StringMap,
     /// Cluster-wide unique values that the object holds, such as `clusterip/10.96.0.7`, `nodeport/TCP/30007` or
     /// `podcidr/10.244.3.0/24`.
     pub allocations: Vec<String>,
@@ -52,7 +52,7 @@ pub struct StoredObjectIndexedMetadata {
 
 /// Protobuf encoding of a record header. Fields 2 and 4 are `map<string, string>`, and field 3 is a repeated
 /// [`StoredOwnerReference`].
-impl prost::Message for StoredObjectIndexedMetadata {
+impl prost::Message for RecordHeader {
     fn encode_raw(&self, out: &mut impl BufMut) {
         encode_text(1, &self.uid, out);
         self.labels.encode(2, out);
@@ -108,7 +108,7 @@ impl prost::Message for StoredObjectIndexedMetadata {
     }
 }
 
-impl StoredObjectIndexedMetadata {
+impl RecordHeader {
     fn numbers(&self) -> [(u32, i64); 3] {
         [(7, self.deletion_ms), (8, self.creation_ms), (9, self.generation)]
     }
@@ -135,7 +135,7 @@ fn encode_text(tag: u32, text: &String, out: &mut impl BufMut) {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// Metadata that can be read without parsing the body.
-    pub header: StoredObjectIndexedMetadata,
+    pub header: RecordHeader,
     /// The object's JSON without `metadata.resourceVersion` and `metadata.managedFields`.
     pub body: Bytes,
     /// Byte offset in `body` at which the quoted revision is inserted, directly after `"resourceVersion":`.

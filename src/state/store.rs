@@ -7,12 +7,11 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::index::{SecondaryIndex, SecondaryIndexKey, keys};
-use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
+use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
-use crate::outcomes::{LazyProposalOutcomeIndex, OutcomeTable};
+use crate::outcomes::{OutcomeIndex, OutcomeTable};
 use crate::{
-    CompactStringMap, Key, ObjectChangeEvent, Record, RecordedProposalOutcome, Revision, StateMachineCommandOutcome,
-    WatchTopic, visits,
+    ChangeEvent, CommandOutcome, Key, Record, RecordedProposalOutcome, Revision, StringMap, WatchTopic, visits,
 };
 
 /// The term and index that identify an entry in the Raft log.
@@ -38,11 +37,11 @@ pub struct CompactedError {
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedCommandEffects {
     /// Result to return to the proposer.
-    pub outcome: StateMachineCommandOutcome,
+    pub outcome: CommandOutcome,
     /// Change events that the command produced, in revision order.
-    pub events: Vec<Arc<ObjectChangeEvent>>,
+    pub events: Vec<Arc<ChangeEvent>>,
     /// Events that a compaction in the command dropped from history.
-    pub compacted_events: Vec<Arc<ObjectChangeEvent>>,
+    pub compacted_events: Vec<Arc<ChangeEvent>>,
     /// The entry added to the outcome table. `None` if the command has no proposal ID or is a duplicate of an earlier
     /// proposal.
     pub recorded_outcome: Option<RecordedProposalOutcome>,
@@ -51,13 +50,13 @@ pub struct AppliedCommandEffects {
 /// The complete cluster state at one revision. Cloning takes O(1): a writer changes its own copy and publishes a clone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
-    pub(crate) objects: OrdMap<RefCountedObjectKey, Arc<Record>>,
+    pub(crate) objects: OrdMap<SharedKey, Arc<Record>>,
     /// All change events after `compacted`, without gaps.
-    pub(crate) events: OrdMap<Revision, Arc<ObjectChangeEvent>>,
+    pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
     /// Index of the change history by watch topic.
     pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
     pub(crate) index: SecondaryIndex,
-    pub(crate) allocations: OrdMap<Arc<str>, RefCountedObjectKey>,
+    pub(crate) allocations: OrdMap<Arc<str>, SharedKey>,
     /// Number of objects in each non-empty namespace.
     pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
     /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
@@ -67,7 +66,7 @@ pub struct State {
     pub(crate) quota_usage: QuotaUsageTotals,
     pub(crate) quotas: QuotasByNamespace,
     pub(crate) outcomes: OutcomeTable,
-    pub(crate) proposal_index: LazyProposalOutcomeIndex,
+    pub(crate) proposal_index: OutcomeIndex,
     pub(crate) proposals_next: u64,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
@@ -94,7 +93,7 @@ impl Default for State {
             quota_usage: QuotaUsageTotals::new(),
             quotas: QuotasByNamespace::new(),
             outcomes: OrdMap::new(),
-            proposal_index: LazyProposalOutcomeIndex::default(),
+            proposal_index: OutcomeIndex::default(),
             proposals_next: 0,
             revision: 0,
             compacted: 0,
@@ -183,7 +182,7 @@ impl State {
     }
 
     /// Returns an object's record together with the shared key under which the maps hold it.
-    pub(crate) fn get_entry(&self, key: &Key) -> Option<(&RefCountedObjectKey, &Arc<Record>)> {
+    pub(crate) fn get_entry(&self, key: &Key) -> Option<(&SharedKey, &Arc<Record>)> {
         visits::increment();
         self.objects.get_key_value(&BorrowedObjectKey::new(key))
     }
@@ -246,7 +245,7 @@ impl State {
         group: &'a str,
         resource: &'a str,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-        let start = RefCountedObjectKey::new(Key::new(group, resource, "", ""));
+        let start = SharedKey::new(Key::new(group, resource, "", ""));
         crate::index::keys_from(&self.index, SecondaryIndexKey::owner(uid), start)
             .take_while(move |key| key.group == group && key.resource == resource)
             .filter_map(|key| Some((key, self.get(key)?)))
@@ -300,7 +299,7 @@ impl State {
         group: &str,
         resource: &str,
         namespace: &str,
-        labels: &CompactStringMap,
+        labels: &StringMap,
     ) -> Vec<(&Key, &Arc<Record>)> {
         let pairs = labels.iter().map(|(name, value)| format!("{name}={value}")).chain([String::new()]);
         let mut found: Vec<_> = pairs

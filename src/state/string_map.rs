@@ -17,13 +17,13 @@ use prost::encoding::{
 
 /// A string-to-string map stored in one contiguous buffer, sorted by key. Lookups take linear time.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct CompactStringMap(
+pub struct StringMap(
     Vec<u8>,
     /// Byte offset of the last entry. It makes in-order inserts constant time, so that decoding takes linear time.
     usize,
 );
 
-impl CompactStringMap {
+impl StringMap {
     /// Creates an empty string map.
     pub fn new() -> Self {
         Self::default()
@@ -51,8 +51,8 @@ impl CompactStringMap {
     }
 
     /// Iterates over the map's entries in key order.
-    pub fn iter(&self) -> CompactStringMapIter<'_> {
-        CompactStringMapIter(&self.0)
+    pub fn iter(&self) -> StringMapIter<'_> {
+        StringMapIter(&self.0)
     }
 
     /// Iterates over the entries as bytes. This skips the UTF-8 check, which would be most of the cost of a lookup.
@@ -65,10 +65,10 @@ impl CompactStringMap {
     pub fn insert(&mut self, key: impl AsRef<str>, value: impl AsRef<str>) {
         let key = key.as_ref();
         let value = value.as_ref();
-        let is_last = CompactStringMapIter(&self.0[self.1..]).next().is_some_and(|(last, _)| last < key);
+        let is_last = StringMapIter(&self.0[self.1..]).next().is_some_and(|(last, _)| last < key);
         let mut before = if is_last { self.0.len() } else { 0 };
         let mut replaced = 0;
-        let mut rest = CompactStringMapIter(&self.0[before..]);
+        let mut rest = StringMapIter(&self.0[before..]);
         while let Some((known, _)) = rest.next() {
             let end = self.0.len() - rest.0.len();
             if known < key {
@@ -145,11 +145,11 @@ fn entry_len(key: &[u8], value: &[u8]) -> usize {
     field(key) + field(value)
 }
 
-/// An iterator over the entries of a [`CompactStringMap`], in key order.
+/// An iterator over the entries of a [`StringMap`], in key order.
 #[derive(Clone)]
-pub struct CompactStringMapIter<'a>(&'a [u8]);
+pub struct StringMapIter<'a>(&'a [u8]);
 
-impl<'a> CompactStringMapIter<'a> {
+impl<'a> StringMapIter<'a> {
     fn next_bytes(&mut self) -> Option<(&'a [u8], &'a [u8])> {
         Some((self.length_prefixed()?, self.length_prefixed()?))
     }
@@ -162,7 +162,7 @@ impl<'a> CompactStringMapIter<'a> {
     }
 }
 
-impl<'a> Iterator for CompactStringMapIter<'a> {
+impl<'a> Iterator for StringMapIter<'a> {
     type Item = (&'a str, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -171,16 +171,16 @@ impl<'a> Iterator for CompactStringMapIter<'a> {
     }
 }
 
-impl<'a> IntoIterator for &'a CompactStringMap {
+impl<'a> IntoIterator for &'a StringMap {
     type Item = (&'a str, &'a str);
-    type IntoIter = CompactStringMapIter<'a>;
+    type IntoIter = StringMapIter<'a>;
 
-    fn into_iter(self) -> CompactStringMapIter<'a> {
+    fn into_iter(self) -> StringMapIter<'a> {
         self.iter()
     }
 }
 
-impl<K: AsRef<str>, V: AsRef<str>> FromIterator<(K, V)> for CompactStringMap {
+impl<K: AsRef<str>, V: AsRef<str>> FromIterator<(K, V)> for StringMap {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut pairs = Self::default();
         for (key, value) in entries {
@@ -190,7 +190,7 @@ impl<K: AsRef<str>, V: AsRef<str>> FromIterator<(K, V)> for CompactStringMap {
     }
 }
 
-impl fmt::Debug for CompactStringMap {
+impl fmt::Debug for StringMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self).finish()
     }
@@ -204,7 +204,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::StoredObjectIndexedMetadata;
+    use crate::RecordHeader;
 
     /// A message whose labels are encoded by prost's own map support, to compare the hand-written encoding with.
     #[derive(Clone, PartialEq, prost::Message)]
@@ -216,7 +216,7 @@ mod tests {
     /// Scanning from the front for each insert would take hours.
     #[test]
     fn entries_in_order_are_appended_in_constant_time() {
-        let pairs: CompactStringMap = (0..500_000).map(|number| (format!("{number:06}"), "")).collect();
+        let pairs: StringMap = (0..500_000).map(|number| (format!("{number:06}"), "")).collect();
         assert_eq!(pairs.len(), 500_000);
     }
 
@@ -224,17 +224,17 @@ mod tests {
         #[test]
         fn behaves_and_encodes_like_a_btree_map(entries in proptest::collection::vec(("[a-d]{0,2}", ".{0,5}"), 0..12), asked in "[a-d]{0,2}") {
             let map: BTreeMap<String, String> = entries.iter().cloned().collect();
-            let pairs: CompactStringMap = entries.iter().map(|(key, value)| (key, value)).collect();
+            let pairs: StringMap = entries.iter().map(|(key, value)| (key, value)).collect();
             prop_assert!(pairs.iter().eq(map.iter().map(|(key, value)| (key.as_str(), value.as_str()))));
             prop_assert_eq!(pairs.get(&asked), map.get(&asked).map(String::as_str));
             prop_assert_eq!(pairs.len(), map.len());
-            prop_assert_eq!(pairs == map.iter().collect::<CompactStringMap>(), true);
+            prop_assert_eq!(pairs == map.iter().collect::<StringMap>(), true);
 
             let reference = ProstLabelsMessage { labels: map }.encode_to_vec();
-            let header = StoredObjectIndexedMetadata { labels: pairs, ..StoredObjectIndexedMetadata::default() };
+            let header = RecordHeader { labels: pairs, ..RecordHeader::default() };
             prop_assert_eq!(&header.encode_to_vec(), &reference);
             prop_assert_eq!(header.encoded_len(), reference.len());
-            prop_assert_eq!(StoredObjectIndexedMetadata::decode(reference.as_slice()).expect("decodes"), header);
+            prop_assert_eq!(RecordHeader::decode(reference.as_slice()).expect("decodes"), header);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use control::object::header::{PodHeader, PodPhase};
 use control::object::{json, query, record};
-use state::{Key, ObjectChangeEvent, Record, Revision, State};
+use state::{ChangeEvent, Key, Record, Revision, State};
 
 /// Maximum delay between a reconcile and its writes. Pods may still be created for a replica count that was desired
 /// this long ago.
@@ -88,7 +88,7 @@ impl ChangeChecker {
         broken.then(|| ("the store keeps its quota", format!("from {before} to {bytes} bytes, of {quota}")))
     }
 
-    fn check_event(&mut self, event: &ObjectChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+    fn check_event(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
         for claim in event.old.iter().flat_map(|old| &old.header.allocations) {
             self.allocations.remove(claim);
         }
@@ -108,7 +108,7 @@ impl ChangeChecker {
         }
     }
 
-    fn job_changed(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+    fn job_changed(&mut self, event: &ChangeEvent) -> Option<String> {
         let Some(new) = &event.new else {
             self.jobs.remove(&event.old.as_ref()?.header.uid);
             return None;
@@ -125,7 +125,7 @@ impl ChangeChecker {
         is_wrong.then(|| format!("{} reports {reported} of {} after {actual} successes", event.key, job.completions))
     }
 
-    fn job_pod_changed(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+    fn job_pod_changed(&mut self, event: &ChangeEvent) -> Option<String> {
         let has_succeeded = |pod: &Record| PodHeader::new(pod).phase() == Some(PodPhase::Succeeded);
         let pod = event.new.as_deref().filter(|pod| has_succeeded(pod))?;
         if event.old.as_deref().is_some_and(has_succeeded) {
@@ -141,7 +141,7 @@ impl ChangeChecker {
             .then(|| format!("{} is success {} of {}", event.key, job.succeeded, job.completions))
     }
 
-    fn set_changed(&mut self, event: &ObjectChangeEvent, now: Duration) {
+    fn set_changed(&mut self, event: &ChangeEvent, now: Duration) {
         let Some(new) = &event.new else {
             self.replica_sets.remove(&event.old.as_ref().map_or_else(String::new, |old| old.header.uid.clone()));
             return;
@@ -157,7 +157,7 @@ impl ChangeChecker {
         }
     }
 
-    fn pod_changed(&mut self, event: &ObjectChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+    fn pod_changed(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
         let versions = event.new.iter().chain(&event.old);
         let Some(uid) = versions.flat_map(|pod| &pod.header.owners).find(|owner| owner.controller) else { return };
         let Some(set) = self.replica_sets.get_mut(&uid.uid) else { return };
@@ -182,11 +182,11 @@ mod tests {
     use std::sync::Arc;
 
     use serde_json::json;
-    use state::{StoredObjectIndexedMetadata, StoredOwnerReference};
+    use state::{RecordHeader, StoredOwnerReference};
 
     use super::*;
 
-    fn record(header: StoredObjectIndexedMetadata, spec: &serde_json::Value) -> Option<Arc<Record>> {
+    fn record(header: RecordHeader, spec: &serde_json::Value) -> Option<Arc<Record>> {
         const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
         let body = format!("{BEFORE}}},\"spec\":{spec}}}").into();
         let split = BEFORE.len() as u32;
@@ -194,25 +194,16 @@ mod tests {
     }
 
     fn set(replicas: u64) -> Option<Arc<Record>> {
-        record(
-            StoredObjectIndexedMetadata { uid: "set".into(), ..StoredObjectIndexedMetadata::default() },
-            &json!({ "replicas": replicas }),
-        )
+        record(RecordHeader { uid: "set".into(), ..RecordHeader::default() }, &json!({ "replicas": replicas }))
     }
 
     fn pod(name: &str) -> Option<Arc<Record>> {
         let owners = vec![StoredOwnerReference { uid: "set".into(), controller: true, block_deletion: false }];
-        record(
-            StoredObjectIndexedMetadata { uid: name.into(), owners, ..StoredObjectIndexedMetadata::default() },
-            &json!({}),
-        )
+        record(RecordHeader { uid: name.into(), owners, ..RecordHeader::default() }, &json!({}))
     }
 
     fn service(claim: &str) -> Option<Arc<Record>> {
-        record(
-            StoredObjectIndexedMetadata { allocations: vec![claim.into()], ..StoredObjectIndexedMetadata::default() },
-            &json!({}),
-        )
+        record(RecordHeader { allocations: vec![claim.into()], ..RecordHeader::default() }, &json!({}))
     }
 
     type TestChange<'a> = (&'a str, &'a str, Option<Arc<Record>>, Option<Arc<Record>>);
@@ -223,7 +214,7 @@ mod tests {
         let mut found = Vec::new();
         for (at, (resource, name, old, new)) in changes.iter().enumerate() {
             let key = Key::new("", *resource, "default", *name);
-            let event = ObjectChangeEvent { revision: at as u64 + 1, key, old: old.clone(), new: new.clone() };
+            let event = ChangeEvent { revision: at as u64 + 1, key, old: old.clone(), new: new.clone() };
             all.check_event(&event, Duration::from_secs(at as u64), &mut found);
         }
         let found: Vec<&str> = found.iter().map(|(invariant, _)| *invariant).collect();

@@ -1,7 +1,7 @@
 //! Tests the checks on running containers, with container runtimes that are populated by hand.
 
 use kubelet::runtime::{ContainerConfig, ImageService as _};
-use state::{Command, Key, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
+use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
 
 use super::*;
 use crate::SeededRng;
@@ -43,11 +43,7 @@ async fn nodes(of: &[TestNodeContainers<'_>]) -> Arc<SimCluster> {
 /// Returns a state with the given pods, each bound to a node.
 fn bound(pods: &[(&str, u64)]) -> state::State {
     let put = |key: Key, uid: &str, node: &str| {
-        let header = StoredObjectIndexedMetadata {
-            uid: uid.to_owned(),
-            node: node.to_owned(),
-            ..StoredObjectIndexedMetadata::default()
-        };
+        let header = RecordHeader { uid: uid.to_owned(), node: node.to_owned(), ..RecordHeader::default() };
         StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() })
     };
     let ids = [FIRST_NODE_ID, FIRST_NODE_ID + 1];

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use state::{Command, StateMachineRejection, StoreTransactionOp};
+use state::{Command, CommandRejection, StoreTransactionOp};
 
 use super::{key, put};
 use crate::SeededRng;
@@ -34,8 +34,7 @@ async fn fill(cluster: &SimCluster, random: &mut SeededRng, round: u64) {
         let Some((_, process)) = random.pick(&processes) else { return };
         let value = format!("h{round}-{number}-{}", "x".repeat(OBJECT_BYTES));
         let outcome = process.replica.propose(put(&format!("hoard-{number}"), &value)).await;
-        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.rejection, Some(StateMachineRejection::StoreFull(_))))
-        {
+        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.rejection, Some(CommandRejection::StoreFull(_)))) {
             cluster.record_over_quota();
         }
         if !outcome.is_ok_and(|outcome| outcome.rejection.is_none()) || cluster.stop_workloads.is_cancelled() {

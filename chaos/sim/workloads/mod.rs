@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use state::{Command, Key, PutObjectOp, Record, StoreTransactionOp, StoredObjectIndexedMetadata};
+use state::{Command, Key, PutObjectOp, Record, RecordHeader, StoreTransactionOp};
 
 use super::cluster::SimCluster;
 use super::observe::{GROUP, RESOURCE};
@@ -100,7 +100,7 @@ pub fn key(name: &str) -> Key {
 pub fn put(name: &str, value: &str) -> Command {
     const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
     let body: Bytes = format!("{BEFORE}}},\"value\":\"{value}\"}}").into();
-    let header = StoredObjectIndexedMetadata { uid: format!("uid-{name}"), ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
     let put = PutObjectOp { key: key(name), header, body, split: BEFORE.len() as u32, managed_fields: Bytes::new() };
     Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use state::{Command, Precondition, Revision, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp};
+use state::{Command, CommandOutcome, CommandRejection, Precondition, Revision, StoreTransactionOp};
 
 use super::{key, put, value};
 use crate::SeededRng;
@@ -133,14 +133,9 @@ impl RegisterClient {
     }
 }
 
-fn classify_outcome(
-    call: &RegisterOperation,
-    outcome: Result<StateMachineCommandOutcome, replica::Error>,
-) -> RegisterResult {
+fn classify_outcome(call: &RegisterOperation, outcome: Result<CommandOutcome, replica::Error>) -> RegisterResult {
     match outcome {
-        Ok(StateMachineCommandOutcome { rejection: Some(StateMachineRejection::StoreFull(_)), .. }) => {
-            RegisterResult::Failed
-        }
+        Ok(CommandOutcome { rejection: Some(CommandRejection::StoreFull(_)), .. }) => RegisterResult::Failed,
         Ok(outcome) if outcome.rejection.is_some() => RegisterResult::Rejected(outcome.revision),
         // Nothing was there to delete.
         Ok(outcome) if *call == RegisterOperation::Delete && outcome.revisions.first() == Some(&0) => {

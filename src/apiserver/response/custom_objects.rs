@@ -15,7 +15,7 @@ use objects::selector::FieldSelector;
 use objects::{CustomResource, Kind, meta};
 use replica::Replica;
 use serde_json::Value;
-use state::{ObjectChangeEvent, Record, Revision};
+use state::{ChangeEvent, Record, Revision};
 
 use crate::context::RequestContext;
 use crate::request::query::ListSelectors;
@@ -167,19 +167,19 @@ impl CustomObjectReader {
     /// 500 if the conversion fails.
     pub async fn select_events(
         &self,
-        events: &[Arc<ObjectChangeEvent>],
+        events: &[Arc<ChangeEvent>],
         selectors: &ListSelectors,
-    ) -> Result<Vec<Arc<ObjectChangeEvent>>> {
+    ) -> Result<Vec<Arc<ChangeEvent>>> {
         let fields = &selectors.selectable_fields;
         let matching = |record: &Option<Arc<Record>>| record.clone().filter(|record| selectors.matches(record));
-        let selected = |event: &Arc<ObjectChangeEvent>| {
+        let selected = |event: &Arc<ChangeEvent>| {
             let old = matching(&event.old);
             let new = matching(&event.new);
-            ObjectChangeEvent { revision: event.revision, key: event.key.clone(), old, new }
+            ChangeEvent { revision: event.revision, key: event.key.clone(), old, new }
         };
-        let mut events: Vec<ObjectChangeEvent> = events.iter().map(selected).collect();
+        let mut events: Vec<ChangeEvent> = events.iter().map(selected).collect();
         let mut slots = Vec::new();
-        for ObjectChangeEvent { old, new, .. } in &mut events {
+        for ChangeEvent { old, new, .. } in &mut events {
             // The previous version of a modified object is not sent, so it is converted only to be matched.
             if old.is_some() && (new.is_none() || !fields.is_empty()) {
                 slots.push(old);

@@ -6,7 +6,7 @@ use control::admission::AdmissionOperation;
 use http::StatusCode;
 use objects::meta;
 use serde_json::Value;
-use state::{Precondition, PutObjectOp, State, StateMachineRejection, StoreTransactionOp};
+use state::{CommandRejection, Precondition, PutObjectOp, State, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::request::body;
@@ -87,8 +87,8 @@ pub async fn create_object(
             }
             Some(rejection) if custom_resources::is_definition_conflict(call, &rejection) && attempt < attempts => {}
             // Retry if the generated name, or an address or name that was allocated, was taken concurrently.
-            Some(StateMachineRejection::AlreadyExists(_)) if generated && attempt < attempts => {}
-            Some(StateMachineRejection::AlreadyAllocated(_)) if attempt < attempts => {}
+            Some(CommandRejection::AlreadyExists(_)) if generated && attempt < attempts => {}
+            Some(CommandRejection::AlreadyAllocated(_)) if attempt < attempts => {}
             Some(rejection) => return Err(write::rejection_error(call, &name, rejection)),
         }
     }

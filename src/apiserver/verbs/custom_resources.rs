@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use objects::{ServedKindSet, crd, meta};
 use replica::watch::WatchFilter;
 use serde_json::Value;
-use state::{Key, Precondition, PutObjectOp, Record, Revision, State, StateMachineRejection};
+use state::{CommandRejection, Key, Precondition, PutObjectOp, Record, Revision, State};
 
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
@@ -129,8 +129,8 @@ pub async fn encode(
 
 /// Returns whether the write of a custom object was rejected because its definition changed meanwhile, so that it must
 /// be tried again.
-pub fn is_definition_conflict(call: &RequestContext, rejection: &StateMachineRejection) -> bool {
-    let (StateMachineRejection::Conflict(key) | StateMachineRejection::NotFound(key)) = rejection else { return false };
+pub fn is_definition_conflict(call: &RequestContext, rejection: &CommandRejection) -> bool {
+    let (CommandRejection::Conflict(key) | CommandRejection::NotFound(key)) = rejection else { return false };
     call.kind.is_custom() && (key.group.as_str(), key.resource.as_str()) == crd::RESOURCE
 }
 

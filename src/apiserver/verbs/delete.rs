@@ -13,7 +13,7 @@ use http::StatusCode;
 use objects::kinds::decode_builtin_type;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
-use state::{Key, Precondition, Record, StateMachineRejection, StoreTransactionOp};
+use state::{CommandRejection, Key, Precondition, Record, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::request::body;
@@ -288,7 +288,7 @@ async fn try_delete(
             );
             Some(removal)
         }
-        (Some(StateMachineRejection::Conflict(_) | StateMachineRejection::NotFound(_)), _) => None,
+        (Some(CommandRejection::Conflict(_) | CommandRejection::NotFound(_)), _) => None,
         (Some(rejection), _) => return Err(write::rejection_error(call, &key.name, rejection)),
     })
 }

@@ -6,7 +6,7 @@ use control::admission::AdmissionOperation;
 use control::admission::dynamic::AdmissionTarget;
 use control::object::{quarantine, record};
 use serde_json::Value;
-use state::{Key, Precondition, Record, State, StateMachineRejection, StoreTransactionOp};
+use state::{CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::response::status::{Result, StatusError};
@@ -45,7 +45,7 @@ pub async fn remove(
     let outcome = write::propose(call, &cx, preconditions, vec![StoreTransactionOp::delete(key.clone())]).await?;
     match outcome.rejection {
         None => Ok(Some(object)),
-        Some(StateMachineRejection::Conflict(_) | StateMachineRejection::NotFound(_)) => Ok(None),
+        Some(CommandRejection::Conflict(_) | CommandRejection::NotFound(_)) => Ok(None),
         Some(rejection) => Err(write::rejection_error(call, &key.name, rejection)),
     }
 }

@@ -15,7 +15,7 @@ use objects::kinds::decode_builtin_type;
 use objects::patch::{self, PatchError};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
-use state::{Precondition, Record, StateMachineRejection, StoreTransactionOp};
+use state::{CommandRejection, Precondition, Record, StoreTransactionOp};
 
 use super::custom_resources::{self, EncodedObject};
 use super::{consistency, create};
@@ -203,9 +203,9 @@ async fn try_update(
         }
         // The object, its definition or an allocation has changed. The next attempt starts from the current state.
         Some(
-            rejection @ (StateMachineRejection::Conflict(_)
-            | StateMachineRejection::NotFound(_)
-            | StateMachineRejection::AlreadyAllocated(_)),
+            rejection @ (CommandRejection::Conflict(_)
+            | CommandRejection::NotFound(_)
+            | CommandRejection::AlreadyAllocated(_)),
         ) => Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection))),
         Some(rejection) => Err(UpdateAttemptError::Final(write::rejection_error(call, &call.resource.name, rejection))),
     }

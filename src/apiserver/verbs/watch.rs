@@ -28,7 +28,7 @@ use futures::{Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, header};
 use replica::watch::{StoreWatchCursor, WatchFilter};
-use state::{CompactedError, ObjectChangeEvent, Record, Revision};
+use state::{ChangeEvent, CompactedError, Record, Revision};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -294,7 +294,7 @@ impl WatchEventStream {
         out
     }
 
-    async fn write_changes(&mut self, events: &[Arc<ObjectChangeEvent>], out: &mut Vec<u8>) {
+    async fn write_changes(&mut self, events: &[Arc<ChangeEvent>], out: &mut Vec<u8>) {
         // The definition may have changed just before these events.
         let reader = self.custom.as_ref();
         self.end_revision = self.end_revision.or_else(|| reader.and_then(CustomObjectReader::last_readable_revision));
@@ -318,7 +318,7 @@ impl WatchEventStream {
 
     /// Writes the event for one change. An object that starts or stops matching the selectors is reported as ADDED or
     /// DELETED.
-    fn write_change(&mut self, event: &ObjectChangeEvent, out: &mut Vec<u8>) {
+    fn write_change(&mut self, event: &ChangeEvent, out: &mut Vec<u8>) {
         let old = event.old.as_ref().filter(|record| self.selectors.matches(record));
         let new = event.new.as_ref().filter(|record| self.selectors.matches(record));
         match (old, new) {

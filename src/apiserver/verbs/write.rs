@@ -15,9 +15,7 @@ use objects::apply::{self, ApplyError};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
-use state::{
-    Command, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp,
-};
+use state::{Command, CommandOutcome, CommandRejection, Precondition, PutObjectOp, State, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::request::body;
@@ -360,7 +358,7 @@ pub async fn propose(
     cx: &control::ReconcileContext,
     preconditions: Vec<Precondition>,
     ops: Vec<StoreTransactionOp>,
-) -> Result<StateMachineCommandOutcome> {
+) -> Result<CommandOutcome> {
     limit_node(call, &ops)?;
     let ops = ops.into_iter().map(|op| encrypt_op(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), preconditions, ops, ..Command::default() };
@@ -399,19 +397,19 @@ fn encrypt_op(call: &RequestContext, mut op: StoreTransactionOp) -> Result<Store
 }
 
 /// Converts the state machine's rejection of a write, which will not be retried, to an API error.
-pub fn rejection_error(call: &RequestContext, name: &str, rejection: StateMachineRejection) -> StatusError {
+pub fn rejection_error(call: &RequestContext, name: &str, rejection: CommandRejection) -> StatusError {
     let kind = &*call.kind;
     match rejection {
-        StateMachineRejection::AlreadyExists(_) => StatusError::already_exists(kind, name),
-        StateMachineRejection::NotFound(_) => StatusError::not_found(kind, name),
-        StateMachineRejection::Conflict(_) => StatusError::modified(kind, name),
-        StateMachineRejection::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
-        StateMachineRejection::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
+        CommandRejection::AlreadyExists(_) => StatusError::already_exists(kind, name),
+        CommandRejection::NotFound(_) => StatusError::not_found(kind, name),
+        CommandRejection::Conflict(_) => StatusError::modified(kind, name),
+        CommandRejection::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
+        CommandRejection::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
         // Every attempt lost a race for a name against another definition.
-        StateMachineRejection::AlreadyAllocated(_) if kind.resource() == objects::crd::RESOURCE => {
+        CommandRejection::AlreadyAllocated(_) if kind.resource() == objects::crd::RESOURCE => {
             StatusError::modified(kind, name)
         }
-        StateMachineRejection::AlreadyAllocated(claim) => {
+        CommandRejection::AlreadyAllocated(claim) => {
             let field = if claim.starts_with("nodeport/") { "spec.ports" } else { "spec.clusterIPs" };
             let error = FieldError::new(
                 field,
@@ -420,11 +418,11 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: StateMachin
             );
             StatusError::invalid(kind, name, &[error])
         }
-        StateMachineRejection::InvalidBinding(reason) => StatusError::conflict(kind, name, reason),
-        StateMachineRejection::Deposed(term) => StatusError::unavailable(format!("term {term} is over")),
-        StateMachineRejection::Invalid(reason) => StatusError::bad_request(reason),
-        StateMachineRejection::StoreFull(reason) => StatusError::insufficient_storage(reason),
-        StateMachineRejection::QuotaExceeded(exceeded) => {
+        CommandRejection::InvalidBinding(reason) => StatusError::conflict(kind, name, reason),
+        CommandRejection::Deposed(term) => StatusError::unavailable(format!("term {term} is over")),
+        CommandRejection::Invalid(reason) => StatusError::bad_request(reason),
+        CommandRejection::StoreFull(reason) => StatusError::insufficient_storage(reason),
+        CommandRejection::QuotaExceeded(exceeded) => {
             StatusError::forbidden(kind, name, admission::quota_exceeded_message(&exceeded))
         }
     }

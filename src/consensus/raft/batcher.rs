@@ -23,7 +23,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use prost::Message as _;
-use state::StateMachineCommandOutcome;
+use state::CommandOutcome;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
@@ -56,7 +56,7 @@ const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub enum RaftProposalResult {
     /// The commands were applied to the local state. Holds their outcomes, in order, and the index of the log entry.
-    Applied { outcomes: Vec<StateMachineCommandOutcome>, index: u64 },
+    Applied { outcomes: Vec<CommandOutcome>, index: u64 },
     /// The commands were rejected and are certainly not in any log.
     Rejected(String),
     /// The commands are not in any log, and a retry would fail too: no majority of the voters has free disk space.
@@ -342,7 +342,7 @@ impl ProposalBatcherContext {
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(Ok(proposed)) => {
-                match proposed.outcomes.into_iter().map(StateMachineCommandOutcome::decode).collect::<Result<_, _>>() {
+                match proposed.outcomes.into_iter().map(CommandOutcome::decode).collect::<Result<_, _>>() {
                     Ok(outcomes) => distribute_outcomes(items, outcomes, proposed.index),
                     // The batch was applied, but only a newer version can decode its outcomes.
                     Err(error) => respond_to_all(items, || {
@@ -371,10 +371,10 @@ fn respond_to_all(items: Vec<QueuedRaftProposal>, attempt: impl Fn() -> RaftProp
     }
 }
 
-fn distribute_outcomes(items: Vec<QueuedRaftProposal>, outcomes: Vec<StateMachineCommandOutcome>, index: u64) {
+fn distribute_outcomes(items: Vec<QueuedRaftProposal>, outcomes: Vec<CommandOutcome>, index: u64) {
     let mut outcomes = outcomes.into_iter();
     for item in items {
-        let item_outcomes: Vec<StateMachineCommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
+        let item_outcomes: Vec<CommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
         let attempt = if item_outcomes.len() == item.commands.len() {
             RaftProposalResult::Applied { outcomes: item_outcomes, index }
         } else {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::impls::leader_id_std;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use state::{Command, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome};
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. It allows one leader per term (`leader_id_std`), which fencing by term depends
@@ -97,5 +97,5 @@ impl CommandBatch {
 pub struct BatchOutcomes {
     /// One outcome per command, in order.
     #[serde(skip)]
-    pub outcomes: Vec<StateMachineCommandOutcome>,
+    pub outcomes: Vec<CommandOutcome>,
 }

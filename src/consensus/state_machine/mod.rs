@@ -22,7 +22,7 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
 use replica::hub::WatchNotificationHub;
-use state::{ObjectChangeEvent, RaftEntryId, Revision, State, StateMachineCommandOutcome};
+use state::{ChangeEvent, CommandOutcome, RaftEntryId, Revision, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -212,7 +212,7 @@ impl ClusterStateMachine {
         &mut self,
         entry: RaftEntryId,
         batch: &CommandBatch,
-    ) -> (Vec<StateMachineCommandOutcome>, Vec<Arc<ObjectChangeEvent>>) {
+    ) -> (Vec<CommandOutcome>, Vec<Arc<ChangeEvent>>) {
         let mut outcomes = Vec::new();
         let mut events = Vec::new();
         let mut began = Instant::now();
@@ -229,7 +229,7 @@ impl ClusterStateMachine {
         (outcomes, events)
     }
 
-    fn publish(&self, events: &[Arc<ObjectChangeEvent>]) {
+    fn publish(&self, events: &[Arc<ChangeEvent>]) {
         let published = &self.published;
         // After the storage was reopened, entries are applied again. Readers must not go back to an older state.
         if self.state.applied() < published.state.load().applied() {
@@ -355,7 +355,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
         self.state = loaded.state;
         self.applied = loaded.applied;
         self.membership = loaded.membership;
-        let events: Vec<Arc<ObjectChangeEvent>> = self
+        let events: Vec<Arc<ChangeEvent>> = self
             .state
             .events_after(self.published.state.load().revision().max(self.state.compacted()))
             .map(|events| events.cloned().collect())

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use state::codec::{self, DatabaseRowWrite};
-use state::{AppliedCommandEffects, CorruptStateError, State, StateFromRowsLoader};
+use state::{AppliedCommandEffects, CorruptStateError, State, StateLoader};
 
 use crate::Error;
 use crate::storage::{DatabaseWriteOp, KeyValueDatabase, rocks::corrupt};
@@ -25,7 +25,7 @@ pub fn append_writes(applied: &AppliedCommandEffects, out: &mut Vec<DatabaseWrit
 const MAX_PENDING_EVICTIONS: usize = 8192;
 
 /// Proposal outcomes that were evicted from the state, oldest first, but not yet deleted from the database.
-/// [`state::StateFromRowsLoader`] skips them. They are deleted in bulk with one range deletion: a tombstone for each
+/// [`state::StateLoader`] skips them. They are deleted in bulk with one range deletion: a tombstone for each
 /// would make every flushed file due for compaction. Range deletions are costly too, because each makes a flush read
 /// the index of every table that it covers.
 ///
@@ -95,7 +95,7 @@ impl DatabaseRowChunk {
         self.ends.push((end, self.bytes.len()));
     }
 
-    fn restore(&self, into: &mut StateFromRowsLoader) -> Result<(), CorruptStateError> {
+    fn restore(&self, into: &mut StateLoader) -> Result<(), CorruptStateError> {
         let mut from = 0;
         for (key, value) in &self.ends {
             into.add_row(&self.bytes[from..*key], &self.bytes[*key..*value])?;
@@ -111,7 +111,7 @@ pub fn load(db: &dyn KeyValueDatabase, dir: &Path) -> Result<State, Error> {
     let (chunks, read) = mpsc::sync_channel::<DatabaseRowChunk>(MAX_QUEUED_CHUNKS);
     std::thread::scope(|scope| {
         let restored = scope.spawn(move || {
-            let mut restore = StateFromRowsLoader::new();
+            let mut restore = StateLoader::new();
             read.into_iter().try_for_each(|chunk| chunk.restore(&mut restore))?;
             restore.finish()
         });
@@ -174,7 +174,7 @@ mod tests {
         };
         let restored = |stored: &std::collections::BTreeMap<Vec<u8>, Vec<u8>>, state: &State| {
             let DatabaseWriteOp::Put(key, value) = meta(state) else { panic!("the row goes with every batch") };
-            let mut restore = StateFromRowsLoader::new();
+            let mut restore = StateLoader::new();
             for (key, value) in [(&key, &value)].into_iter().chain(stored) {
                 restore.add_row(key, value).expect("a row of a state");
             }

@@ -10,10 +10,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use replica::{Leadership, Replica};
-use state::{
-    Command, Key, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StoreTransactionOp,
-    StoredObjectIndexedMetadata,
-};
+use state::{Command, CommandOutcome, Key, Precondition, PutObjectOp, RecordHeader, State, StoreTransactionOp};
 use tokio::runtime::Handle;
 use tonic::Status;
 
@@ -346,7 +343,7 @@ pub fn key(name: &str) -> Key {
 pub fn put(name: &str, value: &str) -> Command {
     let body = format!("{{\"metadata\":{{\"resourceVersion\":}},\"value\":\"{value}\"}}");
     let split = body.find('}').expect("just written") as u32;
-    let header = StoredObjectIndexedMetadata { uid: format!("uid-{name}"), ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
     let put = PutObjectOp { key: key(name), header, body: body.into(), split, managed_fields: Bytes::new() };
     Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }
@@ -356,7 +353,7 @@ pub fn create(name: &str) -> Command {
     Command { preconditions: vec![Precondition::absent(key(name))], ..put(name, "new") }
 }
 
-pub fn accepted(outcome: Result<StateMachineCommandOutcome, replica::Error>) -> StateMachineCommandOutcome {
+pub fn accepted(outcome: Result<CommandOutcome, replica::Error>) -> CommandOutcome {
     let outcome = outcome.expect("an outcome");
     assert_eq!(outcome.rejection, None);
     outcome

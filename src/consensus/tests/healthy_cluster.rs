@@ -231,9 +231,9 @@ async fn an_address_is_updated_and_a_removal_that_loses_quorum_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_an_unsupported_state_version() {
-    use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
+    use state::{Command, RaiseVersionOp, StoreTransactionOp, op};
     let raise = |version| Command {
-        ops: vec![StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) }],
+        ops: vec![StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version })) }],
         ..Command::default()
     };
     let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
@@ -259,8 +259,8 @@ async fn a_member_stops_at_an_unsupported_state_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_an_obsolete_state_version() {
-    use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
-    let raise = op::OpKind::RaiseVersion(RaiseStateVersionOp { version: state::OLDEST_VERSION - 1 });
+    use state::{Command, RaiseVersionOp, StoreTransactionOp, op};
+    let raise = op::OpKind::RaiseVersion(RaiseVersionOp { version: state::OLDEST_VERSION - 1 });
     let raise = Command { ops: vec![StoreTransactionOp { kind: Some(raise) }], ..Command::default() };
     let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Real).await;
     let replica = cluster.replica(1);
@@ -276,12 +276,12 @@ async fn a_member_stops_at_an_obsolete_state_version() {
 /// Models a member that was down while the others were upgraded, and that catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_a_snapshot_of_an_unsupported_state_version() {
-    use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
+    use state::{Command, RaiseVersionOp, StoreTransactionOp, op};
     let mut cluster = RaftTestCluster::new(TestDisk::Sim);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (50, 10);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
-    let raise = op::OpKind::RaiseVersion(RaiseStateVersionOp { version: state::VERSION });
+    let raise = op::OpKind::RaiseVersion(RaiseVersionOp { version: state::VERSION });
     let raise = Command { ops: vec![StoreTransactionOp { kind: Some(raise) }], ..Command::default() };
     accepted(cluster.replica(1).propose(raise).await);
     for n in 0..120 {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use state::{Key, Precondition, PutObjectOp, Record, State, StoredObjectIndexedMetadata};
+use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, State};
 
 use super::model::{CloudAssignedAttributes, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::object::{record, write};
@@ -142,7 +142,7 @@ pub(super) fn put(state: &State, name: &str, effect: &JournalEntry) -> Option<Wr
         Some(current) => Precondition::revision(key.clone(), current.revision),
         None => Precondition::absent(key.clone()),
     };
-    let mut header = StoredObjectIndexedMetadata { uid: key.to_string(), ..StoredObjectIndexedMetadata::default() };
+    let mut header = RecordHeader { uid: key.to_string(), ..RecordHeader::default() };
     header.fields.insert(KIND_FIELD, effect.resource.kind());
     let put =
         PutObjectOp { key, header, body: body.into(), split: head.len().try_into().ok()?, ..PutObjectOp::default() };

@@ -35,7 +35,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::typed::{self, TypedApiObject, TypedJson};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
@@ -208,7 +208,7 @@ pub const RECONCILERS: &[CloudReconciler] = &[
 ];
 
 /// Returns whether a state change should trigger the cloud reconcilers soon.
-pub fn depends_on(event: &ObjectChangeEvent) -> bool {
+pub fn depends_on(event: &ChangeEvent) -> bool {
     let any = |holds: fn(&Record) -> bool| event.old.iter().chain(&event.new).any(|one| holds(one));
     match event.key.resource.as_str() {
         // A custom resource can have any of these names.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use objects::UpdateTargetSubresource;
 use serde_json::{Value, json};
-use state::{Command, Key, RaftEntryId, Record, Revision, State, StateMachineCommandOutcome, StoreTransactionOp};
+use state::{Command, CommandOutcome, Key, RaftEntryId, Record, Revision, State, StoreTransactionOp};
 
 use crate::admission::{
     self, AdmissionRequest, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
@@ -76,7 +76,7 @@ impl ControllerTestHarness {
             next_ip: 1,
             checked: None,
         };
-        let version = state::RaiseStateVersionOp { version: state::VERSION };
+        let version = state::RaiseVersionOp { version: state::VERSION };
         world.apply(&Command {
             ops: vec![StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
             ..Command::default()
@@ -111,7 +111,7 @@ impl ControllerTestHarness {
     }
 
     /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
-    pub fn apply(&mut self, command: &Command) -> StateMachineCommandOutcome {
+    pub fn apply(&mut self, command: &Command) -> CommandOutcome {
         self.index += 1;
         let before = self.state.revision();
         let applied = self.state.apply(RaftEntryId { term: 1, index: self.index }, command);
@@ -136,7 +136,7 @@ impl ControllerTestHarness {
     }
 
     /// Admits and applies an intent.
-    pub fn write(&mut self, intent: WriteBatch) -> StateMachineCommandOutcome {
+    pub fn write(&mut self, intent: WriteBatch) -> CommandOutcome {
         let command = self.admit(intent).expect("admitted");
         self.apply(&command)
     }

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::selector::LabelSelector;
 use objects::typed::{items, text};
 use serde::Deserialize;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
@@ -222,7 +222,7 @@ fn is_same_backend(old: &Record, new: &Record) -> bool {
 }
 
 /// Returns the Services that a pod event affects. The list is empty if no field that endpoints use has changed.
-pub fn services_of_pod(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+pub fn services_of_pod(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| is_same_backend(old, new)) {
         return Vec::new();
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::annotations::AT_MOST_ONCE;
 use objects::typed::{self, DecodeError};
-use state::{Key, ObjectChangeEvent, Precondition, Record, Revision, State};
+use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
 use crate::node::node_health;
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
@@ -149,7 +149,7 @@ impl LeaseExpiryTracker {
         due.filter_map(|(key, pod)| fence_pod(state, key, pod, cx)).collect()
     }
 
-    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent, now: Duration) {
+    fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
         let resource = (event.key.group.as_str(), event.key.resource.as_str());
         if let (Some(node), None, ("", "nodes")) = (&event.old, &event.new, resource) {
             match NodeHeader::new(node).restarting_instance() {

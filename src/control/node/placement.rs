@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
 };
 use objects::typed::{DecodeError, TypedJson, items};
 use serde_json::Value;
-use state::CompactStringMap;
+use state::StringMap;
 
 /// The well-known Node label for the availability zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
@@ -51,7 +51,7 @@ pub fn required_nodes(spec: &PodSpec) -> Option<&NodeSelector> {
 }
 
 /// Returns whether a node satisfies a pod spec's `nodeSelector` and required node affinity.
-pub fn matches_node(spec: &PodSpec, name: &str, labels: &CompactStringMap) -> bool {
+pub fn matches_node(spec: &PodSpec, name: &str, labels: &StringMap) -> bool {
     spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value.as_str()))
         && selects(required_nodes(spec), name, labels)
 }
@@ -75,12 +75,12 @@ pub fn single_node_selector(node: &str) -> NodeSelector {
 }
 
 /// Returns whether a NodeSelector matches a node. An absent selector matches all nodes.
-pub fn selects(selector: Option<&NodeSelector>, name: &str, labels: &CompactStringMap) -> bool {
+pub fn selects(selector: Option<&NodeSelector>, name: &str, labels: &StringMap) -> bool {
     selector.is_none_or(|selector| selector.node_selector_terms.iter().any(|term| term_selects(term, name, labels)))
 }
 
 /// Returns whether a NodeSelectorTerm matches a node. An empty term matches none.
-pub fn term_selects(term: &NodeSelectorTerm, name: &str, labels: &CompactStringMap) -> bool {
+pub fn term_selects(term: &NodeSelectorTerm, name: &str, labels: &StringMap) -> bool {
     let is_empty = items(&term.match_expressions).is_empty() && items(&term.match_fields).is_empty();
     !is_empty && unmet_requirements(term, name, labels).next().is_none()
 }
@@ -89,7 +89,7 @@ pub fn term_selects(term: &NodeSelectorTerm, name: &str, labels: &CompactStringM
 pub fn unmet_requirements<'a>(
     term: &'a NodeSelectorTerm,
     name: &'a str,
-    labels: &'a CompactStringMap,
+    labels: &'a StringMap,
 ) -> impl Iterator<Item = &'a NodeSelectorRequirement> {
     let on_labels = items(&term.match_expressions).iter().filter(move |one| !is_met(one, labels.get(&one.key)));
     on_labels.chain(items(&term.match_fields).iter().filter(move |one| !is_met(one, Some(name))))

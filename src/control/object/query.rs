@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use objects::ServedKindSet;
 use objects::selector::LabelSelector;
-use state::{CompactStringMap, Key, Record, Revision, State, WatchTopic};
+use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
@@ -39,7 +39,7 @@ pub fn dependents<'a>(
 }
 
 /// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.
-pub fn changes<'a, T: PartialEq>(event: &'a state::ObjectChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
+pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
     event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
 }
 
@@ -56,8 +56,8 @@ pub fn is_selected(selector: &LabelSelector, record: &Record) -> bool {
 }
 
 /// Whether the selector selects these labels. The cost is the sum of their sizes, not the product.
-pub fn matches(selector: &LabelSelector, labels: &CompactStringMap) -> bool {
-    // A look-up in `CompactStringMap` reads through all entries, which is fastest for an ordinary selector.
+pub fn matches(selector: &LabelSelector, labels: &StringMap) -> bool {
+    // A look-up in `StringMap` reads through all entries, which is fastest for an ordinary selector.
     const FEW_REQUIREMENTS: usize = 8;
     if selector.requirements.len() <= FEW_REQUIREMENTS {
         return selector.matches_with(|label| labels.get(label));

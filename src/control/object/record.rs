@@ -20,7 +20,7 @@ use objects::typed::{DecodeError, TypedApiObject, TypedJson};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use state::{Key, PutObjectOp, Record, StoredObjectIndexedMetadata, StoredOwnerReference, namespace_quota};
+use state::{Key, PutObjectOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
 
 use crate::object::header::ObjectHeader;
 use crate::object::{encryption, quarantine};
@@ -204,10 +204,10 @@ fn quota_fields(object: &Value) -> Vec<(String, String)> {
     fields
 }
 
-fn header(kind: &Kind, object: &Value) -> StoredObjectIndexedMetadata {
+fn header(kind: &Kind, object: &Value) -> RecordHeader {
     let millis = |path: &[&str]| meta::time(object, path).map_or(0, |time| time.as_millisecond());
     let pod = kind.group.is_empty() && kind.plural == "pods";
-    StoredObjectIndexedMetadata {
+    RecordHeader {
         uid: meta::uid(object).to_owned(),
         labels: meta::labels(object).into_iter().collect(),
         owners: meta::owners(object)

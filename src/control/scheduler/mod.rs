@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Precondition, Record, Revision, State};
+use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
 use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
@@ -93,7 +93,7 @@ pub struct PodSchedulingOutcome {
 
 /// Returns whether a change can affect scheduling. Most changes to pods cannot: those to pods that wait for another
 /// scheduler, and the status updates of running pods.
-fn is_relevant(ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent) -> bool {
+fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
     if query::is_builtin(key, "pods") {
         let pods = [old.as_deref(), new.as_deref()];
         return match pods.map(|pod| pod.filter(|pod| cache::occupies(pod))) {
@@ -358,7 +358,7 @@ impl Scheduler {
 
     /// Applies an event. Returns whether it may help any unschedulable pod on any node, as a change to a node, a
     /// namespace, a volume or a reservation does.
-    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent, changes: &mut PodPlacementChanges) -> bool {
+    fn handle_event(&mut self, state: &State, event: &ChangeEvent, changes: &mut PodPlacementChanges) -> bool {
         if !self.progress.enter(&event.key) {
             return false;
         }
@@ -377,7 +377,7 @@ impl Scheduler {
     fn pod_changed(
         &mut self,
         state: &State,
-        ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent,
+        ChangeEvent { key, old, new, .. }: &ChangeEvent,
         changes: &mut PodPlacementChanges,
     ) -> bool {
         let [waited, waits] = [old, new].map(|pod| QueuedPod::from_record(key, pod.as_ref()?));

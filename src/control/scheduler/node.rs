@@ -10,7 +10,7 @@ use objects::typed::{TypedJson, items};
 use serde::Deserialize;
 use serde_json::Value;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
-use state::{CompactStringMap, Key, Record};
+use state::{Key, Record, StringMap};
 
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
@@ -47,7 +47,7 @@ impl ComputeResources {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSchedulingProperties {
     /// The labels of the Node.
-    pub labels: CompactStringMap,
+    pub labels: StringMap,
     /// The taints in the Node's spec.
     pub taints: Vec<Taint>,
     /// Whether the Node is cordoned.
@@ -119,7 +119,7 @@ pub struct PodSchedulingProperties {
     /// The namespace of the pod.
     pub namespace: String,
     /// The labels of the pod, which affinity terms and spread constraints select.
-    pub labels: CompactStringMap,
+    pub labels: StringMap,
     /// The resources, claims and host ports that the pod needs.
     pub request: PodResourceRequests,
     /// A hash of the UID of the pod's controller, if it has one.

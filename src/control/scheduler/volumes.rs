@@ -13,7 +13,7 @@ use objects::kinds::CLOUD_DRIVER;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
 use serde_json::Value;
-use state::{CompactStringMap, Key, Precondition, Record, State};
+use state::{Key, Precondition, Record, State, StringMap};
 
 use super::cache::SchedulerCache;
 use super::node::NodeInfo;
@@ -83,7 +83,7 @@ impl TopologySegments {
         Some(segments)
     }
 
-    fn contains(&self, node: &CompactStringMap) -> bool {
+    fn contains(&self, node: &StringMap) -> bool {
         let indexed = self.by_label.iter().filter_map(|(key, values)| values.get(node.get(key)?)).flatten();
         indexed.chain(&self.others).any(|selector| query::matches(selector, node))
     }
@@ -254,7 +254,7 @@ pub fn choose<'a>(
 }
 
 /// Returns whether a node is in the zones and regions of a volume's labels. A node without such labels is in all.
-pub fn is_in_zone(volume: &CompactStringMap, node: &CompactStringMap) -> bool {
+pub fn is_in_zone(volume: &StringMap, node: &StringMap) -> bool {
     let is_met = |(label, stable): &(&str, &str)| {
         let actual = node.get(label).or_else(|| node.get(stable));
         volume.get(label).is_none_or(|allowed| allowed.split("__").any(|zone| Some(zone) == actual))

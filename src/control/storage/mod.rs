@@ -17,7 +17,7 @@ use objects::selector::LabelSelector;
 use objects::typed::{self, TypedApiObject, items, text};
 use objects::{meta, quantity};
 use serde_json::Value;
-use state::{CompactStringMap, Key, Record, State};
+use state::{Key, Record, State, StringMap};
 
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
@@ -430,7 +430,7 @@ pub(crate) fn provisioning_class(
 
 /// Returns whether a StorageClass can provision on a node with these labels, according to `allowedTopologies`. Cloud
 /// disks also require a cloud node.
-pub(crate) fn can_provision_on(class: &StorageClass, node: &CompactStringMap) -> bool {
+pub(crate) fn can_provision_on(class: &StorageClass, node: &StringMap) -> bool {
     let terms = items(&class.allowed_topologies);
     let is_allowed = terms.is_empty()
         || terms.iter().any(|term| {

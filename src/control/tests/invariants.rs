@@ -9,9 +9,7 @@ use control::invariants::{InvariantViolation, check, check_event, check_quiescen
 use control::object::record;
 use objects::ServedKindSet;
 use serde_json::{Value, json};
-use state::{
-    Command, Key, ObjectChangeEvent, RaftEntryId, Record, State, StateFromRowsLoader, StoreTransactionOp, codec,
-};
+use state::{ChangeEvent, Command, Key, RaftEntryId, Record, State, StateLoader, StoreTransactionOp, codec};
 
 type TestObject = (&'static str, &'static str, Value);
 type StorageRows = Vec<(Vec<u8>, Vec<u8>)>;
@@ -45,7 +43,7 @@ fn without(mut state: State, key: Key) -> State {
 }
 
 fn restore(rows: &StorageRows) -> Result<State, String> {
-    let mut restore = StateFromRowsLoader::new();
+    let mut restore = StateLoader::new();
     rows.iter().try_for_each(|(key, value)| restore.add_row(key, value)).map_err(|error| error.to_string())?;
     restore.finish().map_err(|error| error.to_string())
 }
@@ -238,11 +236,11 @@ fn each_change_invariant_detects_its_violation() {
     }
 }
 
-fn event((old, new): (Option<TestObject>, Option<TestObject>)) -> ObjectChangeEvent {
+fn event((old, new): (Option<TestObject>, Option<TestObject>)) -> ChangeEvent {
     let key = old.iter().chain(&new).next().map(|object| put(object).key).expect("a change of something");
     let version = |object: &TestObject| {
         let state::PutObjectOp { header, body, split, managed_fields, .. } = put(object);
         Arc::new(Record { header, body, split, managed_fields, created: 1, revision: 1 })
     };
-    ObjectChangeEvent { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
+    ChangeEvent { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
 }

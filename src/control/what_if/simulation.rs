@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use state::{Command, Key, ObjectChangeEvent, RaftEntryId, Record, State};
+use state::{ChangeEvent, Command, Key, RaftEntryId, Record, State};
 
 use super::{AffectedPod, ReplacementProgress};
 use crate::admission::{self, AdmissionOperation};
@@ -374,7 +374,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         applied.outcome.rejection.is_none()
     }
 
-    fn observe_pod(&mut self, event: &ObjectChangeEvent, is_from_scheduler: bool) {
+    fn observe_pod(&mut self, event: &ChangeEvent, is_from_scheduler: bool) {
         let old = event.old.as_deref();
         let new = event.new.as_deref();
         let Some(new) = new.filter(|pod| PodHeader::new(pod).is_active()) else {

@@ -17,9 +17,7 @@ use replica::Replica;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
 use rpc::pb::{self, bench_server::Bench};
-use state::{
-    Command, Key, PutObjectOp, Record, StateMachineCommandOutcome, StoreTransactionOp, StoredObjectIndexedMetadata,
-};
+use state::{Command, CommandOutcome, Key, PutObjectOp, Record, RecordHeader, StoreTransactionOp};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::require_admin;
@@ -73,7 +71,7 @@ fn put(key: Key, value: &[u8], now_ms: i64) -> StoreTransactionOp {
     body.push_str(TAIL);
     BASE64_STANDARD.encode_string(value, &mut body);
     body.push_str(r#""}}"#);
-    let header = StoredObjectIndexedMetadata { creation_ms: now_ms, ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { creation_ms: now_ms, ..RecordHeader::default() };
     StoreTransactionOp::put(PutObjectOp { key, header, body: body.into(), split, ..PutObjectOp::default() })
 }
 
@@ -84,7 +82,7 @@ fn value(record: &Record) -> Option<Vec<u8>> {
 }
 
 impl BenchGrpcService {
-    async fn propose(&self, ops: Vec<StoreTransactionOp>) -> Result<StateMachineCommandOutcome, Status> {
+    async fn propose(&self, ops: Vec<StoreTransactionOp>) -> Result<CommandOutcome, Status> {
         let time_ms = Timestamp::now().as_millisecond();
         let outcome = records::propose(&self.replica, Command { ops, time_ms, ..Command::default() }).await?;
         match outcome.rejection {

@@ -12,7 +12,7 @@ use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, cluster_server::Cluster};
 use rpc::pki::unix_now;
 use rpc::token::JoinToken;
-use state::{Command, Key, Precondition, StateMachineRejection, StoreTransactionOp};
+use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
 use super::audit_layer::add_audit_details;
@@ -302,8 +302,8 @@ impl ClusterService {
             ..Command::default()
         };
         match records::propose(&self.replica, command).await?.rejection {
-            None | Some(StateMachineRejection::NotFound(_)) => Ok(()),
-            Some(StateMachineRejection::Conflict(_)) => {
+            None | Some(CommandRejection::NotFound(_)) => Ok(()),
+            Some(CommandRejection::Conflict(_)) => {
                 Err(Status::permission_denied(format!("node {name} is another machine now")))
             }
             Some(other) => Err(Status::internal(format!("{other:?}"))),

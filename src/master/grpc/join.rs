@@ -16,7 +16,7 @@ use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{ApiServerSubject, NodeSubject, PeerSubject, unix_now};
 use rpc::token;
-use state::{Command, Key, Precondition, State, StateMachineRejection};
+use state::{Command, CommandRejection, Key, Precondition, State};
 use tonic::Status;
 
 use super::join_checks::nonce_fingerprint;
@@ -84,9 +84,7 @@ impl Registrar {
                     return Ok(response);
                 }
                 Some(
-                    StateMachineRejection::AlreadyExists(_)
-                    | StateMachineRejection::NotFound(_)
-                    | StateMachineRejection::Conflict(_),
+                    CommandRejection::AlreadyExists(_) | CommandRejection::NotFound(_) | CommandRejection::Conflict(_),
                 ) => {}
                 Some(other) => return Err(Status::internal(format!("{other:?}"))),
             }
@@ -100,7 +98,7 @@ impl Registrar {
         &self,
         request: &pb::JoinRequest,
         response: &mut pb::JoinResponse,
-    ) -> Result<Option<StateMachineRejection>, Status> {
+    ) -> Result<Option<CommandRejection>, Status> {
         let state = self.replica.local_state();
         let token = self.check_token(&state, request)?;
         join_receipts::check_not_removed(&state, &token, request)?;

@@ -363,18 +363,15 @@ fn stream_attributes(open: &pb::StreamOpen) -> Result<AuthorizationAttributes, S
 #[cfg(test)]
 mod tests {
     use control::auth::authorizer;
-    use state::{Command, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
+    use state::{Command, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
 
     use super::*;
 
     #[test]
     fn a_relayed_stream_is_authorized_again() {
         let mut state = State::default();
-        let header = |uid: &str, node: &str| StoredObjectIndexedMetadata {
-            uid: uid.into(),
-            node: node.into(),
-            ..StoredObjectIndexedMetadata::default()
-        };
+        let header =
+            |uid: &str, node: &str| RecordHeader { uid: uid.into(), node: node.into(), ..RecordHeader::default() };
         let put = |key, header| StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() });
         let ops = vec![
             put(Key::namespace("default"), header("ns", "")),

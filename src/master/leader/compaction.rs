@@ -94,7 +94,7 @@ fn steps(from: Revision, to: Revision) -> impl Iterator<Item = Revision> {
 #[cfg(test)]
 mod tests {
     use replica::{Replica, memory};
-    use state::{Key, PutObjectOp, StoredObjectIndexedMetadata};
+    use state::{Key, PutObjectOp, RecordHeader};
     use tokio_util::task::AbortOnDropHandle;
 
     use super::super::tests::leader;
@@ -119,7 +119,7 @@ mod tests {
 
     /// Writes a new version of one object and returns its revision.
     async fn write(replica: &Replica, bytes: usize) -> Revision {
-        let header = StoredObjectIndexedMetadata { uid: "u".into(), ..StoredObjectIndexedMetadata::default() };
+        let header = RecordHeader { uid: "u".into(), ..RecordHeader::default() };
         // The body must differ, because an identical write creates no new version.
         let body = format!("{:bytes$}", replica.local_state().revision());
         let put =

@@ -14,7 +14,7 @@ use control::{ReconcileContext, WriteBatch};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use replica::{Error, Term};
-use state::{Command, Key, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome, Key};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -165,7 +165,7 @@ impl DeferringWriter {
     }
 
     /// Admits and proposes intents, and returns the outcomes of those that did not have to wait.
-    pub async fn write_all(&self, intents: Vec<WriteBatch>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
+    pub async fn write_all(&self, intents: Vec<WriteBatch>) -> Vec<Result<CommandOutcome, Error>> {
         self.leader.propose_all(self.term, self.admit(intents)).await
     }
 

@@ -42,7 +42,7 @@ use control::admission::{self, AdmittedBatches};
 use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
 use futures::StreamExt as _;
 use replica::{Error, Replica, Term};
-use state::{Command, StateMachineCommandOutcome};
+use state::{Command, CommandOutcome};
 use tokio::sync::watch;
 
 pub use heartbeats::NodeHeartbeats;
@@ -99,13 +99,13 @@ impl LeaderContext {
         term: Term,
         component: &'static str,
         intents: Vec<WriteBatch>,
-    ) -> Vec<Result<StateMachineCommandOutcome, Error>> {
+    ) -> Vec<Result<CommandOutcome, Error>> {
         self.propose_all(term, self.admit(component, intents).await.commands).await
     }
 
     /// Proposes a command in `term` without forwarding it. If the outcome is unknown, waits until the command has been
     /// applied or never will be, so that the same change is not planned twice.
-    async fn propose(&self, term: Term, mut command: Command) -> Result<StateMachineCommandOutcome, Error> {
+    async fn propose(&self, term: Term, mut command: Command) -> Result<CommandOutcome, Error> {
         command.term = term;
         command.time_ms = (self.now)().as_millisecond();
         match self.replica.propose_as_leader(term, command).await {
@@ -118,7 +118,7 @@ impl LeaderContext {
 
     /// Proposes commands concurrently and in order, with few enough in flight that other writes do not queue behind
     /// them for long.
-    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
+    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<CommandOutcome, Error>> {
         let outcomes = futures::stream::iter(commands)
             .then(|command| self.pace_bindings(command))
             .map(|command| self.propose(term, command))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, SetStoreSizeQuotaOp, StoreTransactionOp, op};
+use state::{Command, SetQuotaOp, StoreTransactionOp, op};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         }
         drop(state);
         let command = Command {
-            ops: vec![StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes })) }],
+            ops: vec![StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes })) }],
             ..Command::default()
         };
         match leader.propose(term, command).await {

@@ -14,7 +14,7 @@ use control::object::{quarantine, query};
 use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use state::{Key, ObjectChangeEvent, Revision, State};
+use state::{ChangeEvent, Key, Revision, State};
 use tokio::time::Instant;
 
 use super::LeaderContext;
@@ -208,8 +208,7 @@ pub fn resync(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
 fn resync_one_by_one(controller: &Controller, state: &State) -> Vec<Key> {
     let watched = query::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
     let keys = watched.filter_map(|(key, record)| {
-        let event =
-            ObjectChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
+        let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
         catch_panic("controller", format_args!("{} {key}", controller.name), || (controller.keys)(state, &event))
     });
     BTreeSet::from_iter(keys.flatten()).into_iter().collect()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use replica::Replica;
-use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
+use state::{Command, RaiseVersionOp, StoreTransactionOp, op};
 
 use crate::storage::records;
 use crate::upgrade;
@@ -64,9 +64,7 @@ impl StateVersionUpgrader {
         let command = Command {
             // An upgrade that has started meanwhile was checked against the current version.
             preconditions: vec![upgrade::record::unchanged(&state)],
-            ops: vec![StoreTransactionOp {
-                kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: target })),
-            }],
+            ops: vec![StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: target })) }],
             time_ms: (self.now)().as_millisecond(),
             ..Command::default()
         };

@@ -19,7 +19,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
-use state::{Key, ObjectChangeEvent, Record, Revision, State};
+use state::{ChangeEvent, Key, Record, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
 use super::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
@@ -148,7 +148,7 @@ fn addresses(pod: &Record) -> &str {
 }
 
 /// Returns whether a store event can change a network feed item.
-pub fn depends_on(event: &ObjectChangeEvent) -> bool {
+pub fn depends_on(event: &ChangeEvent) -> bool {
     match (event.key.group.as_str(), event.key.resource.as_str()) {
         ("", "pods") => {
             event.old.iter().chain(&event.new).any(|pod| !addresses(pod).is_empty())

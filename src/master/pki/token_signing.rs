@@ -25,7 +25,7 @@ use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use rpc::pki::{PkiError, unix_now};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use state::{Command, Key, Precondition, Record, State, StateMachineRejection, StoreTransactionOp};
+use state::{Command, CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
 use tonic::Status;
 
 use crate::pki::keyring::EncryptionKeyring;
@@ -220,7 +220,7 @@ impl SigningKeys {
             .await?
             .rejection
         {
-            None | Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => Ok(()),
+            None | Some(CommandRejection::AlreadyExists(_) | CommandRejection::Conflict(_)) => Ok(()),
             Some(refusal) => Err(Status::internal(format!("{refusal:?}"))),
         }
     }

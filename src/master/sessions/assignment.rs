@@ -17,7 +17,7 @@ use control::storage;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
-use state::{CompactStringMap, Key, Record, Revision, State};
+use state::{Key, Record, Revision, State, StringMap};
 use tokio::time::Instant;
 
 use super::budget::{self, ReferenceCache, SelectedObjects};
@@ -47,7 +47,7 @@ pub struct AssignmentTracker {
     pod_cidr: String,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     /// The labels that the kubelet reported when it opened the session.
-    pub reported_labels: CompactStringMap,
+    pub reported_labels: StringMap,
 }
 
 #[derive(Default)]
@@ -95,7 +95,7 @@ impl AssignmentTracker {
             pod_count: 0,
             pod_cidr: String::new(),
             encryptor,
-            reported_labels: CompactStringMap::default(),
+            reported_labels: StringMap::default(),
         }
     }
 

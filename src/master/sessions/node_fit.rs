@@ -7,7 +7,7 @@ use control::object::header::{NodeHeader, PodHeader, PodPhase};
 use control::object::record;
 use objects::{meta, names, quantity};
 use rpc::pb;
-use state::{CompactStringMap, Record};
+use state::{Record, StringMap};
 
 /// The taints that admission ignores, because they are outdated for a node that reconnects. The node controller evicts
 /// pods if they remain.
@@ -15,7 +15,7 @@ const NODE_FAILURE_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.ku
 
 /// Checks a pod against its node. `reported_labels` are the labels in the kubelet's Hello, which may not be stored yet.
 /// Returns `None` for a pod that is past admission, and if a record is unreadable, which must not fail the pod.
-pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactStringMap) -> Option<pb::NodeFit> {
+pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &StringMap) -> Option<pb::NodeFit> {
     if !matches!(PodHeader::new(pod).phase(), None | Some(PodPhase::Pending)) {
         return None;
     }
@@ -56,7 +56,7 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactS
 }
 
 /// Returns the labels that registering this Node object will set.
-pub fn reported_labels(name: &str, node_json: &[u8]) -> CompactStringMap {
+pub fn reported_labels(name: &str, node_json: &[u8]) -> StringMap {
     // Ignore an object that cannot be parsed; the registration reports that error.
     let node = super::writes::parse_object(node_json).unwrap_or_default();
     meta::labels(&node)

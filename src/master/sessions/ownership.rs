@@ -292,7 +292,7 @@ impl SessionManager {
                 self.0.claims.remove(name, &machine);
                 Ok(Decision::Admitted(Some(machine)))
             }
-            Ok(Some(state::StateMachineRejection::Conflict(_))) => {
+            Ok(Some(state::CommandRejection::Conflict(_))) => {
                 Ok(Decision::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }))
             }
             // A full store or disk must not lock out a node that no other machine claims. Its next session retries.

@@ -27,7 +27,7 @@ use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use state::{Command, Key, Record, State, StateMachineCommandOutcome, StateMachineRejection};
+use state::{Command, CommandOutcome, CommandRejection, Key, Record, State};
 use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -243,13 +243,13 @@ impl SessionManager {
                     None => return done(),
                     // Another write came first, so decide again from the current state.
                     Some(
-                        StateMachineRejection::Conflict(_)
-                        | StateMachineRejection::NotFound(_)
-                        | StateMachineRejection::AlreadyExists(_),
+                        CommandRejection::Conflict(_)
+                        | CommandRejection::NotFound(_)
+                        | CommandRejection::AlreadyExists(_),
                     ) => {}
                     // The node repeats its report until the store has space.
-                    Some(StateMachineRejection::StoreFull(reason)) if system => return respond(507, reason),
-                    Some(StateMachineRejection::NamespaceMissing(key)) => {
+                    Some(CommandRejection::StoreFull(reason)) if system => return respond(507, reason),
+                    Some(CommandRejection::NamespaceMissing(key)) => {
                         return respond(404, format!("{key} not found"));
                     }
                     Some(other) => return respond(403, format!("{other:?}")),
@@ -325,7 +325,7 @@ impl SessionManager {
         &self,
         intent: WriteBatch,
         quota: QuotaTier,
-    ) -> Result<StateMachineCommandOutcome, NodeWriteError> {
+    ) -> Result<CommandOutcome, NodeWriteError> {
         let state = self.state();
         let mut cx = self.context();
         cx.settings = cx.settings.without_dynamic_admission().into();

@@ -15,7 +15,7 @@ use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use state::{State, StateFromRowsLoader};
+use state::{State, StateLoader};
 
 use super::format::{SnapshotChunkTotals, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter};
 use super::key::{self, SnapshotRecoveryKey};
@@ -217,7 +217,7 @@ pub fn open(
     }
     let is_authenticated = authenticate(&manifest, key, unauthenticated)?;
 
-    let mut restore = StateFromRowsLoader::new();
+    let mut restore = StateLoader::new();
     let mut count = 0;
     loop {
         match read_item(&mut plain).map_err(damaged)? {
@@ -294,7 +294,7 @@ fn read_item(plain: &mut impl Read) -> io::Result<Option<ItemKind>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::{Command, Key, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
+    use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
 
     const GOLDEN_KEY: &str = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX";
 
@@ -303,10 +303,7 @@ mod tests {
         for index in 1..=300u64 {
             let put = PutObjectOp {
                 key: Key::namespace(format!("n{}", index % 100)),
-                header: StoredObjectIndexedMetadata {
-                    uid: format!("u{}", index % 100),
-                    ..StoredObjectIndexedMetadata::default()
-                },
+                header: RecordHeader { uid: format!("u{}", index % 100), ..RecordHeader::default() },
                 body: Bytes::from(vec![b'a' + (index % 26) as u8; 4096]),
                 ..PutObjectOp::default()
             };

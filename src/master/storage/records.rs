@@ -9,10 +9,7 @@
 use replica::Replica;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use state::{
-    Command, Key, Precondition, PutObjectOp, Record, State, StateMachineCommandOutcome, StoreTransactionOp,
-    StoredObjectIndexedMetadata,
-};
+use state::{Command, CommandOutcome, Key, Precondition, PutObjectOp, Record, RecordHeader, State, StoreTransactionOp};
 
 use crate::snapshot::key::AuthenticationKey;
 
@@ -362,7 +359,7 @@ pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -
 /// # Errors
 /// `UNAVAILABLE` without a leader, `DEADLINE_EXCEEDED` if the outcome is unknown, and `INVALID_ARGUMENT` if the command
 /// is too large.
-pub async fn propose(replica: &Replica, command: Command) -> Result<StateMachineCommandOutcome, Status> {
+pub async fn propose(replica: &Replica, command: Command) -> Result<CommandOutcome, Status> {
     replica.propose(command).await.map_err(|error| match error {
         replica::Error::TooLarge(_) => Status::invalid_argument(error.to_string()),
         replica::Error::Unknown(_) => Status::deadline_exceeded(error.to_string()),
@@ -374,7 +371,7 @@ pub async fn propose(replica: &Replica, command: Command) -> Result<StateMachine
 ///
 /// # Errors
 /// `ABORTED` if the state machine rejected it.
-pub fn check_applied(outcome: StateMachineCommandOutcome) -> Result<(), Status> {
+pub fn check_applied(outcome: CommandOutcome) -> Result<(), Status> {
     match outcome.rejection {
         None => Ok(()),
         Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
@@ -393,11 +390,8 @@ pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp)
     let head = format!(r#"{{"metadata":{{"name":{name},"resourceVersion":"#);
     // These specs are plain structs of strings, numbers and booleans: they always serialize.
     let spec = serde_json::to_string(spec).unwrap_or_else(|_| "null".into());
-    let mut header = StoredObjectIndexedMetadata {
-        uid: format!("{key}"),
-        creation_ms: now.as_millisecond(),
-        ..StoredObjectIndexedMetadata::default()
-    };
+    let mut header =
+        RecordHeader { uid: format!("{key}"), creation_ms: now.as_millisecond(), ..RecordHeader::default() };
     if removed {
         header.fields.insert(REMOVED_FIELD, "true");
     }

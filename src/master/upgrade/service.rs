@@ -8,7 +8,7 @@ use replica::Replica;
 use rpc::AuthenticatedCertIdentity;
 use rpc::machine::{MAX_BINARY_BYTES, MachineError};
 use rpc::pb::{self, cluster_upgrade_server::ClusterUpgrade};
-use state::{Command, State, StateMachineRejection};
+use state::{Command, CommandRejection, State};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
@@ -46,7 +46,7 @@ impl UpgradeOperations {
     async fn write(&self, command: Command) -> Result<bool, Status> {
         match records::propose(&self.replica, command).await?.rejection {
             None => Ok(true),
-            Some(StateMachineRejection::Conflict(_) | StateMachineRejection::AlreadyExists(_)) => Ok(false),
+            Some(CommandRejection::Conflict(_) | CommandRejection::AlreadyExists(_)) => Ok(false),
             Some(other) => Err(Status::failed_precondition(format!("cannot record the upgrade: {other:?}"))),
         }
     }

@@ -20,10 +20,7 @@ pub(crate) mod restore;
 use bytes::Bytes;
 use prost::{Message, encoding};
 
-use crate::{
-    AppliedCommandEffects, Key, ObjectChangeEvent, Record, Revision, State, StateMachineCommandOutcome,
-    StoredObjectIndexedMetadata,
-};
+use crate::{AppliedCommandEffects, ChangeEvent, CommandOutcome, Key, Record, RecordHeader, Revision, State};
 
 /// Format version, which is the first byte of every stored value.
 pub const FORMAT: u8 = 1;
@@ -86,7 +83,7 @@ pub fn meta(state: &State) -> DatabaseRowWrite {
 /// Returns all rows of a state in key order. They equal the result of applying the row writes of every command so far.
 pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = vec![meta(state)];
-    let before = |event: &&ObjectChangeEvent| event.old.as_ref().is_some_and(|old| old.revision <= state.compacted);
+    let before = |event: &&ChangeEvent| event.old.as_ref().is_some_and(|old| old.revision <= state.compacted);
     for event in state.events.values().map(AsRef::as_ref) {
         all.push(version_row(&event.key, event.revision, event.new.as_deref()));
         if let Some(old) = Some(event).filter(before).and_then(|event| event.old.as_deref()) {
@@ -144,7 +141,7 @@ pub(crate) struct StoredStateMetadata {
 pub(crate) struct StoredObjectVersion {
     /// The object's record header, or `None` if this revision deleted the object.
     #[prost(message, optional, tag = "1")]
-    pub header: Option<StoredObjectIndexedMetadata>,
+    pub header: Option<RecordHeader>,
     /// The object's JSON without `resourceVersion` and `managedFields`.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: Bytes,
@@ -167,7 +164,7 @@ pub(crate) struct StoredProposalOutcome {
     pub id: Bytes,
     /// Outcome that the proposal had when it was applied.
     #[prost(message, required, tag = "2")]
-    pub outcome: StateMachineCommandOutcome,
+    pub outcome: CommandOutcome,
 }
 
 /// Encodes one object version in the format of `StoredObjectVersion`, without cloning the record's fields.
@@ -192,7 +189,7 @@ pub(crate) fn version_row(key: &Key, revision: Revision, record: Option<&Record>
     DatabaseRowWrite::Put(object_key(key, revision), out)
 }
 
-pub(crate) fn outcome_row(number: u64, proposal: u128, outcome: &StateMachineCommandOutcome) -> DatabaseRowWrite {
+pub(crate) fn outcome_row(number: u64, proposal: u128, outcome: &CommandOutcome) -> DatabaseRowWrite {
     let id = Bytes::copy_from_slice(&proposal.to_be_bytes());
     DatabaseRowWrite::Put(outcome_key(number), value(&StoredProposalOutcome { id, outcome: outcome.clone() }))
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::codec::{FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata};
-use crate::key::RefCountedObjectKey;
-use crate::{Key, MAX_OUTCOMES, ObjectChangeEvent, RaftEntryId, Record, Revision, State};
+use crate::key::SharedKey;
+use crate::{ChangeEvent, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State};
 
 /// An error that reports that the stored rows do not form a valid state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,17 +23,17 @@ fn corrupt<T>(what: impl Into<String>) -> Result<T, CorruptStateError> {
 
 /// Rebuilds a [`State`] from the rows of [`crate::codec`], which must be added in key order.
 #[derive(Debug, Default)]
-pub struct StateFromRowsLoader {
+pub struct StateLoader {
     state: State,
     /// State hash recorded in the meta row; `None` until that row has been read.
     hash: Option<Bytes>,
     last_key: Vec<u8>,
     /// The object key being restored, and its newest version read so far.
-    pending: Option<(RefCountedObjectKey, Option<Arc<Record>>)>,
-    events: Vec<Arc<ObjectChangeEvent>>,
+    pending: Option<(SharedKey, Option<Arc<Record>>)>,
+    events: Vec<Arc<ChangeEvent>>,
 }
 
-impl StateFromRowsLoader {
+impl StateLoader {
     /// Creates a restorer that has read no rows yet.
     pub fn new() -> Self {
         Self::default()
@@ -98,13 +98,13 @@ impl StateFromRowsLoader {
         if revision > self.state.revision {
             return corrupt(format!("{key} is at revision {revision}, the store at {}", self.state.revision));
         }
-        let (key, old) = self.pending.take().unwrap_or_else(|| (RefCountedObjectKey::new(key), None));
+        let (key, old) = self.pending.take().unwrap_or_else(|| (SharedKey::new(key), None));
         if revision > self.state.compacted {
             let continues = new.as_ref().is_none_or(|new| new.created < revision);
             if continues != old.is_some() {
                 return corrupt(format!("{} at revision {revision} is inconsistent with its previous version", *key));
             }
-            let event = ObjectChangeEvent { revision, key: Key::clone(&key), old, new: new.clone() };
+            let event = ChangeEvent { revision, key: Key::clone(&key), old, new: new.clone() };
             self.events.push(Arc::new(event));
         } else if old.is_some() || new.is_none() {
             return corrupt(format!("{} has a version at revision {revision} that was compacted away", *key));

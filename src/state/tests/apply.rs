@@ -20,7 +20,7 @@ fn seeded_state() -> State {
 
 const NOW: u64 = 8;
 
-fn check(command: Command, expected: StateMachineCommandOutcome) {
+fn check(command: Command, expected: CommandOutcome) {
     let mut state = seeded_state();
     let before = state.clone();
     assert_eq!(before.revision(), NOW);
@@ -79,23 +79,23 @@ fn preconditions_hold_before_the_first_op() {
     let none = || key("a/none");
     let cases = [
         (Precondition::absent(none()), None),
-        (Precondition::absent(free()), Some(StateMachineRejection::AlreadyExists(free()))),
+        (Precondition::absent(free()), Some(CommandRejection::AlreadyExists(free()))),
         (Precondition::exists(free()), None),
-        (Precondition::exists(none()), Some(StateMachineRejection::NotFound(none()))),
+        (Precondition::exists(none()), Some(CommandRejection::NotFound(none()))),
         (Precondition::revision(free(), 5), None),
-        (Precondition::revision(free(), 4), Some(StateMachineRejection::Conflict(free()))),
-        (Precondition::revision(none(), 5), Some(StateMachineRejection::NotFound(none()))),
-        (Precondition::revision(none(), 0), Some(StateMachineRejection::NotFound(none()))),
+        (Precondition::revision(free(), 4), Some(CommandRejection::Conflict(free()))),
+        (Precondition::revision(none(), 5), Some(CommandRejection::NotFound(none()))),
+        (Precondition::revision(none(), 0), Some(CommandRejection::NotFound(none()))),
         (Precondition::uid(free(), "uid-a/free"), None),
-        (Precondition::uid(free(), "another"), Some(StateMachineRejection::Conflict(free()))),
-        (Precondition::uid(none(), "uid-a/none"), Some(StateMachineRejection::NotFound(none()))),
+        (Precondition::uid(free(), "another"), Some(CommandRejection::Conflict(free()))),
+        (Precondition::uid(none(), "uid-a/none"), Some(CommandRejection::NotFound(none()))),
         (
             Precondition { key: free(), condition: None },
-            Some(StateMachineRejection::Invalid("an unknown condition on pods/a/free".into())),
+            Some(CommandRejection::Invalid("an unknown condition on pods/a/free".into())),
         ),
         (Precondition { key: none(), condition: Some(PreconditionKind::Absent(true)) }, None),
         // Preconditions are checked against the state before the command's ops.
-        (Precondition::exists(key("a/new")), Some(StateMachineRejection::NotFound(key("a/new")))),
+        (Precondition::exists(key("a/new")), Some(CommandRejection::NotFound(key("a/new")))),
     ];
     for (expect, refusal) in cases {
         let expected = refusal.map_or(accepted(9, &[9]), |refusal| rejected(NOW, refusal));
@@ -105,23 +105,20 @@ fn preconditions_hold_before_the_first_op() {
 
 #[test]
 fn create_requires_an_active_namespace() {
-    check(command(vec![test_object("b/new").put()]), rejected(NOW, StateMachineRejection::NamespaceMissing(key("@b"))));
-    check(
-        command(vec![test_object("z/new").put()]),
-        rejected(NOW, StateMachineRejection::NamespaceTerminating(key("@z"))),
-    );
+    check(command(vec![test_object("b/new").put()]), rejected(NOW, CommandRejection::NamespaceMissing(key("@b"))));
+    check(command(vec![test_object("z/new").put()]), rejected(NOW, CommandRejection::NamespaceTerminating(key("@z"))));
     check(command(vec![test_object("z/left").body("1").put()]), accepted(9, &[9]));
     check(command(vec![delete("z/left")]), accepted(9, &[9]));
     check(command(vec![test_object("@b").put(), test_object("b/new").put()]), accepted(10, &[9, 10]));
     check(
         command(vec![delete("z/left"), test_object("z/left").put()]),
-        rejected(NOW, StateMachineRejection::NamespaceTerminating(key("@z"))),
+        rejected(NOW, CommandRejection::NamespaceTerminating(key("@z"))),
     );
 }
 
 #[test]
 fn allocations_and_uids_are_unique() {
-    let taken = || rejected(NOW, StateMachineRejection::AlreadyAllocated("ip/1 held by pods/a/bound".into()));
+    let taken = || rejected(NOW, CommandRejection::AlreadyAllocated("ip/1 held by pods/a/bound".into()));
     check(command(vec![test_object("a/new").allocations(&["ip/2", "ip/1"]).put()]), taken());
     check(command(vec![test_object("a/free").allocations(&["ip/1"]).put()]), taken());
     check(command(vec![test_object("a/bound").node("n1").allocations(&["ip/1", "ip/3"]).put()]), accepted(9, &[9]));
@@ -132,11 +129,11 @@ fn allocations_and_uids_are_unique() {
     );
     check(
         command(vec![test_object("a/x").allocations(&["ip/9"]).put(), test_object("a/y").allocations(&["ip/9"]).put()]),
-        rejected(NOW, StateMachineRejection::AlreadyAllocated("ip/9 held by pods/a/x".into())),
+        rejected(NOW, CommandRejection::AlreadyAllocated("ip/9 held by pods/a/x".into())),
     );
     check(
         command(vec![test_object("a/new").with(|header| header.uid = "uid-a/free".into()).put()]),
-        rejected(NOW, StateMachineRejection::AlreadyAllocated("uid/uid-a/free held by pods/a/free".into())),
+        rejected(NOW, CommandRejection::AlreadyAllocated("uid/uid-a/free held by pods/a/free".into())),
     );
 }
 
@@ -147,9 +144,8 @@ fn a_pod_is_bound_once() {
     // The node may yet join.
     check(command(vec![test_object("a/free").node("n3").put()]), accepted(9, &[9]));
     check(command(vec![test_object("a/new").node("n3").put()]), accepted(9, &[9]));
-    let moved = || {
-        rejected(NOW, StateMachineRejection::InvalidBinding("pods/a/bound is already assigned to node \"n1\"".into()))
-    };
+    let moved =
+        || rejected(NOW, CommandRejection::InvalidBinding("pods/a/bound is already assigned to node \"n1\"".into()));
     check(command(vec![test_object("a/bound").node("n2").allocations(&["ip/1"]).put()]), moved());
     check(command(vec![test_object("a/bound").allocations(&["ip/1"]).put()]), moved());
     // The pod outlives its node, and can still be changed.
@@ -164,13 +160,13 @@ fn a_deposed_leader_writes_nothing() {
     let of_term = |term| Command { term, ..command(vec![test_object("a/new").put()]) };
     check(of_term(0), accepted(9, &[9]));
     check(of_term(TERM), accepted(9, &[9]));
-    check(of_term(TERM - 1), rejected(NOW, StateMachineRejection::Deposed(TERM - 1)));
-    check(of_term(TERM + 1), rejected(NOW, StateMachineRejection::Deposed(TERM + 1)));
+    check(of_term(TERM - 1), rejected(NOW, CommandRejection::Deposed(TERM - 1)));
+    check(of_term(TERM + 1), rejected(NOW, CommandRejection::Deposed(TERM + 1)));
 }
 
 #[test]
 fn malformed_commands_are_rejected() {
-    let invalid = |what: &str| rejected(NOW, StateMachineRejection::Invalid(what.into()));
+    let invalid = |what: &str| rejected(NOW, CommandRejection::Invalid(what.into()));
     check(
         command(vec![test_object("a/new").put(), StoreTransactionOp { kind: None }]),
         invalid("an unknown operation"),
@@ -198,7 +194,7 @@ fn rejected_command_rolls_back_earlier_ops() {
             delete("n2"),
             test_object("a/free").node("n1").put(),
         ]),
-        rejected(NOW, StateMachineRejection::InvalidBinding("pods/a/free is already assigned to node \"n2\"".into())),
+        rejected(NOW, CommandRejection::InvalidBinding("pods/a/free is already assigned to node \"n2\"".into())),
     );
 }
 

@@ -1,14 +1,14 @@
 //! Tests of the storage encoding, and of the corruption that a restore detects.
 
 use super::*;
-use crate::{CorruptStateError, StateFromRowsLoader, codec};
+use crate::{CorruptStateError, StateLoader, codec};
 
 type StoredRows = Vec<(Vec<u8>, Vec<u8>)>;
 /// A corruption test case: the expected error message and a function that damages the rows.
 type CorruptionCase = (&'static str, fn(&mut StoredRows));
 
 pub(crate) fn restore(rows: &StoredRows) -> Result<State, CorruptStateError> {
-    let mut restore = StateFromRowsLoader::new();
+    let mut restore = StateLoader::new();
     for (key, value) in rows {
         restore.add_row(key, value)?;
     }
@@ -56,7 +56,7 @@ fn a_key_sorts_as_its_row() {
             created: 1,
             revision: 1,
         };
-        state.replace(&crate::key::RefCountedObjectKey::new(key), Some(std::sync::Arc::new(record)));
+        state.replace(&crate::key::SharedKey::new(key), Some(std::sync::Arc::new(record)));
         codec::dump(&state).swap_remove(1).0
     };
     let mut by_row = keys.clone();

@@ -4,7 +4,7 @@ use prost::Message;
 
 use super::*;
 use crate::codec::{DatabaseRowWrite, dump, meta, rows};
-use crate::{CompactHistoryOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseStateVersionOp};
+use crate::{CompactHistoryOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseVersionOp};
 
 fn check(name: &str, bytes: &[u8], golden: &[u8]) {
     if std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
@@ -48,7 +48,7 @@ fn commands() {
             StoreTransactionOp::put(fully_populated_put()),
             delete("a/y"),
             StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 300 })) },
-            StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: 2 })) },
+            StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: 2 })) },
         ],
         system: false,
     };
@@ -63,17 +63,17 @@ fn commands() {
 #[test]
 fn outcomes() {
     let refusals = [
-        StateMachineRejection::AlreadyExists(key("a/x")),
-        StateMachineRejection::NotFound(key("a/x")),
-        StateMachineRejection::Conflict(key("a/x")),
-        StateMachineRejection::NamespaceMissing(key("@a")),
-        StateMachineRejection::NamespaceTerminating(key("@a")),
-        StateMachineRejection::AlreadyAllocated("ip/1 held by pods/a/x".into()),
-        StateMachineRejection::InvalidBinding("node \"n1\" does not exist".into()),
-        StateMachineRejection::Deposed(2),
-        StateMachineRejection::Invalid("what".into()),
-        StateMachineRejection::StoreFull("how much".into()),
-        StateMachineRejection::QuotaExceeded(QuotaExceeded {
+        CommandRejection::AlreadyExists(key("a/x")),
+        CommandRejection::NotFound(key("a/x")),
+        CommandRejection::Conflict(key("a/x")),
+        CommandRejection::NamespaceMissing(key("@a")),
+        CommandRejection::NamespaceTerminating(key("@a")),
+        CommandRejection::AlreadyAllocated("ip/1 held by pods/a/x".into()),
+        CommandRejection::InvalidBinding("node \"n1\" does not exist".into()),
+        CommandRejection::Deposed(2),
+        CommandRejection::Invalid("what".into()),
+        CommandRejection::StoreFull("how much".into()),
+        CommandRejection::QuotaExceeded(QuotaExceeded {
             quota_name: "q".into(),
             limits: vec![ExceededQuotaLimit { name: "pods".into(), requested: 1, used: 2, limit: 2 }],
         }),

@@ -1,7 +1,7 @@
 //! Tests of reads at past revisions and of history compaction.
 
 use super::*;
-use crate::{CompactedError, ObjectChangeEvent, ObjectChangeEventKind, WatchTopic};
+use crate::{ChangeEvent, ChangeKind, CompactedError, WatchTopic};
 
 /// Revisions: 1 @a, 2 n1, 3 a/x, 4 a/y, 5 a/x bound to n1, 6 a/y deleted, 7 a/x changed.
 fn seeded_state() -> State {
@@ -78,9 +78,9 @@ fn topics_hold_their_events_and_no_others() {
 #[test]
 fn events_have_the_right_kind_and_old_version() {
     let state = seeded_state();
-    let events: Vec<&ObjectChangeEvent> = state.events_after(2).expect("not compacted").map(AsRef::as_ref).collect();
-    let kinds: Vec<ObjectChangeEventKind> = events.iter().map(|event| event.kind()).collect();
-    use ObjectChangeEventKind::{Created, Deleted, Updated};
+    let events: Vec<&ChangeEvent> = state.events_after(2).expect("not compacted").map(AsRef::as_ref).collect();
+    let kinds: Vec<ChangeKind> = events.iter().map(|event| event.kind()).collect();
+    use ChangeKind::{Created, Deleted, Updated};
     assert_eq!(kinds, [Created, Created, Updated, Deleted, Updated]);
     assert_eq!(events[4].old.as_ref().map(|old| old.revision), Some(5));
 }

@@ -172,7 +172,7 @@ proptest! {
         }
         let mut fresh = State::default();
         for (key, record) in state.iter() {
-            fresh.replace(&crate::key::RefCountedObjectKey::new(key.clone()), Some(record.clone()));
+            fresh.replace(&crate::key::SharedKey::new(key.clone()), Some(record.clone()));
         }
         prop_assert_eq!(&state.index, &fresh.index);
         for (key, record) in state.iter() {

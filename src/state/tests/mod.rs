@@ -13,8 +13,8 @@ mod store_quota;
 use bytes::Bytes;
 
 use crate::{
-    AppliedCommandEffects, Command, Key, Precondition, PutObjectOp, RaftEntryId, State, StateMachineCommandOutcome,
-    StateMachineRejection, StoreTransactionOp, StoredObjectIndexedMetadata, StoredOwnerReference, op,
+    AppliedCommandEffects, Command, CommandOutcome, CommandRejection, Key, Precondition, PutObjectOp, RaftEntryId,
+    RecordHeader, State, StoreTransactionOp, StoredOwnerReference, op,
 };
 
 pub(crate) const TERM: u64 = 3;
@@ -32,13 +32,13 @@ pub(crate) struct TestObjectBuilder(pub(crate) PutObjectOp);
 
 /// Starts building a test object with a UID derived from its key and a minimal body.
 pub(crate) fn test_object(short: &str) -> TestObjectBuilder {
-    let header = StoredObjectIndexedMetadata { uid: format!("uid-{short}"), ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { uid: format!("uid-{short}"), ..RecordHeader::default() };
     let body = Bytes::from_static(b"{\"metadata\":{\"resourceVersion\":}}");
     TestObjectBuilder(PutObjectOp { key: key(short), header, body, split: 31, managed_fields: Bytes::new() })
 }
 
 impl TestObjectBuilder {
-    pub(crate) fn with(mut self, change: impl FnOnce(&mut StoredObjectIndexedMetadata)) -> Self {
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut RecordHeader)) -> Self {
         change(&mut self.0.header);
         self
     }
@@ -84,11 +84,11 @@ pub(crate) fn compact(revision: u64) -> StoreTransactionOp {
 }
 
 pub(crate) fn raise(version: u32) -> StoreTransactionOp {
-    StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseStateVersionOp { version })) }
+    StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseVersionOp { version })) }
 }
 
 pub(crate) fn quota(bytes: u64) -> StoreTransactionOp {
-    StoreTransactionOp { kind: Some(op::OpKind::SetQuota(crate::SetStoreSizeQuotaOp { bytes })) }
+    StoreTransactionOp { kind: Some(op::OpKind::SetQuota(crate::SetQuotaOp { bytes })) }
 }
 
 pub(crate) fn command(ops: Vec<StoreTransactionOp>) -> Command {
@@ -115,10 +115,10 @@ pub(crate) fn state(commands: impl IntoIterator<Item = Vec<StoreTransactionOp>>)
     state
 }
 
-pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> StateMachineCommandOutcome {
-    StateMachineCommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
+pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> CommandOutcome {
+    CommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
 }
 
-pub(crate) fn rejected(revision: u64, refusal: StateMachineRejection) -> StateMachineCommandOutcome {
-    StateMachineCommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
+pub(crate) fn rejected(revision: u64, refusal: CommandRejection) -> CommandOutcome {
+    CommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
 }

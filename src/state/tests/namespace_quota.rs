@@ -13,7 +13,7 @@ fn put_with_usage(short: &str, uses: &[(&str, &str)]) -> StoreTransactionOp {
     uses.iter().fold(test_object(short), |thing, (name, n)| thing.field(&format!("uses/{name}"), n)).put()
 }
 
-fn rejection_of(state: &mut State, ops: Vec<StoreTransactionOp>) -> Option<StateMachineRejection> {
+fn rejection_of(state: &mut State, ops: Vec<StoreTransactionOp>) -> Option<CommandRejection> {
     let before = (state.revision(), state.hash(), state.quota_usage.clone());
     let refusal = apply(state, &command(ops)).outcome.rejection;
     if refusal.is_some() {
@@ -22,9 +22,9 @@ fn rejection_of(state: &mut State, ops: Vec<StoreTransactionOp>) -> Option<State
     refusal
 }
 
-fn quota_error(name: &str, asked: u64, taken: u64, limit: u64) -> Option<StateMachineRejection> {
+fn quota_error(name: &str, asked: u64, taken: u64, limit: u64) -> Option<CommandRejection> {
     let parts = vec![ExceededQuotaLimit { name: name.into(), requested: asked, used: taken, limit }];
-    Some(StateMachineRejection::QuotaExceeded(QuotaExceeded { quota_name: "q".into(), limits: parts }))
+    Some(CommandRejection::QuotaExceeded(QuotaExceeded { quota_name: "q".into(), limits: parts }))
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn a_repeated_proposal_gets_its_first_outcome() {
 fn rejection_is_recorded_as_an_outcome() {
     let mut state = State::default();
     let create = proposed(7, vec![test_object("a/x").put()]);
-    let missing = rejected(0, StateMachineRejection::NamespaceMissing(key("@a")));
+    let missing = rejected(0, CommandRejection::NamespaceMissing(key("@a")));
     assert_eq!(apply(&mut state, &create).outcome, missing);
     apply(&mut state, &command(vec![test_object("@a").put()]));
     assert_eq!(apply(&mut state, &create).outcome, missing);

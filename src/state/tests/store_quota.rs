@@ -20,7 +20,7 @@ fn is_accepted(state: &mut State, command: &Command) -> bool {
     let before = (state.revision(), state.bytes(), state.hash());
     match apply(state, command).outcome.rejection {
         None => true,
-        Some(StateMachineRejection::StoreFull(why)) => {
+        Some(CommandRejection::StoreFull(why)) => {
             assert!(why.contains("store-quota") && why.contains("delete"), "{why}");
             assert_eq!((state.revision(), state.bytes(), state.hash()), before, "nothing is left behind");
             false

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use consensus::storage::{DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability, rocks::RocksDbBackend};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
-use state::{Key, StateFromRowsLoader, StoreTransactionOp, codec};
+use state::{Key, StateLoader, StoreTransactionOp, codec};
 
 use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{HACTL, LocalTestCluster, eventually, eventually_async, text};
@@ -101,7 +101,7 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
 fn diverge(data_dir: &Path, object: &str) {
     let storage = RocksDbBackend::new();
     let db = storage.database(&current_state_db(data_dir), RaftDatabaseKind::State).expect("the database");
-    let mut restore = StateFromRowsLoader::new();
+    let mut restore = StateLoader::new();
     db.scan(codec::START, codec::END, &mut |key, value| {
         restore.add_row(key, value).expect("a row");
         Ok(true)

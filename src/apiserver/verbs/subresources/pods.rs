@@ -8,7 +8,7 @@ use control::object::pod_edit;
 use http::StatusCode;
 use objects::meta;
 use serde_json::{Value, json};
-use state::StateMachineRejection;
+use state::CommandRejection;
 
 use super::admission::admit_create;
 use crate::context::RequestContext;
@@ -78,7 +78,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         }
         match write::propose(call, &cx, command.preconditions, command.ops).await?.rejection {
             None => break,
-            Some(StateMachineRejection::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
+            Some(CommandRejection::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
             Some(rejection) => return Err(write::rejection_error(call, name, rejection)),
         }
     }

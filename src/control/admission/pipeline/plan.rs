@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use state::{Command, Key, State, StateMachineRejection};
+use state::{Command, CommandRejection, Key, State};
 
 use super::driver::poll_once;
 use super::intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent};
@@ -162,7 +162,7 @@ impl QuotaChecker<'_> {
 
         if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
             let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
-            if let Some(StateMachineRejection::QuotaExceeded(exceeded)) = outcome.rejection {
+            if let Some(CommandRejection::QuotaExceeded(exceeded)) = outcome.rejection {
                 return Err(reject(WriteAdmissionError::QuotaExceeded(exceeded)));
             }
         }

@@ -592,7 +592,7 @@ mod tests {
             &mut state,
             StoreTransactionOp::put(state::PutObjectOp {
                 key: Key::node("n"),
-                header: state::StoredObjectIndexedMetadata::default(),
+                header: state::RecordHeader::default(),
                 ..Default::default()
             }),
         );

@@ -2,7 +2,7 @@
 
 use objects::selector::FieldSelector;
 use serde_json::{Value, json};
-use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
+use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, State, StoreTransactionOp};
 
 use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES};
 use crate::auth::authorizer::AuthorizationAttributes;
@@ -39,10 +39,7 @@ pub fn key(path: &str) -> Key {
 pub fn put(state: &mut State, path: &str, mut object: Value) {
     let key = key(path);
     if !key.namespace.is_empty() && state.get(&Key::namespace(key.namespace.as_str())).is_none() {
-        let header = StoredObjectIndexedMetadata {
-            uid: format!("uid of {}", key.namespace),
-            ..StoredObjectIndexedMetadata::default()
-        };
+        let header = RecordHeader { uid: format!("uid of {}", key.namespace), ..RecordHeader::default() };
         let namespace = PutObjectOp { key: Key::namespace(key.namespace.as_str()), header, ..PutObjectOp::default() };
         apply(state, StoreTransactionOp::put(namespace));
     }
@@ -69,8 +66,7 @@ pub fn put(state: &mut State, path: &str, mut object: Value) {
     let rest: String =
         object.as_object().expect("one").iter().map(|(name, value)| format!(",\"{name}\":{value}")).collect();
     let body = format!("{head},{}{rest}}}", &metadata.to_string()[1..]);
-    let header =
-        StoredObjectIndexedMetadata { uid: format!("uid of {path}"), labels, ..StoredObjectIndexedMetadata::default() };
+    let header = RecordHeader { uid: format!("uid of {path}"), labels, ..RecordHeader::default() };
     let split = u32::try_from(head.len()).expect("short");
     apply(
         state,

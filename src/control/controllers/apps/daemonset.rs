@@ -7,7 +7,7 @@
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Toleration};
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use super::daemonset_nodes::{DaemonSetNode, DaemonSetNodeIndex, DaemonSetNodeInputs, NodeClass};
 use super::history::{REVISION_HASH_LABEL, REVISIONS};
@@ -43,7 +43,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "nodes" if query::changes(event, |node| (&node.header.labels, NodeHeader::new(node).taints_json())) => {
             keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1)

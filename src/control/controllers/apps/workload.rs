@@ -16,7 +16,7 @@ use objects::meta;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedApiObject, TypedJson};
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Precondition, Record, State};
+use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
@@ -44,7 +44,7 @@ pub type KeyedRecord<'a> = (&'a Key, &'a Arc<Record>);
 
 /// Returns the workloads of a resource to enqueue for an event about one of them, or about an object that they own or
 /// could adopt.
-pub fn keys(state: &State, event: &ObjectChangeEvent, (group, resource): (&str, &str)) -> Vec<Key> {
+pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str)) -> Vec<Key> {
     if event.key.resource == resource {
         return vec![event.key.clone()];
     }

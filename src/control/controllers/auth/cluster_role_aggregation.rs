@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use objects::selector::LabelSelector;
 use objects::typed::{DecodeError, items};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, RbacPolicyRule};
 use crate::object::{query, record};
@@ -22,7 +22,7 @@ const MAX_RULES_BYTES: usize = record::MAX_OBJECT_BYTES / 2;
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
     watches: &[(GROUP, CLUSTER_ROLES)],
-    keys: |state, _: &ObjectChangeEvent| aggregated_roles(state),
+    keys: |state, _: &ChangeEvent| aggregated_roles(state),
     reconcile,
     resync: aggregated_roles,
 };

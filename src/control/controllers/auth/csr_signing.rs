@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestStatus};
 use objects::typed::{self, DecodeError, items};
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::auth::csr::{self, CSR_RESOURCE, GROUP};
 use crate::controllers::keys_of;
@@ -23,7 +23,7 @@ const PENDING_TTL: Duration = Duration::from_secs(24 * 3600);
 pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest",
     watches: &[(GROUP, CSR_RESOURCE)],
-    keys: |_, event: &ObjectChangeEvent| vec![event.key.clone()],
+    keys: |_, event: &ChangeEvent| vec![event.key.clone()],
     reconcile,
     resync: |state| keys_of(state, GROUP, CSR_RESOURCE),
 };

@@ -5,7 +5,7 @@
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::json;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::aggregation::{self, EXTRA_HEADER_PREFIX, FRONT_PROXY, GROUP_HEADER, UID_HEADER, USER_HEADER};
 use crate::auth::rbac::GROUP;
@@ -31,7 +31,7 @@ fn config_map_key() -> Key {
     Key::new("", "configmaps", SYSTEM_NAMESPACE, CONFIG_MAP)
 }
 
-fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let is_relevant = [CONFIG_MAP, ROLE, BINDING, SYSTEM_NAMESPACE].contains(&event.key.name.as_str());
     if is_relevant || event.key.resource == FRONT_PROXY.1 { vec![config_map_key()] } else { Vec::new() }
 }

@@ -4,7 +4,7 @@
 //! One intent writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
 
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
 use crate::object::write;
@@ -14,7 +14,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 pub const CONTROLLER: Controller = Controller {
     name: "rbac-defaults",
     watches: &[(GROUP, CLUSTER_ROLES)],
-    keys: |_, _: &ObjectChangeEvent| Vec::new(),
+    keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![Key::new(GROUP, CLUSTER_ROLES, "", "")],
 };

@@ -12,7 +12,7 @@ use objects::meta;
 use objects::schedule::{self, CronSchedule};
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use super::job::JOBS;
 use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadReconciler};
@@ -38,7 +38,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| crate::controllers::keys_of(state, CRON_JOBS.0, CRON_JOBS.1),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let quiet = event.key.resource == JOBS.1
         && !query::changes(event, |job| (JobHeader::new(job).is_finished(), &job.header.owners));
     if quiet { Vec::new() } else { workload::keys(state, event, CRON_JOBS) }

@@ -12,7 +12,7 @@ use objects::crd;
 use objects::kinds::{api_service_fields, builtin_group_versions, is_builtin_group};
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::aggregation::availability::ApiServiceAvailability;
 use crate::aggregation::{API_SERVICES, api_service_key, local_priorities};
@@ -25,7 +25,7 @@ const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 pub const CONTROLLER: Controller = Controller {
     name: "apiservice-registration",
     watches: &[API_SERVICES, crd::RESOURCE],
-    keys: |_, event: &ObjectChangeEvent| vec![group_key(group_of(&event.key))],
+    keys: |_, event: &ChangeEvent| vec![group_key(group_of(&event.key))],
     reconcile,
     resync,
 };

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::object::write;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
@@ -27,7 +27,7 @@ const MAX_DELETIONS: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "benchttl",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ObjectChangeEvent| Vec::new(),
+    keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![Key::new(GROUP, RESOURCE, "", "")],
 };
@@ -48,13 +48,13 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
 
 #[cfg(test)]
 mod tests {
-    use state::{Command, PutObjectOp, StoreTransactionOp, StoredObjectIndexedMetadata};
+    use state::{Command, PutObjectOp, RecordHeader, StoreTransactionOp};
 
     use super::*;
     use crate::harness::ControllerTestHarness;
 
     fn put(name: &str, creation_ms: i64) -> StoreTransactionOp {
-        let header = StoredObjectIndexedMetadata { creation_ms, ..StoredObjectIndexedMetadata::default() };
+        let header = RecordHeader { creation_ms, ..RecordHeader::default() };
         StoreTransactionOp::put(PutObjectOp {
             key: Key::new(GROUP, RESOURCE, "", name),
             header,

@@ -18,7 +18,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::kinds::SYSTEM_PRIORITIES;
 use objects::typed::{self, DecodeError, TypedJson as _, named};
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::controllers::network::endpoints::endpoint_port;
 use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
@@ -63,7 +63,7 @@ pub const CONTROLLER: Controller = Controller {
     },
 };
 
-fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],

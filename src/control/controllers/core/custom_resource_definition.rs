@@ -10,7 +10,7 @@ use objects::crd::{self, API_APPROVAL_ANNOTATION, CLEANUP_FINALIZER};
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::json;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::object::conditions::StatusConditionFields;
 use crate::object::{record, write};
@@ -26,7 +26,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| crate::controllers::keys_of(state, crd::RESOURCE.0, crd::RESOURCE.1),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let Key { group, resource, name, .. } = &event.key;
     if (group.as_str(), resource.as_str()) == crd::RESOURCE {
         let mut held = event.old.iter().flat_map(|old| &old.header.allocations);

@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::ServedKindSet;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
 use crate::eviction::{self, BUDGETS, GROUP, SYNC_FAILED};
@@ -46,7 +46,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, GROUP, BUDGETS),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let namespace = &event.key.namespace;
     let budget_keys =
         |pod: &Arc<Record>| eviction::budgets_of(state, namespace, pod).into_iter().map(|(key, _)| key.clone());
@@ -62,7 +62,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
 }
 
 /// Returns whether a pod update leaves unchanged everything that a PodDisruptionBudget counts.
-fn changes_nothing(event: &ObjectChangeEvent) -> bool {
+fn changes_nothing(event: &ChangeEvent) -> bool {
     let seen = |pod: &Record| (PodHeader::new(pod).is_ready(), pod.header.deletion_ms != 0);
     event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| {
         seen(old) == seen(new) && old.header.labels == new.header.labels && old.header.owners == new.header.owners
@@ -71,7 +71,7 @@ fn changes_nothing(event: &ObjectChangeEvent) -> bool {
 
 /// Returns one pod of each set under a workload whose replica count may have changed. One is enough, because all pods
 /// of a set match the same budgets.
-fn pods_of_resized<'a>(state: &'a State, event: &'a ObjectChangeEvent) -> Vec<&'a Arc<Record>> {
+fn pods_of_resized<'a>(state: &'a State, event: &'a ChangeEvent) -> Vec<&'a Arc<Record>> {
     let Some((old, new)) = event.old.as_ref().zip(event.new.as_ref()) else { return Vec::new() };
     if old.header.generation == new.header.generation {
         return Vec::new();

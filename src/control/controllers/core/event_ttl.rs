@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Event;
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::{record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
@@ -21,7 +21,7 @@ const MAX_DELETIONS: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "eventttl",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ObjectChangeEvent| Vec::new(),
+    keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use objects::typed::{DecodeError, PartialObjectMetadata};
 use objects::{ServedKindSet, crd, kind_name_allocation};
-use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State, WatchTopic};
+use state::{ChangeEvent, ChangeKind, Key, Record, State, WatchTopic};
 
 use crate::aggregation::RemoteApiService;
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
@@ -26,7 +26,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 /// The garbage collector, which deletes objects whose owners no longer exist.
 pub const CONTROLLER: Controller = Controller { name: "gc", watches: &[], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut found = Vec::new();
     if let Some(new) = &event.new {
         let owners_changed = event.old.as_ref().is_none_or(|old| old.header.owners != new.header.owners);
@@ -38,7 +38,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if let Some(old) = &event.old
         && query::changes(event, |record| &record.header.owners)
     {
-        if event.kind() == ObjectChangeEventKind::Deleted {
+        if event.kind() == ChangeKind::Deleted {
             found.extend(state.owned_by(&old.header.uid).cloned());
         }
         // An owner that is being deleted in the foreground or with orphaning may have been waiting for this dependent.
@@ -333,7 +333,7 @@ mod tests {
                 config_map("x", &[(&owner, false)])["metadata"]["ownerReferences"].clone();
         });
         let outcome = world.write(plan.writes[0].clone());
-        assert_eq!(outcome.rejection, Some(state::StateMachineRejection::Conflict(one.clone())));
+        assert_eq!(outcome.rejection, Some(state::CommandRejection::Conflict(one.clone())));
         world.settle_and_verify();
         assert_eq!(alive(&world, &[one]), ["one"]);
     }

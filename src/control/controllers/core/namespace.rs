@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use objects::typed::{DecodeError, TypedApiObject};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::{record, write};
@@ -23,7 +23,7 @@ const MAX_LISTED_FINALIZERS: usize = 100;
 /// The controller that deletes the content of terminating Namespaces.
 pub const CONTROLLER: Controller = Controller { name: "namespace", watches: &[], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if event.key.resource == "namespaces" && event.key.group.is_empty() {
         return vec![event.key.clone()];
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::write;
@@ -22,7 +22,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 pub const CONTROLLER: Controller = Controller {
     name: "podgc",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ObjectChangeEvent| Vec::new(),
+    keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };

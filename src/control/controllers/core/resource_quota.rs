@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, Record, State, namespace_quota};
+use state::{ChangeEvent, Key, Record, State, namespace_quota};
 
 use crate::controllers::keys_of;
 use crate::object::header::{ObjectHeader, PodHeader, ServiceHeader};
@@ -31,7 +31,7 @@ fn resync(state: &State) -> Vec<Key> {
     [quotas, namespaces].concat()
 }
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     if key.group.is_empty() && key.resource == RESOURCE {
         // A new quota must count the existing objects.

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use md5::{Digest as _, Md5};
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _, items, text};
-use state::{Key, ObjectChangeEvent, Precondition, State};
+use state::{ChangeEvent, Key, Precondition, State};
 
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
@@ -36,7 +36,7 @@ const MIN_LARGE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
     watches: &[("", "services"), ("", "pods"), ("", "endpoints")],
-    keys: |state, event: &ObjectChangeEvent| match event.key.resource.as_str() {
+    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
         "pods" => backends::services_of_pod(state, event),
         _ => vec![sibling_key(&event.key, "services")],
     },

@@ -18,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use md5::{Digest as _, Md5};
 use objects::meta;
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use state::{Key, ObjectChangeEvent, Precondition, Record, State};
+use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use super::endpoints::set_last_change_time;
 use super::settled_slices::SettledSlices;
@@ -49,7 +49,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, "", "services"),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "services" => vec![event.key.clone()],
         "endpointslices" => owner_keys(state, event, "services"),
@@ -376,7 +376,7 @@ pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) 
 }
 
 /// Returns the keys of a changed slice's old and new controller, if they are of the given resource.
-pub(crate) fn owner_keys(state: &State, event: &ObjectChangeEvent, resource: &str) -> Vec<Key> {
+pub(crate) fn owner_keys(state: &State, event: &ChangeEvent, resource: &str) -> Vec<Key> {
     let owners = event.old.iter().chain(&event.new).filter_map(|slice| state.by_uid(query::controller_of(slice)?));
     owners.filter(|key| query::is_builtin(key, resource)).cloned().collect()
 }

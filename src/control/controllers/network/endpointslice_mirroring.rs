@@ -10,7 +10,7 @@ use std::net::Ipv6Addr;
 use k8s_openapi::api::core::v1::{EndpointPort, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use objects::typed::{self, DecodeError, items, text};
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use super::endpoints::sibling_key;
 use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
@@ -35,7 +35,7 @@ const MAX_SLICES: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring",
     watches: &[("", "services"), ("", "endpoints"), (GROUP, "endpointslices")],
-    keys: |state, event: &ObjectChangeEvent| match event.key.resource.as_str() {
+    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
         "endpointslices" => endpointslice::owner_keys(state, event, "endpoints"),
         _ => vec![sibling_key(&event.key, "endpoints")],
     },

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
@@ -27,7 +27,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, GROUP, "ingresses"),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "ingresses" => vec![event.key.clone()],
         "services" if event.key.name != INGRESS_SERVICE => Vec::new(),

@@ -8,7 +8,7 @@
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::network::GROUP;
 use crate::object::record;
@@ -25,7 +25,7 @@ const CLUSTER_IP: &str = "clusterip/";
 pub const CONTROLLER: Controller = Controller {
     name: "service-addresses",
     watches: &[("", "services"), ADDRESSES, RANGES],
-    keys: |_, event: &ObjectChangeEvent| match event.key.resource.as_str() {
+    keys: |_, event: &ChangeEvent| match event.key.resource.as_str() {
         "services" => event.old.iter().chain(&event.new).flat_map(|service| address_keys(service)).collect(),
         _ => vec![event.key.clone()],
     },

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::node::placement;
 use crate::object::header::NodeHeader;
@@ -45,7 +45,7 @@ fn zone(node: &Record) -> &str {
     node.header.labels.get(placement::ZONE).unwrap_or("")
 }
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let concerns = match (event.key.resource.as_str(), &event.new) {
         ("nodes", _) => query::changes(event, |node| {
             let header = NodeHeader::new(node);

@@ -7,7 +7,7 @@
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{EventHeader, NodeHeader};
@@ -20,7 +20,7 @@ const NODE_PREFIX_LEN: u8 = 24;
 pub const CONTROLLER: Controller = Controller {
     name: "nodecidr",
     watches: &[("", "nodes")],
-    keys: |state, event: &ObjectChangeEvent| {
+    keys: |state, event: &ChangeEvent| {
         // A deleted node frees its CIDR for a node that is waiting for one.
         let waits = |node: &Record| !has_cidr(node);
         let concerned = match &event.new {

@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
 use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
@@ -43,7 +43,7 @@ const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
 pub const CONTROLLER: Controller =
     Controller { name: "node", watches: &[("", "nodes"), ("", "pods")], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if event.key.resource == "nodes" {
         return vec![event.key.clone()];
     }

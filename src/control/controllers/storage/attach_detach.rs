@@ -17,7 +17,7 @@ use std::time::Duration;
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::{Value, json};
-use state::{Key, ObjectChangeEvent, Precondition, Record, State};
+use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use crate::controllers::keys_of;
 use crate::node::taints::is_out_of_service;
@@ -59,7 +59,7 @@ fn is_managed(node: &Record) -> Result<bool, DecodeError> {
     Ok(typed::annotation(&record::decode::<PartialObjectMetadata>(node)?.metadata, CONTROLLER_MANAGED).is_some())
 }
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     let records = [&event.old, &event.new].into_iter().flatten();
     let mut found = Vec::new();

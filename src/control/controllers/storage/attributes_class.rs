@@ -2,7 +2,7 @@
 //! `pkg/controller/volume/vacprotection`.
 
 use objects::typed::DecodeError;
-use state::{Key, ObjectChangeEvent, State};
+use state::{ChangeEvent, Key, State};
 
 use crate::controllers::keys_of;
 use crate::object::header::VolumeHeader;
@@ -20,7 +20,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, ATTRIBUTES_CLASSES.0, ATTRIBUTES_CLASSES.1),
 };
 
-fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     if event.key.resource == ATTRIBUTES_CLASSES.1 {
         return vec![event.key.clone()];
     }

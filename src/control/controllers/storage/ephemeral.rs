@@ -4,7 +4,7 @@
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::json;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
@@ -29,7 +29,7 @@ fn may_have_ephemeral_volumes(key: &Key, pod: &Record) -> bool {
     claims.any(|claim| claim.strip_prefix(key.name.as_str()).is_some_and(|volume| volume.starts_with('-')))
 }
 
-fn keys(state: &State, ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<Key> {
     let pods = match (key.resource.as_str(), old, new) {
         ("pods", None, Some(_)) => vec![key.clone()],
         (CLAIMS, _, None) => {

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{
 };
 use objects::kinds::CLOUD_DRIVER;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use super::provision;
 use crate::controllers::keys_of;
@@ -45,7 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| [keys_of(state, "", VOLUMES), keys_of(state, "", CLAIMS)].concat(),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let changed = std::iter::once(event.key.clone());
     let pending = state.list("", CLAIMS, None).filter(|(_, claim)| !ClaimHeader::new(claim).is_bound());

@@ -2,7 +2,7 @@
 //! and report the limit.
 
 use serde_json::{Value, json};
-use state::{Command, Key, SetStoreSizeQuotaOp, StoreTransactionOp, op};
+use state::{Command, Key, SetQuotaOp, StoreTransactionOp, op};
 
 use crate::admission::AdmittedPlan;
 use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
@@ -83,7 +83,7 @@ fn a_workload_without_a_quota_waits_for_its_pending_pods() {
 #[test]
 fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
     let mut world = ControllerTestHarness::new();
-    let quota = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes: 20 << 20 })) };
+    let quota = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes: 20 << 20 })) };
     world.apply(&Command { ops: vec![quota], ..Command::default() });
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     let key = world.create("apps", "replicasets", deployment("web", 1));

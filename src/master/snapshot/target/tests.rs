@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use object_store::aws::AmazonS3Builder;
 use parking_lot::Mutex;
-use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
+use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, State, StoreTransactionOp};
 
 use super::*;
 use crate::snapshot::{SnapshotRecoveryKey, Unauthenticated, open};
@@ -107,7 +107,7 @@ fn snapshot_source(key: &SnapshotRecoveryKey) -> SnapshotFileInputs {
     let mut state = State::default();
     let put = PutObjectOp {
         key: Key::namespace("a"),
-        header: StoredObjectIndexedMetadata { uid: "u".into(), ..StoredObjectIndexedMetadata::default() },
+        header: RecordHeader { uid: "u".into(), ..RecordHeader::default() },
         // Large enough for more than one upload part.
         body: (0..10 << 20).map(|at: u32| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect::<Vec<u8>>().into(),
         ..PutObjectOp::default()

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
+use state::{ChangeEvent, ChangeKind, Key, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
@@ -49,7 +49,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, "apps", "deployments"),
 };
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let mut found: Vec<Key> = match event.key.resource.as_str() {
         "deployments" => vec![event.key.clone()],
@@ -64,14 +64,10 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
             })
             .collect(),
         // Recreate waits for the last old pod to be gone; the sets do not count pods that are being deleted.
-        _ if event.kind() == ObjectChangeEventKind::Deleted
-            || records().any(|pod| PodHeader::new(pod).is_finished()) =>
-        {
-            records()
-                .filter_map(|pod| state.get(state.by_uid(query::controller_of(pod)?)?))
-                .filter_map(|set| state.by_uid(query::controller_of(set)?).cloned())
-                .collect()
-        }
+        _ if event.kind() == ChangeKind::Deleted || records().any(|pod| PodHeader::new(pod).is_finished()) => records()
+            .filter_map(|pod| state.get(state.by_uid(query::controller_of(pod)?)?))
+            .filter_map(|set| state.by_uid(query::controller_of(set)?).cloned())
+            .collect(),
         _ => Vec::new(),
     };
 

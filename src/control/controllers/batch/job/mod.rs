@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod}
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::Value;
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
@@ -59,7 +59,7 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
         && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())
 }
 
-fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut keys = workload::keys(state, event, JOBS);
     match (event.key.resource.as_str(), &event.old, &event.new) {
         ("pods", _, Some(pod)) if is_abandoned(state, &event.key, pod) => keys.push(event.key.clone()),
