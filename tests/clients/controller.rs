@@ -24,12 +24,12 @@ const LABEL: &str = "kept=secret";
 const LEASE_SECONDS: i32 = 2;
 const NAMESPACE: &str = "controller";
 
-struct KubeRsTestController {
+struct TestController {
     name: String,
     client: Client,
 }
 
-impl KubeRsTestController {
+impl TestController {
     fn api<K>(&self) -> Api<K>
     where
         K: Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
@@ -94,7 +94,7 @@ impl KubeRsTestController {
 
 async fn reconcile(
     map: Arc<ConfigMap>,
-    instance: Arc<KubeRsTestController>,
+    instance: Arc<TestController>,
 ) -> Result<Action, kube_runtime::finalizer::Error<kube::Error>> {
     let maps = &instance.api::<ConfigMap>();
     let instance = &instance;
@@ -115,7 +115,7 @@ async fn reconcile(
     .await
 }
 
-async fn apply_secret(instance: &KubeRsTestController, map: &ConfigMap) -> kube::Result<Action> {
+async fn apply_secret(instance: &TestController, map: &ConfigMap) -> kube::Result<Action> {
     let name = map.name_any();
     let data = map.data.clone().unwrap_or_default();
     let secret = json!({
@@ -134,8 +134,8 @@ pub async fn survives_failover(local: &LocalTestCluster) {
     let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
     let namespace = serde_json::from_value(json!({"metadata": {"name": NAMESPACE}})).expect("a namespace");
     namespaces.create(&PostParams::default(), &namespace).await.expect("made");
-    let start = |name: &str| tokio::spawn(KubeRsTestController { name: name.into(), client: client.clone() }.run());
-    let here = KubeRsTestController { name: String::new(), client: client.clone() };
+    let start = |name: &str| tokio::spawn(TestController { name: name.into(), client: client.clone() }.run());
+    let here = TestController { name: String::new(), client: client.clone() };
     let maps = here.api::<ConfigMap>();
     let secrets = here.api::<Secret>();
     let first = start("first");

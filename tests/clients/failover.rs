@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::program::{BackgroundClientProcess, CapturedProcessOutput};
 use crate::support::{LocalTestCluster, eventually_async};
-use crate::tools::InstalledTestClientPrograms;
+use crate::tools::ClientTools;
 
 const NAMESPACE: &str = "default";
 
@@ -32,7 +32,7 @@ async fn informer(maps: Api<ConfigMap>, output: CapturedProcessOutput) {
 }
 
 /// Kills and restarts each master once, starting with the leader, while objects are created, updated and deleted.
-pub async fn informers_miss_no_event(local: &LocalTestCluster, tools: &InstalledTestClientPrograms) {
+pub async fn informers_miss_no_event(local: &LocalTestCluster, tools: &ClientTools) {
     let maps: Api<ConfigMap> = Api::namespaced(local.client("local").await, NAMESPACE);
     let output: [CapturedProcessOutput; 3] = Default::default();
     let start = |(script, output): (&&str, &CapturedProcessOutput)| {

@@ -6,11 +6,11 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::support::{LocalTestCluster, eventually, text};
-use crate::tools::InstalledTestClientPrograms;
+use crate::tools::ClientTools;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/chart");
 
-pub fn releases_are_installed_and_rolled_back(local: &LocalTestCluster, tools: &InstalledTestClientPrograms) {
+pub fn releases_are_installed_and_rolled_back(local: &LocalTestCluster, tools: &ClientTools) {
     let run = |arguments: &[&str]| -> Output {
         let mut command = Command::new(tools.program("helm"));
         command.args(arguments).env("KUBECONFIG", local.kubeconfig()).env("HOME", local.dir());

@@ -13,7 +13,7 @@ mod tools;
 
 use crate::program::{BackgroundClientProcess, CapturedProcessOutput};
 use crate::support::{LocalTestCluster, text};
-use crate::tools::InstalledTestClientPrograms;
+use crate::tools::ClientTools;
 
 /// A pod with a shell, which logs one line each second.
 const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"tools"},"spec":{
@@ -24,7 +24,7 @@ const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"tools"}
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn third_party_clients_work_unmodified() {
     let _image = support::tools::TestToolsImage::load();
-    let tools = std::thread::spawn(InstalledTestClientPrograms::install);
+    let tools = std::thread::spawn(ClientTools::install);
     let local = LocalTestCluster::up(3, 1);
     let tools = tools.join().expect("the clients are installed");
     let manifest = local.dir().join("pod.json");
@@ -41,13 +41,13 @@ async fn third_party_clients_work_unmodified() {
 }
 
 /// Runs a client script that makes its own assertions, and expects it to succeed.
-fn run_script(local: &LocalTestCluster, tools: &InstalledTestClientPrograms, name: &str) {
+fn run_script(local: &LocalTestCluster, tools: &ClientTools, name: &str) {
     let output = tools.command(local, name).output().expect("run it");
     assert!(output.status.success(), "{name}: {}{}", text(&output.stdout), text(&output.stderr));
 }
 
 /// Checks that the Python client's leader election hands its Lease to a second candidate.
-fn leader_election_fails_over(local: &LocalTestCluster, tools: &InstalledTestClientPrograms) {
+fn leader_election_fails_over(local: &LocalTestCluster, tools: &ClientTools) {
     let output: [CapturedProcessOutput; 2] = Default::default();
     let start = |name: &str, output: &CapturedProcessOutput| {
         BackgroundClientProcess::start(tools.command(local, "election.py").arg(name), output)

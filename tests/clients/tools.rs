@@ -9,11 +9,11 @@ use crate::support::{LocalTestCluster, install_packages, run};
 /// The directory that holds the client scripts.
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients");
 
-pub struct InstalledTestClientPrograms {
+pub struct ClientTools {
     dir: PathBuf,
 }
 
-impl InstalledTestClientPrograms {
+impl ClientTools {
     /// Installs the clients, or returns at once if the cache already has these versions.
     pub fn install() -> Self {
         let locks = [

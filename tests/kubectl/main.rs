@@ -36,14 +36,14 @@ cat $HOME/last
 ";
 
 /// One kubectl version, with its own home directory and node.
-struct KubectlVersionUnderTest<'a> {
+struct Kubectl<'a> {
     name: &'a str,
     home: PathBuf,
     node: String,
     kubeconfig: PathBuf,
 }
 
-impl<'a> KubectlVersionUnderTest<'a> {
+impl<'a> Kubectl<'a> {
     fn new(local: &LocalTestCluster, name: &'a str, program: &Path, node: String) -> Self {
         let home = local.dir().join(format!("kubectl-{name}"));
         let bin = home.join("bin");
@@ -164,7 +164,7 @@ fn requests_and_output_match_the_recorded_transcripts() {
         let parsed = &parsed;
         let start = |(at, (name, program)): (usize, (&'static str, PathBuf))| {
             scope.spawn(move || {
-                let mut release = KubectlVersionUnderTest::new(local, name, &program, format!("node-{}", at + 1));
+                let mut release = Kubectl::new(local, name, &program, format!("node-{}", at + 1));
                 (name, parsed.iter().map(|(name, cases)| release.run(name, cases)).collect())
             })
         };

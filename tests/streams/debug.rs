@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 
 use crate::support::{eventually, text};
-use crate::{IMAGE, KillOnDropChild, KubectlWithContext};
+use crate::{ChildGuard, IMAGE, KubectlWithContext};
 
 /// Extra arguments for `kubectl debug`, so that it uses the local tools image.
 const IMAGE_ARGS: &[&str] = &["--image", IMAGE, "--image-pull-policy", "IfNotPresent"];
@@ -28,8 +28,7 @@ fn debug(kubectl: &KubectlWithContext<'_>, arguments: &[&str], script: &str) -> 
 /// attached output.
 fn send_line(kubectl: &KubectlWithContext<'_>, arguments: &[&str], line: &[u8]) -> String {
     let mut command = kubectl.command(arguments);
-    let mut client =
-        KillOnDropChild(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run kubectl"));
+    let mut client = ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run kubectl"));
     let mut stdin = client.0.stdin.take().expect("stdin");
     stdin.write_all(line).expect("taken");
     let mut output = String::new();

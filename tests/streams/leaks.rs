@@ -102,14 +102,14 @@ impl ExecSession {
 }
 
 struct PortForwardSession {
-    _forwarder: AbortOnDropForwarder,
+    _forwarder: Forwarder,
     stream: DuplexStream,
 }
 
 /// A port forwarder that is aborted on drop, like a client that is killed.
-struct AbortOnDropForwarder(Portforwarder);
+struct Forwarder(Portforwarder);
 
-impl Drop for AbortOnDropForwarder {
+impl Drop for Forwarder {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -145,7 +145,7 @@ async fn open(
         .await;
         let mut stream = forwarder.take_stream(7000).expect("a stream");
         expect_greeting(&mut stream).await;
-        PortForwardSession { _forwarder: AbortOnDropForwarder(forwarder), stream }
+        PortForwardSession { _forwarder: Forwarder(forwarder), stream }
     };
     let next = |at: usize| &pods[at % pods.len()];
     futures::future::join(

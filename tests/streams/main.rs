@@ -195,9 +195,9 @@ fn files_are_copied(kubectl: &KubectlWithContext<'_>) {
 }
 
 /// A child process that runs in the background and is killed on drop.
-struct KillOnDropChild(Child);
+struct ChildGuard(Child);
 
-impl Drop for KillOnDropChild {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -206,8 +206,7 @@ impl Drop for KillOnDropChild {
 
 fn ports_are_forwarded(kubectl: &KubectlWithContext<'_>) {
     let mut command = kubectl.command(&["port-forward", "service/two", ":80"]);
-    let mut forward =
-        KillOnDropChild(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run kubectl"));
+    let mut forward = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run kubectl"));
     let mut line = String::new();
     // Keep this pipe open until the end, because kubectl exits when it is closed.
     let mut printed = BufReader::new(forward.0.stdout.take().expect("stdout"));
@@ -238,18 +237,18 @@ fn exec_process_ends_when_its_client_disconnects(kubectl: &KubectlWithContext<'_
     let id = container(kubectl);
     let sleeps = || count_processes(&id, "sleep 4321");
     let mut command = kubectl.command(&["exec", "two", "-c", "tools", "--", "sh", "-c", "sleep 4321; true"]);
-    let client = KillOnDropChild(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("run kubectl"));
+    let client = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("run kubectl"));
     eventually("it runs", || if sleeps() == 1 { Ok(()) } else { Err("it does not") });
     drop(client);
     eventually("it has ended", || if sleeps() == 0 { Ok(()) } else { Err("it runs") });
 }
 
 fn stalled_clients_do_not_block_others(kubectl: &KubectlWithContext<'_>) {
-    let clients: Vec<KillOnDropChild> = (0..8)
+    let clients: Vec<ChildGuard> = (0..8)
         .map(|_| {
             let mut command = kubectl.command(&["exec", "two", "-c", "tools", "--", "cat", "/dev/zero"]);
             // Nobody reads the pipe.
-            KillOnDropChild(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("run kubectl"))
+            ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("run kubectl"))
         })
         .collect();
     let id = container(kubectl);
@@ -260,9 +259,8 @@ fn stalled_clients_do_not_block_others(kubectl: &KubectlWithContext<'_>) {
         last.clone_from(&now);
         if wait { Ok(()) } else { Err(format!("written: {now:?}")) }
     });
-    let mut beside = KillOnDropChild(
-        kubectl.command(&["exec", "two", "-c", "tools", "--", "sh", "-c", "exit 7"]).spawn().expect("run"),
-    );
+    let mut beside =
+        ChildGuard(kubectl.command(&["exec", "two", "-c", "tools", "--", "sh", "-c", "exit 7"]).spawn().expect("run"));
     let ended = eventually("another ends", || beside.0.try_wait().ok().flatten().ok_or("it waits"));
     assert_eq!(ended.code(), Some(7));
     drop(clients);

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
-use crate::KillOnDropChild;
+use crate::ChildGuard;
 use crate::support::{HACTL, LocalTestCluster, text};
 
 pub fn check_all(local: &LocalTestCluster) {
@@ -41,8 +41,8 @@ pub fn check_all(local: &LocalTestCluster) {
     }
 }
 
-fn start(local: &LocalTestCluster, arguments: &[&str]) -> KillOnDropChild {
+fn start(local: &LocalTestCluster, arguments: &[&str]) -> ChildGuard {
     let mut command = Command::new(HACTL);
     command.args(arguments).env("KUBECONFIG", local.kubeconfig()).stdin(Stdio::piped()).stdout(Stdio::piped());
-    KillOnDropChild(command.spawn().expect("run hactl"))
+    ChildGuard(command.spawn().expect("run hactl"))
 }

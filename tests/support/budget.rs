@@ -65,10 +65,10 @@ fn count(bytes: isize) -> bool {
     in_use <= ABORT_BYTES
 }
 
-struct MemoryLimitedTestAllocator;
+struct LimitedAllocator;
 
 // SAFETY: every call either goes to the system's allocator unchanged or reports failure with a null pointer.
-unsafe impl GlobalAlloc for MemoryLimitedTestAllocator {
+unsafe impl GlobalAlloc for LimitedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's guarantees are those that `System` needs.
         if count(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
@@ -90,4 +90,4 @@ unsafe impl GlobalAlloc for MemoryLimitedTestAllocator {
 }
 
 #[global_allocator]
-static ALLOCATOR: MemoryLimitedTestAllocator = MemoryLimitedTestAllocator;
+static ALLOCATOR: LimitedAllocator = LimitedAllocator;

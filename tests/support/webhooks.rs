@@ -15,7 +15,7 @@ use state::{Command, StoreTransactionOp};
 
 const MUTATING_URL: &str = "https://example.com/mutate";
 
-/// Returns the command that stores the two configurations `pods` for [`FakePodAdmissionWebhooks`].
+/// Returns the command that stores the two configurations `pods` for [`PodWebhooks`].
 pub fn configurations() -> Command {
     let kinds = [
         (&*MUTATING_WEBHOOK_CONFIGURATION, MUTATING_URL),
@@ -38,12 +38,12 @@ pub fn configurations() -> Command {
 /// into the `status.message` of an updated pod. The validating one denies a request that contains the text `forbidden`.
 /// Neither responds to a request that contains the text `hanging`.
 #[derive(Debug)]
-pub struct FakePodAdmissionWebhooks {
+pub struct PodWebhooks {
     /// Whether each call waits once, like a call over the network.
     pub waits: bool,
 }
 
-impl FakePodAdmissionWebhooks {
+impl PodWebhooks {
     /// Returns default settings that call these webhooks.
     pub fn settings(self) -> Services {
         Services { webhook_client: Some(Arc::new(self)), ..Services::default() }
@@ -51,7 +51,7 @@ impl FakePodAdmissionWebhooks {
 }
 
 #[async_trait::async_trait]
-impl WebhookClient for FakePodAdmissionWebhooks {
+impl WebhookClient for PodWebhooks {
     async fn post(&self, call: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
         let mut waits = self.waits;
         std::future::poll_fn(|context| {

@@ -334,7 +334,7 @@ mod tests {
         }
         let all = control::controllers::ALL;
         let at = all.iter().position(|controller| controller.name == "replicaset").expect("a controller");
-        let settings = Arc::new(crate::test_webhooks::FakePodAdmissionWebhooks { waits: true }.settings());
+        let settings = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.settings());
         let (_sender, settings) = tokio::sync::watch::channel(settings);
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let running = tokio::spawn(run(&all[at..=at], leader, 1, CancellationToken::new()));

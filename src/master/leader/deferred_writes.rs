@@ -200,14 +200,13 @@ mod tests {
 
     use super::super::tests::leader;
     use super::*;
-    use crate::test_webhooks::{self, FakePodAdmissionWebhooks};
+    use crate::test_webhooks::{self, PodWebhooks};
 
     #[tokio::test(start_paused = true)]
     async fn a_write_that_waits_holds_up_no_other_and_a_denied_one_backs_off() {
         let replica = memory::start();
         replica.propose(test_webhooks::configurations()).await.expect("applied");
-        let (_sender, settings) =
-            tokio::sync::watch::channel(Arc::new(FakePodAdmissionWebhooks { waits: true }.settings()));
+        let (_sender, settings) = tokio::sync::watch::channel(Arc::new(PodWebhooks { waits: true }.settings()));
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let writer = DeferringWriter::new(&leader, 1, "test");
         let mut cx = leader.context();
@@ -233,8 +232,7 @@ mod tests {
     async fn the_waiting_writes_of_one_namespace_leave_capacity_for_another() {
         let replica = memory::start();
         replica.propose(test_webhooks::configurations()).await.expect("applied");
-        let (_sender, settings) =
-            tokio::sync::watch::channel(Arc::new(FakePodAdmissionWebhooks { waits: true }.settings()));
+        let (_sender, settings) = tokio::sync::watch::channel(Arc::new(PodWebhooks { waits: true }.settings()));
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let writer = DeferringWriter {
             deferred_bytes: FairShare::new(8 * MIN_WRITE_BYTES),

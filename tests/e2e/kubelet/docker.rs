@@ -24,9 +24,9 @@ const ROTATING_WRITER: &str = r#"$| = 1; print "ready\n"; for $batch (0..5) {
     select(undef, undef, undef, 0.05) until -e "/scratch/end""#;
 
 /// The tools image with everything that Docker acts on and Kubernetes does not. It is removed on drop.
-struct DockerOnlyFeaturesTestImage;
+struct DockerFeaturesImage;
 
-impl DockerOnlyFeaturesTestImage {
+impl DockerFeaturesImage {
     fn build() -> Self {
         let script = r#"set -e; id=$(docker create "$0" sh); trap 'docker rm $id' EXIT
             docker commit -c 'VOLUME /data/db /scratch' -c 'HEALTHCHECK --interval=1s CMD ["sleep", "1"]' \
@@ -36,7 +36,7 @@ impl DockerOnlyFeaturesTestImage {
     }
 }
 
-impl Drop for DockerOnlyFeaturesTestImage {
+impl Drop for DockerFeaturesImage {
     fn drop(&mut self) {
         // A leftover image is replaced by the next run.
         let _ = Command::new("docker").args(["rmi", "-f", IMAGE]).output();
@@ -53,7 +53,7 @@ fn pod(name: &str, volumes: Value, mut container: Value) -> Value {
 #[test]
 fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
     let _tools = TestToolsImage::load();
-    let _image = DockerOnlyFeaturesTestImage::build();
+    let _image = DockerFeaturesImage::build();
     let local = LocalTestCluster::up(1, 1);
     let data = local.dir().join("data");
     let volumes = json!([{"name": "outer", "configMap": {"name": "outer"}}, {"name": "inner", "secret": {"secretName": "inner"}},

@@ -19,9 +19,9 @@ const OBJECTS: &str = r#"---
  "containers":[{"name":"cat","image":"hactl.test/cat:1","imagePullPolicy":"IfNotPresent","stdin":true,"command":["/usr/bin/cat"]}]}}
 "#;
 
-struct CatOnlyTestImage;
+struct CatImage;
 
-impl CatOnlyTestImage {
+impl CatImage {
     fn load() -> Self {
         let script = format!("tar -ch /usr/bin/cat $(ldd /usr/bin/cat | grep -o '/[^ ]*') | docker import - {IMAGE}");
         run("sh", &["-c", &script]);
@@ -29,7 +29,7 @@ impl CatOnlyTestImage {
     }
 }
 
-impl Drop for CatOnlyTestImage {
+impl Drop for CatImage {
     fn drop(&mut self) {
         let _ = Command::new("docker").args(["rmi", "-f", IMAGE]).output();
     }
@@ -64,7 +64,7 @@ impl InClusterCredentials {
 
 #[test]
 fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
-    let _image = CatOnlyTestImage::load();
+    let _image = CatImage::load();
     let local = LocalTestCluster::up(3, 1);
     let file = local.dir().join("objects.yaml");
     std::fs::write(&file, OBJECTS).expect("written");

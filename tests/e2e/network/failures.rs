@@ -4,16 +4,14 @@ use std::time::Instant;
 
 use lab::{Fault, ProcessSignal};
 
-use super::PodNetworkTestFixture;
-use super::lab::{TestLabNetworkNamespace, http_get};
+use super::Fixture;
+use super::lab::{NetworkNamespace, http_get};
 use super::services::wait_for_backends;
 use crate::support::{HACTL, eventually, run};
 
 const TRIO: &str = "10.96.0.20:80";
 
-pub fn traffic_survives_firewall_and_docker_reloads(
-    PodNetworkTestFixture { lab, a, c, shell, .. }: &PodNetworkTestFixture,
-) {
+pub fn traffic_survives_firewall_and_docker_reloads(Fixture { lab, a, c, shell, .. }: &Fixture) {
     for damage in [
         "nft flush map ip $(nft list tables | grep -o 'hactl.*') inside",
         "iptables -F",
@@ -32,14 +30,14 @@ pub fn traffic_survives_firewall_and_docker_reloads(
     shell.wait_until_blocked(&format!("{}:8080", c.1));
 }
 
-fn wait_for_api(from: &TestLabNetworkNamespace, address: &str) {
+fn wait_for_api(from: &NetworkNamespace, address: &str) {
     let curl = format!("curl -fsSk -m 5 --connect-timeout 2 --noproxy '*' https://{address}/readyz 2>&1 || true");
     eventually(address, || {
         Some(from.within(|| run("sh", &["-c", &curl]))).filter(|output| output == "ok").ok_or("not ready")
     });
 }
 
-pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router, .. }: &PodNetworkTestFixture) {
+pub fn floating_addresses_fail_over(Fixture { lab, a, b, c, router, .. }: &Fixture) {
     let moves = |address: &str, harm: &dyn Fn(&str)| {
         let old = lab.holder(address);
         let since = Instant::now();
@@ -64,7 +62,7 @@ pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router
     lab.kubectl.wait_for_output("get service trio", "10.96.0.20");
 }
 
-pub fn traffic_flows_without_masters(fixture @ PodNetworkTestFixture { lab, a, c, shell, .. }: &PodNetworkTestFixture) {
+pub fn traffic_flows_without_masters(fixture @ Fixture { lab, a, c, shell, .. }: &Fixture) {
     for machine in ["m1", "m2", "m3", "w1"] {
         lab.kill_hactl(machine);
     }

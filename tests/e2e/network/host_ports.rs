@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::PodNetworkTestFixture;
+use super::Fixture;
 use super::lab::{DROP_TIMEOUT, NetworkTestLab, http_get};
 use crate::support::eventually;
 
@@ -17,7 +17,7 @@ fn start_pod(lab: &NetworkTestLab, name: &str, spec: &str, container: &str) {
     ));
 }
 
-pub fn udp_senders_reach_each_new_pod(PodNetworkTestFixture { lab, shell, router, .. }: &PodNetworkTestFixture) {
+pub fn udp_senders_reach_each_new_pod(Fixture { lab, shell, router, .. }: &Fixture) {
     let senders = [shell, &lab.machine("w1"), router]
         .map(|namespace| namespace.within(|| UdpSocket::bind("0.0.0.0:0")).expect("bound"));
     let running = Arc::new(());
@@ -49,7 +49,7 @@ pub fn udp_senders_reach_each_new_pod(PodNetworkTestFixture { lab, shell, router
     assert_eq!(lab.sh("w1", sysctls).trim(), "1 3600");
 }
 
-pub fn the_ingress_yields_its_ports_and_returns(PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture) {
+pub fn the_ingress_yields_its_ports_and_returns(Fixture { lab, router, .. }: &Fixture) {
     let w1 = lab.machine("w1");
     // The Ingress leads to pods of version 1.
     let is_served_by = |version: &str| {

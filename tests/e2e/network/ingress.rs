@@ -3,13 +3,13 @@
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::PodNetworkTestFixture;
+use super::Fixture;
 use super::lab::http_get;
 use crate::support::eventually;
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
 
-pub fn serves_with_the_newest_certificate(PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture) {
+pub fn serves_with_the_newest_certificate(Fixture { lab, router, .. }: &Fixture) {
     lab.kubectl.wait_for("ingress/sites", ADDRESS, "192.0.2.10");
     lab.kubectl.wait_for_output("describe ingress sites", "Secret \"site\" cannot be used");
     for address in ["192.0.2.10:80", "198.51.100.7:80"] {
@@ -29,9 +29,7 @@ pub fn serves_with_the_newest_certificate(PodNetworkTestFixture { lab, router, .
     }
 }
 
-pub fn a_rollout_loses_no_request_and_all_are_counted(
-    PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture,
-) {
+pub fn a_rollout_loses_no_request_and_all_are_counted(Fixture { lab, router, .. }: &Fixture) {
     let kubectl = &lab.kubectl;
     let addresses = ["192.0.2.10:80", "192.0.2.11:80"];
     kubectl.apply(include_str!("../../../deploy/sample.yaml"));

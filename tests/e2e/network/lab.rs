@@ -24,9 +24,9 @@ use crate::support::{HACTL, WAIT_TIMEOUT, eventually, run};
 pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The network namespace of a machine or a pod, with the machine's name or the pod's IP address.
-pub struct TestLabNetworkNamespace(File, pub String);
+pub struct NetworkNamespace(File, pub String);
 
-impl TestLabNetworkNamespace {
+impl NetworkNamespace {
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let entered = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work()).expect("entered");
         std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))
@@ -136,12 +136,12 @@ impl NetworkTestLab {
         lab::run(command.args(["-ec", script]).env("KUBECONFIG", &self.kubectl.0)).expect("the script succeeds")
     }
 
-    pub fn machine(&self, name: &str) -> TestLabNetworkNamespace {
-        TestLabNetworkNamespace(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
+    pub fn machine(&self, name: &str) -> NetworkNamespace {
+        NetworkNamespace(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
     }
 
     /// Waits until the pod is ready, and returns its network namespace.
-    pub fn pod(&self, namespace: &str, name: &str) -> TestLabNetworkNamespace {
+    pub fn pod(&self, namespace: &str, name: &str) -> NetworkNamespace {
         let pod = format!("-n {namespace} pod/{name}");
         self.kubectl.wait_for(&pod, READY, "True");
         let output =
@@ -149,7 +149,7 @@ impl NetworkTestLab {
         let [node, address, id] = Vec::from_iter(output.split(' '))[..] else { panic!("{output}") };
         let process =
             self.sh(node, &format!("docker inspect -f '{{{{.State.Pid}}}}' {}", id.trim_start_matches("docker://")));
-        TestLabNetworkNamespace(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
+        NetworkNamespace(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
     }
 
     /// Returns the machine to which the router currently sends this floating address.

@@ -16,22 +16,22 @@ use std::io::{Read as _, Write as _};
 use crate::fixtures::pods::READY;
 use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
-use lab::{NetworkTestLab, TestLabNetworkNamespace};
+use lab::{NetworkNamespace, NetworkTestLab};
 
 const OBJECTS: &str = include_str!("objects.yaml");
 
 /// The network lab with the pods of `objects.yaml`: `a` and `shell` on w1, `b` on the same link, and `c` behind the
 /// router.
-struct PodNetworkTestFixture {
-    a: TestLabNetworkNamespace,
-    b: TestLabNetworkNamespace,
-    c: TestLabNetworkNamespace,
-    shell: TestLabNetworkNamespace,
-    router: TestLabNetworkNamespace,
+struct Fixture {
+    a: NetworkNamespace,
+    b: NetworkNamespace,
+    c: NetworkNamespace,
+    shell: NetworkNamespace,
+    router: NetworkNamespace,
     lab: NetworkTestLab,
 }
 
-impl PodNetworkTestFixture {
+impl Fixture {
     /// Resolves `name` with the C library in a pod, and returns the address or an empty string.
     fn resolve(&self, name: &str) -> String {
         let script =
@@ -56,8 +56,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
     lab.kubectl.apply(OBJECTS);
     let [a, b, c] = ["a", "b", "c"].map(|name| lab.pod("default", name));
-    let fixture =
-        &PodNetworkTestFixture { a, b, c, shell: lab.pod("other", "shell"), router: lab.machine("router"), lab };
+    let fixture = &Fixture { a, b, c, shell: lab.pod("other", "shell"), router: lab.machine("router"), lab };
 
     pod_traffic_keeps_its_source_address(fixture);
     services::balance_keep_affinity_and_reject(fixture);
@@ -77,7 +76,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     failures::traffic_flows_without_masters(fixture);
 }
 
-fn pod_traffic_keeps_its_source_address(PodNetworkTestFixture { lab, a, b, c, shell, router }: &PodNetworkTestFixture) {
+fn pod_traffic_keeps_its_source_address(Fixture { lab, a, b, c, shell, router }: &Fixture) {
     assert!(lab.sh("w1", "iptables -S FORWARD").contains("-P FORWARD DROP"));
     assert!(lab.sh("w1", &format!("ip route get {}", b.1)).contains("via 192.0.2.6 dev eth0"));
     assert!(!lab.sh("w1", &format!("ip route get {}", c.1)).contains("dev eth0"), "through the tunnel");
@@ -90,7 +89,7 @@ fn pod_traffic_keeps_its_source_address(PodNetworkTestFixture { lab, a, b, c, sh
 }
 
 /// Checks that a transfer of many full-size packets arrives completely and with its source address.
-fn assert_bulk_transfer(from: &TestLabNetworkNamespace, to: &TestLabNetworkNamespace) {
+fn assert_bulk_transfer(from: &NetworkNamespace, to: &NetworkNamespace) {
     let listener = to.listen(99);
     let mut client = from.reach(&format!("{}:99", to.1));
     let (mut server, source) = listener.accept().expect("accepted");

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 
 use serde_json::json;
 
-use super::PodNetworkTestFixture;
+use super::Fixture;
 use super::lab::{DROP_TIMEOUT, NetworkTestLab, http_get};
 use crate::fixtures::pods::pod;
 use crate::support::eventually;
@@ -17,7 +17,7 @@ fn apply_policy(lab: &NetworkTestLab, namespace: &str, spec: &str) {
 }
 
 /// A pod with raw sockets cannot pose as its node or as a pod of another node, even on the same bridge.
-pub fn forged_sources_are_dropped(PodNetworkTestFixture { a, b, shell, .. }: &PodNetworkTestFixture) {
+pub fn forged_sources_are_dropped(Fixture { a, b, shell, .. }: &Fixture) {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt};
     let receiver = a.within(|| std::net::UdpSocket::bind("0.0.0.0:93")).expect("bound");
     receiver.set_read_timeout(Some(crate::support::WAIT_TIMEOUT)).expect("set");
@@ -34,7 +34,7 @@ pub fn forged_sources_are_dropped(PodNetworkTestFixture { a, b, shell, .. }: &Po
     assert_eq!(first.ip().to_string(), shell.1);
 }
 
-pub fn ingress_rules_are_enforced(PodNetworkTestFixture { lab, a, b, c, shell, router }: &PodNetworkTestFixture) {
+pub fn ingress_rules_are_enforced(Fixture { lab, a, b, c, shell, router }: &Fixture) {
     let allow = |rules: &str| {
         apply_policy(lab, "default", &format!("podSelector: {{matchLabels: {{app: trio}}}}, ingress: [{rules}]"))
     };
@@ -96,9 +96,7 @@ pub fn ingress_rules_are_enforced(PodNetworkTestFixture { lab, a, b, c, shell, r
     lab.kubectl.wait_for_output("events --for networkpolicy/only", "selects no pod");
 }
 
-pub fn egress_rules_are_enforced(
-    fixture @ PodNetworkTestFixture { lab, b, c, shell, router, .. }: &PodNetworkTestFixture,
-) {
+pub fn egress_rules_are_enforced(fixture @ Fixture { lab, b, c, shell, router, .. }: &Fixture) {
     // The pod is created together with its policy, and sends one packet as soon as it starts.
     let outside = router.within(|| std::net::UdpSocket::bind("0.0.0.0:91")).expect("bound");
     let send = "perl -e 'socket S, 2, 2, 0; send S, 1, 0, pack q(SnC4x8), 2, 91, 192, 0, 2, 1 or die'";

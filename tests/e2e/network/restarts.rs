@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 
-use super::lab::{NetworkTestLab, TestLabNetworkNamespace, http_get};
+use super::lab::{NetworkNamespace, NetworkTestLab, http_get};
 use crate::fixtures::pods::READY;
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
 
@@ -46,20 +46,16 @@ fn receive_response(socket: io::Result<UdpSocket>, last: u8) -> io::Result<()> {
 }
 
 /// A network client that repeats one request until it is stopped, and records every failure.
-struct RepeatedRequestTestClient<'a> {
+struct RepeatingClient<'a> {
     name: &'static str,
-    from: &'a TestLabNetworkNamespace,
+    from: &'a NetworkNamespace,
     request: Box<dyn Fn() -> io::Result<()> + Sync + 'a>,
     successes: AtomicUsize,
     failures: Mutex<Vec<String>>,
 }
 
-impl<'a> RepeatedRequestTestClient<'a> {
-    fn new(
-        name: &'static str,
-        from: &'a TestLabNetworkNamespace,
-        request: impl Fn() -> io::Result<()> + Sync + 'a,
-    ) -> Self {
+impl<'a> RepeatingClient<'a> {
+    fn new(name: &'static str, from: &'a NetworkNamespace, request: impl Fn() -> io::Result<()> + Sync + 'a) -> Self {
         eventually(name, || from.within(&request));
         Self { name, from, request: Box::new(request), successes: 0.into(), failures: Mutex::default() }
     }
@@ -88,9 +84,9 @@ impl<'a> RepeatedRequestTestClient<'a> {
 }
 
 /// Stops the clients also when the test panics.
-struct StopClientsOnDrop<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for StopClientsOnDrop<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -103,7 +99,7 @@ struct StreamingIngressResponse {
 }
 
 impl StreamingIngressResponse {
-    fn begin(router: &TestLabNetworkNamespace, pod: &TestLabNetworkNamespace) -> Self {
+    fn begin(router: &NetworkNamespace, pod: &NetworkNamespace) -> Self {
         let listener = pod.listen(90);
         let mut client = router.reach(&format!("{INGRESS}:80"));
         client.write_all(b"GET / HTTP/1.1\r\nHost: open.example\r\n\r\n").expect("sent");
@@ -202,14 +198,14 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
     let get = |address: &'static str| move || http_get(TcpStream::connect(address), "web.example").map(drop);
     let clients = [
-        RepeatedRequestTestClient::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
-        RepeatedRequestTestClient::new("a ClusterIP", pod, get("10.96.0.20:80")),
-        RepeatedRequestTestClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
-        RepeatedRequestTestClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
-        RepeatedRequestTestClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
-        RepeatedRequestTestClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
-        RepeatedRequestTestClient::new("a health check port", router, get("192.0.2.5:30093")),
-        RepeatedRequestTestClient::new("a hostPort", router, get("192.0.2.5:8081")),
+        RepeatingClient::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
+        RepeatingClient::new("a ClusterIP", pod, get("10.96.0.20:80")),
+        RepeatingClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
+        RepeatingClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
+        RepeatingClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
+        RepeatingClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
+        RepeatingClient::new("a health check port", router, get("192.0.2.5:30093")),
+        RepeatingClient::new("a hostPort", router, get("192.0.2.5:8081")),
     ];
     let mut response = StreamingIngressResponse::begin(router, pod);
     let stopped = AtomicBool::new(false);
@@ -219,7 +215,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     std::fs::copy(HACTL, upgraded).expect("copied");
 
     std::thread::scope(|scope| {
-        let _stop = StopClientsOnDrop(&stopped);
+        let _stop = StopGuard(&stopped);
         for client in &clients {
             scope.spawn(|| client.run(&stopped));
         }

@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 
-use super::PodNetworkTestFixture;
-use super::lab::{DROP_TIMEOUT, TestLabNetworkNamespace, http_get};
+use super::Fixture;
+use super::lab::{DROP_TIMEOUT, NetworkNamespace, http_get};
 use crate::support::eventually;
 
 /// Sends many requests, and returns the one-letter names of the pods that responded, sorted.
-pub fn responding_pods(from: &TestLabNetworkNamespace, to: &str) -> String {
+pub fn responding_pods(from: &NetworkNamespace, to: &str) -> String {
     let names = (0..40).map_while(|_| http_get(from.connect(to), "").ok()?.pop());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-pub fn wait_for_backends(from: &TestLabNetworkNamespace, to: &str, pods: &str) {
+pub fn wait_for_backends(from: &NetworkNamespace, to: &str, pods: &str) {
     eventually(&format!("{pods} answer {} at {to}", from.1), || {
         let found = responding_pods(from, to);
         if found == pods { Ok(()) } else { Err(found) }
     });
 }
 
-pub fn balance_keep_affinity_and_reject(PodNetworkTestFixture { lab, a, b, c, .. }: &PodNetworkTestFixture) {
+pub fn balance_keep_affinity_and_reject(Fixture { lab, a, b, c, .. }: &Fixture) {
     for from in [a, c, &lab.machine("w2")] {
         wait_for_backends(from, "10.96.0.20:80", "abc");
         assert_eq!(responding_pods(from, "10.96.0.21:80").len(), 1);
@@ -36,9 +36,7 @@ pub fn balance_keep_affinity_and_reject(PodNetworkTestFixture { lab, a, b, c, ..
     wait_for_backends(b, "10.96.0.22:80", "b");
 }
 
-pub fn preserve_the_source_address_where_possible(
-    PodNetworkTestFixture { lab, a, c, shell, router, .. }: &PodNetworkTestFixture,
-) {
+pub fn preserve_the_source_address_where_possible(Fixture { lab, a, c, shell, router, .. }: &Fixture) {
     let listener = a.listen(90);
     let gateway = format!("{}.1", a.1.rsplit_once('.').expect("an address").0);
     for (from, to, source) in [
@@ -62,10 +60,7 @@ pub fn preserve_the_source_address_where_possible(
     assert_eq!(a.observed_source("10.96.0.25:80", &router.listen(90)), "192.0.2.5");
 }
 
-pub fn yield_ports_and_addresses_in_use(
-    PodNetworkTestFixture { lab, a, router, .. }: &PodNetworkTestFixture,
-    taken: TcpListener,
-) {
+pub fn yield_ports_and_addresses_in_use(Fixture { lab, a, router, .. }: &Fixture, taken: TcpListener) {
     lab.kubectl.wait_for_output("describe service one", "port 30091 of node w2 cannot be bound");
     assert_eq!(router.observed_source("192.0.2.6:30091", &taken), "192.0.2.1");
     drop(taken);
@@ -91,9 +86,8 @@ pub fn yield_ports_and_addresses_in_use(
     }
 }
 
-pub fn move_udp_flows_to_new_endpoints(PodNetworkTestFixture { lab, a, b, c, router, .. }: &PodNetworkTestFixture) {
-    let socket =
-        |namespace: &TestLabNetworkNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
+pub fn move_udp_flows_to_new_endpoints(Fixture { lab, a, b, c, router, .. }: &Fixture) {
+    let socket = |namespace: &NetworkNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
     let clients = [(socket(c), "10.96.0.24:90"), (socket(router), "192.0.2.6:30090")];
     for (name, pod) in [("a", a), ("b", b), ("a", a)] {
         lab.kubectl.run(&format!("set selector service one name={name}"), &[]);
@@ -107,7 +101,7 @@ pub fn move_udp_flows_to_new_endpoints(PodNetworkTestFixture { lab, a, b, c, rou
     }
 }
 
-pub fn resolve_by_dns(fixture: &PodNetworkTestFixture) {
+pub fn resolve_by_dns(fixture: &Fixture) {
     for (name, address) in [
         ("trio.default", "10.96.0.20"),
         ("alias.default.svc", "10.96.0.20"),

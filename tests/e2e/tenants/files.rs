@@ -12,9 +12,9 @@ const IMAGE_WITH_VOLUME: &str = "hactl.test/files-volume:1";
 const DEPTH: usize = 21_000;
 
 /// The tools image with `VOLUME /data`. It is removed from Docker on drop.
-struct TestImageWithVolume;
+struct VolumeImage;
 
-impl TestImageWithVolume {
+impl VolumeImage {
     fn build() -> Self {
         let script = r#"id=$(docker create "$0" sh) && docker commit -c 'VOLUME /data' $id "$1" && docker rm $id"#;
         crate::support::run("sh", &["-c", script, IMAGE, IMAGE_WITH_VOLUME]);
@@ -22,7 +22,7 @@ impl TestImageWithVolume {
     }
 }
 
-impl Drop for TestImageWithVolume {
+impl Drop for VolumeImage {
     fn drop(&mut self) {
         // A failure only leaves an image behind.
         let _ = std::process::Command::new("docker").args(["rmi", "-f", IMAGE_WITH_VOLUME]).output();
@@ -41,7 +41,7 @@ fn writer(name: &str, open: &str, megabytes: u32) -> Value {
 }
 
 pub fn run(cluster: &TenantTestCluster) {
-    let _image = TestImageWithVolume::build();
+    let _image = VolumeImage::build();
     let kubectl = cluster.namespace("files");
     let volumes = json!([{"name": "v", "emptyDir": {}}]);
     let mut sub_path = writer("deleted-sub-path", "unlink '/v/f'; open F, '>/f'; print F 'x' x 6e6; close F", 0);

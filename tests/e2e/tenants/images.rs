@@ -15,9 +15,9 @@ const PING: &str = r#"perl -e 'print socket(R, 2, 3, 1) ? "raw " : "no-raw "; so
     send(S, pack("Cx7", 8), 0, pack("SxxC4x8", 2, 127, 0, 0, 1)) or die $!; recv(S, $reply, 64, 0); print ord $reply'"#;
 
 /// The tools image with additional Dockerfile instructions. It is removed from Docker on drop.
-struct DerivedTestToolsImage(String);
+struct DerivedImage(String);
 
-impl DerivedTestToolsImage {
+impl DerivedImage {
     fn new(tag: &str, changes: &[&str]) -> Self {
         let name = format!("hactl.test/tenant-{}:{tag}", std::process::id());
         let script =
@@ -27,7 +27,7 @@ impl DerivedTestToolsImage {
     }
 }
 
-impl Drop for DerivedTestToolsImage {
+impl Drop for DerivedImage {
     fn drop(&mut self) {
         // If the test failed and a container still uses the image, this only removes the tag.
         let _ = std::process::Command::new("docker").args(["rmi", "-f", &self.0]).output();
@@ -36,10 +36,10 @@ impl Drop for DerivedTestToolsImage {
 
 pub fn run(cluster: &TenantTestCluster) {
     let kubectl = cluster.namespace("images");
-    let root = DerivedTestToolsImage::new("root", &["-c", "USER 00"]);
-    let odd = DerivedTestToolsImage::new("odd", &["-c", "USER +01000", "-c", "LABEL hactl.io/role=init"]);
+    let root = DerivedImage::new("root", &["-c", "USER 00"]);
+    let odd = DerivedImage::new("odd", &["-c", "USER +01000", "-c", "LABEL hactl.io/role=init"]);
     let one = |name: &str, container: Value| pod(name, IDLE, container, json!({}));
-    let non_root = |image: &DerivedTestToolsImage| json!({"image": image.0, "securityContext": {"runAsNonRoot": true}});
+    let non_root = |image: &DerivedImage| json!({"image": image.0, "securityContext": {"runAsNonRoot": true}});
     let doubling = (0..40).map(|n| json!({"name": "V", "value": if n == 0 { "x" } else { "$(V)$(V)" }}));
     kubectl.create(&[
         one("path", json!({"image": "../version#"})),

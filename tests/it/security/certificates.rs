@@ -20,12 +20,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node process without a container runtime. It never runs a pod, but joins, holds a certificate and keeps its
 /// session.
-struct NodeProcessWithoutDocker {
+struct BareNode {
     dir: tempfile::TempDir,
     child: Option<Child>,
 }
 
-impl NodeProcessWithoutDocker {
+impl BareNode {
     fn join(local: &LocalTestCluster, name: &str) -> Self {
         let response: Value =
             serde_json::from_str(&local.ok(&["cluster", "token", "create", "--node", "-o", "json"])).expect("JSON");
@@ -74,7 +74,7 @@ impl NodeProcessWithoutDocker {
     }
 }
 
-impl Drop for NodeProcessWithoutDocker {
+impl Drop for BareNode {
     fn drop(&mut self) {
         self.stop();
         crate::support::leave_cluster(&self.data());
@@ -162,7 +162,7 @@ fn expire_kubeconfig(local: &LocalTestCluster) {
 async fn certificates_renew_while_masters_and_nodes_run() {
     const TTL_SECONDS: i64 = 24;
     let local = LocalTestCluster::up_with(3, 0, &["--certificate-ttl", "24s"]);
-    let machine = NodeProcessWithoutDocker::join(&local, "late-1");
+    let machine = BareNode::join(&local, "late-1");
     wait_for_session(&local, "late-1");
     eventually("the node says what it has", || serial(&local, "late-1", "node"));
     let first = serials(&local);
@@ -229,7 +229,7 @@ async fn certificates_renew_while_masters_and_nodes_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_expired_certificates_can_be_restarted() {
     let local = LocalTestCluster::up(1, 0);
-    let mut machine = NodeProcessWithoutDocker::join(&local, "long-gone");
+    let mut machine = BareNode::join(&local, "long-gone");
     wait_for_session(&local, "long-gone");
     let before = eventually("the node says what it has", || serial(&local, "long-gone", "node"));
     let data = local.dir().join("master-1");
@@ -369,7 +369,7 @@ async fn livez_status(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
     let local = LocalTestCluster::up(3, 0);
-    let machine = NodeProcessWithoutDocker::join(&local, "removed");
+    let machine = BareNode::join(&local, "removed");
     wait_for_session(&local, "removed");
     let address = local.address("master-2");
     let dir = PkiDir::new(&machine.data());
@@ -417,7 +417,7 @@ async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn issuers_rotate_under_a_running_cluster() {
     let local = LocalTestCluster::up(3, 0);
-    let machine = NodeProcessWithoutDocker::join(&local, "comes-along");
+    let machine = BareNode::join(&local, "comes-along");
     wait_for_session(&local, "comes-along");
     eventually("the node says what it has", || serial(&local, "comes-along", "node"));
     let early: Value =
@@ -502,14 +502,14 @@ async fn issuers_rotate_under_a_running_cluster() {
         "{rejected}"
     );
     assert!(local.ok(&["cluster", "token", "list"]).contains("nothing: other issuers"));
-    let _another = NodeProcessWithoutDocker::join(&local, "afterwards");
+    let _another = BareNode::join(&local, "afterwards");
     wait_for_session(&local, "afterwards");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_rotation_resumes_under_another_leader() {
     let local = LocalTestCluster::up(3, 0);
-    let mut machine = NodeProcessWithoutDocker::join(&local, "sleeps");
+    let mut machine = BareNode::join(&local, "sleeps");
     wait_for_session(&local, "sleeps");
     eventually("the node says what it has", || serial(&local, "sleeps", "node"));
     let issuers = || {

@@ -188,7 +188,7 @@ async fn quota_applies_to_updates_and_requires_resource_requests() {
 
 #[tokio::test]
 async fn webhooks_mutate_and_deny_creates_and_subresources() {
-    let settings = webhooks::FakePodAdmissionWebhooks { waits: true }.settings().into();
+    let settings = webhooks::PodWebhooks { waits: true }.settings().into();
     let usages = std::sync::Arc::new(());
     let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), usages, settings);
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;

@@ -10,12 +10,12 @@ use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::write;
 use crate::scheduler::{Scheduler, SchedulingDecision};
-use crate::test_webhooks::{self, FakePodAdmissionWebhooks};
+use crate::test_webhooks::{self, PodWebhooks};
 use crate::{ReconcilePlan, WriteBatch};
 
 fn with_webhooks() -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
-    world.settings.webhook_client = FakePodAdmissionWebhooks { waits: false }.settings().webhook_client;
+    world.settings.webhook_client = PodWebhooks { waits: false }.settings().webhook_client;
     world.apply(&test_webhooks::configurations());
     world
 }
@@ -125,7 +125,7 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
 #[test]
 fn nothing_waits_unless_a_webhook_matches() {
     let mut world = with_webhooks();
-    world.settings.webhook_client = FakePodAdmissionWebhooks { waits: true }.settings().webhook_client;
+    world.settings.webhook_client = PodWebhooks { waits: true }.settings().webhook_client;
     let mut cx = world.cx();
     let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);
     assert_eq!(world.write(service).rejection, None);
