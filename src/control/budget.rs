@@ -52,7 +52,7 @@ pub enum BudgetExceeded {
     },
 }
 
-/// The intents of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
+/// The batches of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
 #[derive(Debug, Default)]
 pub struct LimitedWrites {
@@ -61,36 +61,36 @@ pub struct LimitedWrites {
 }
 
 impl LimitedWrites {
-    /// Returns whether the plan's budget is used up. The controller should then stop building intents; its key is
+    /// Returns whether the plan's budget is used up. The controller should then stop building batches; its key is
     /// requeued immediately.
     pub fn is_full(&self) -> bool {
         self.list.len() >= MAX_PLAN_COMMANDS || self.bytes >= MAX_PLAN_BYTES
     }
 
-    /// Returns the approximate total size of the intents, in bytes.
+    /// Returns the approximate total size of the batches, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Adds an intent unless the list is full.
-    pub fn push(&mut self, intent: WriteBatch) {
-        self.extend([intent]);
+    /// Adds a batch unless the list is full.
+    pub fn push(&mut self, batch: WriteBatch) {
+        self.extend([batch]);
     }
 
-    /// Adds intents until the list is full.
-    pub fn extend(&mut self, intents: impl IntoIterator<Item = WriteBatch>) {
-        let mut intents = intents.into_iter();
+    /// Adds batches until the list is full.
+    pub fn extend(&mut self, batches: impl IntoIterator<Item = WriteBatch>) {
+        let mut batches = batches.into_iter();
         while !self.is_full()
-            && let Some(intent) = intents.next()
+            && let Some(batch) = batches.next()
         {
-            self.push_status(Some(intent));
+            self.push_status(Some(batch));
         }
     }
 
     /// Adds the write of the reconciled object's own status, even to a full list, so that users see the progress.
-    pub fn push_status(&mut self, intent: Option<WriteBatch>) {
-        self.bytes += intent.as_ref().map_or(0, WriteBatch::bytes);
-        self.list.extend(intent);
+    pub fn push_status(&mut self, batch: Option<WriteBatch>) {
+        self.bytes += batch.as_ref().map_or(0, WriteBatch::bytes);
+        self.list.extend(batch);
     }
 }
 
@@ -103,9 +103,9 @@ impl std::ops::Deref for LimitedWrites {
 }
 
 impl FromIterator<WriteBatch> for LimitedWrites {
-    fn from_iter<I: IntoIterator<Item = WriteBatch>>(intents: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = WriteBatch>>(batches: I) -> Self {
         let mut all = Self::default();
-        all.extend(intents);
+        all.extend(batches);
         all
     }
 }
@@ -167,9 +167,11 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceede
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
     }
+
     let old = state.get(&put.key);
     let growth = put.stored_bytes().saturating_sub(old.map_or(0, |old| old.stored_bytes()));
     let starts_deletion = old.is_some_and(|old| old.header.deletion_ms == 0 && put.header.deletion_ms != 0);
+
     let factor = if old.is_some() || put.key.resource == "events" { 2 } else { 1 };
     let free = quota.saturating_sub(state.bytes() + growth);
     let share = free.saturating_mul(factor).max(quota / 16).max(MIN_SHARE_BYTES);
@@ -187,14 +189,16 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetExceed
     if command_bytes(command) > MAX_COMMAND_BYTES {
         return Err(BudgetExceeded::CommandTooLarge);
     }
+
     puts(command).try_for_each(|put| {
-        let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
-            let is_deletion = old.header.deletion_ms == 0 && put.header.deletion_ms != 0;
+        let max_bytes = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
+            let starts_deletion = old.header.deletion_ms == 0 && put.header.deletion_ms != 0;
             let old_bytes = old.body.len() + old.managed_fields.len();
             let limit = (MAX_OBJECT_BYTES + STATUS_HEADROOM_BYTES).max(old_bytes);
-            if is_deletion { usize::MAX } else { limit }
+            if starts_deletion { usize::MAX } else { limit }
         });
-        if put.body.len() + put.managed_fields.len() > allowed {
+
+        if put.body.len() + put.managed_fields.len() > max_bytes {
             return Err(BudgetExceeded::ObjectTooLarge(put.key.resource.clone()));
         }
         check_share(state, put)

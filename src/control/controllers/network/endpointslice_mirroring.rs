@@ -68,7 +68,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         }
     };
 
-    if desired.len() > MAX_SLICES || budget::readable_count(slices.iter().map(|(_, slice)| &***slice)) < slices.len() {
+    let readable_slices = budget::readable_count(slices.iter().map(|&(_, slice)| &**slice));
+    if desired.len() > MAX_SLICES || readable_slices < slices.len() {
         let message = format!(
             "subsets are not mirrored: the limit is {MAX_SLICES} EndpointSlices of {} bytes together",
             budget::MAX_READ_BYTES
@@ -76,38 +77,46 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         plan.writes.extend(event::warn_once(state, endpoints.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
         return Ok(plan);
     }
+
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|name, _| !UNMIRRORED_ANNOTATIONS.contains(&name.as_str()));
     let annotations = (!annotations.is_empty()).then_some(annotations);
 
-    let mut stored = Vec::new();
-    for (key, record) in slices {
-        stored.push((key, record, record::decode::<EndpointSlice>(record)?));
+    let mut unmatched = Vec::new();
+    for (slice_key, record) in slices {
+        unmatched.push((slice_key, record, record::decode::<EndpointSlice>(record)?));
     }
+
     for mut slice in desired {
         if plan.writes.is_full() {
             return Ok(plan);
         }
-        let is_alike = |other: &EndpointSlice| {
+
+        // Prefer an existing slice with the same endpoints, then any with the same address type and ports.
+        let is_reusable = |other: &EndpointSlice| {
             other.address_type == slice.address_type && items(&other.ports) == items(&slice.ports)
         };
-        let equal = stored.iter().position(|(.., other)| is_alike(other) && other.endpoints == slice.endpoints);
-        let found = equal.or_else(|| stored.iter().position(|(.., other)| is_alike(other)));
-        let Some((slice_key, record, _)) = found.map(|index| stored.swap_remove(index)) else {
-            (slice.metadata.labels, slice.metadata.annotations) = (Some(labels.clone()), annotations.clone());
+        let equal = unmatched.iter().position(|(.., other)| is_reusable(other) && other.endpoints == slice.endpoints);
+        let found = equal.or_else(|| unmatched.iter().position(|(.., other)| is_reusable(other)));
+        let Some((slice_key, record, _)) = found.map(|index| unmatched.swap_remove(index)) else {
+            slice.metadata.labels = Some(labels.clone());
+            slice.metadata.annotations = annotations.clone();
             plan.writes.push(endpointslice::create_slice(key, typed::controller_reference(&*endpoints), slice, cx));
             continue;
         };
+
         let mut existing = record::read::<EndpointSlice>(record)?;
         let edited = existing.edit();
         edited.endpoints = slice.endpoints;
-        (edited.metadata.labels, edited.metadata.annotations) = (Some(labels.clone()), annotations.clone());
-        plan.writes
-            .extend(existing.changed().and_then(|mut json| write::update_spec(slice_key, record, &mut json, cx)));
+        edited.metadata.labels = Some(labels.clone());
+        edited.metadata.annotations = annotations.clone();
+        let update = existing.changed().and_then(|mut json| write::update_spec(slice_key, record, &mut json, cx));
+        plan.writes.extend(update);
     }
-    plan.writes.extend(stored.into_iter().map(|(key, slice, _)| write::remove(key, slice)));
+
+    plan.writes.extend(unmatched.into_iter().map(|(key, slice, _)| write::remove(key, slice)));
     Ok(plan)
 }
 
@@ -116,6 +125,7 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     if typed::annotation(&endpoints.metadata, LEADER_ELECTION_ANNOTATION).is_some_and(|leader| !leader.is_empty()) {
         return Vec::new();
     }
+
     let mut groups = BTreeMap::<(&str, Vec<ServiceBackendPort>), Vec<Endpoint>>::new();
     for subset in items(&endpoints.subsets) {
         let mut by_address_type = BTreeMap::<&str, Vec<Endpoint>>::new();
@@ -132,11 +142,13 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
                 });
             }
         }
+
         let ports = endpointslice::sorted_ports(items(&subset.ports).iter().map(backend_port).collect());
         for (address_type, endpoints) in by_address_type {
             groups.entry((address_type, ports.clone())).or_default().extend(endpoints);
         }
     }
+
     let slices = groups.iter().flat_map(|((address_type, ports), endpoints)| {
         let chunks = endpoints.chunks(MAX_ENDPOINTS_PER_SLICE);
         chunks.map(move |chunk| endpointslice::new_slice(address_type, ports, chunk.to_vec()))

@@ -1,15 +1,20 @@
 //! Creates the PersistentVolumeClaims of a pod's generic ephemeral volumes. The pod owns them, so the garbage collector
 //! deletes them with it. Counterpart of `pkg/controller/volume/ephemeral`.
 
+use std::time::Duration;
+
 use objects::meta;
 use objects::typed::DecodeError;
-use serde_json::json;
+use serde_json::{Value, json};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
 use crate::storage::{self, CLAIMS};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
+
+/// Delay before a claim that was rejected, for example by a quota, is created again.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The controller that creates the claims of generic ephemeral volumes.
 pub const CONTROLLER: Controller = Controller {
@@ -29,10 +34,12 @@ fn may_have_ephemeral_volumes(key: &Key, pod: &Record) -> bool {
     claims.any(|claim| claim.strip_prefix(key.name.as_str()).is_some_and(|volume| volume.starts_with('-')))
 }
 
+/// Returns the pods to reconcile: a new pod, or those that may own a deleted claim.
 fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<Key> {
     let pods = match (key.resource.as_str(), old, new) {
         ("pods", None, Some(_)) => vec![key.clone()],
         (CLAIMS, _, None) => {
+            // The claim is named `<pod>-<volume>`, and both parts may contain hyphens.
             let names = key.name.match_indices('-').filter_map(|(end, _)| key.name.get(..end));
             names.map(|name| Key::new("", "pods", &key.namespace, name)).collect()
         }
@@ -41,13 +48,11 @@ fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<K
     pods.into_iter().filter(|key| state.get(key).is_some_and(|pod| may_have_ephemeral_volumes(key, pod))).collect()
 }
 
-/// Delay before a claim that was rejected, for example by a quota, is created again.
-const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
-
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|pod| pod.header.deletion_ms == 0) else { return Ok(plan) };
     let pod = record::parse(current)?;
+
     for (claim_key, volume) in storage::ephemeral_volumes(&pod) {
         let problem = match (state.get(&claim_key), cx.rejected_create(("", CLAIMS))) {
             (Some(claim), _) => match storage::check_ephemeral_owner(&pod, &claim_key, claim) {
@@ -59,20 +64,34 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 format!("create PVC {}: {rejected}", claim_key.name)
             }
             (None, None) => {
-                let template = &volume["ephemeral"]["volumeClaimTemplate"];
-                let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name, "uid": current.header.uid,
-                    "controller": true, "blockOwnerDeletion": true});
-                let metadata = json!({"name": claim_key.name, "namespace": key.namespace, "ownerReferences": [owner]});
-                let mut claim = json!({"metadata": metadata, "spec": template["spec"]});
-                meta::copy(&mut claim, template, &["metadata", "labels"]);
-                meta::copy(&mut claim, template, &["metadata", "annotations"]);
+                let claim = new_claim(key, current, &claim_key, volume);
                 plan.create(("", CLAIMS), claim, cx);
                 continue;
             }
         };
+
         let message = format!("ephemeral volume {}: {problem}", meta::text(volume, &["name"]));
         plan.writes.extend(event::warn_once(state, &pod, ("ephemeral_volume", "FailedBinding"), &message, cx));
         break;
     }
     Ok(plan)
+}
+
+/// Builds the claim of an ephemeral volume from its template, with the pod as its owner.
+fn new_claim(pod_key: &Key, pod: &Record, claim_key: &Key, volume: &Value) -> Value {
+    let template = &volume["ephemeral"]["volumeClaimTemplate"];
+    let owner = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "name": pod_key.name,
+        "uid": pod.header.uid,
+        "controller": true,
+        "blockOwnerDeletion": true,
+    });
+    let metadata = json!({"name": claim_key.name, "namespace": pod_key.namespace, "ownerReferences": [owner]});
+
+    let mut claim = json!({"metadata": metadata, "spec": template["spec"]});
+    meta::copy(&mut claim, template, &["metadata", "labels"]);
+    meta::copy(&mut claim, template, &["metadata", "annotations"]);
+    claim
 }

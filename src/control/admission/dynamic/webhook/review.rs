@@ -130,6 +130,7 @@ impl AdmissionReviewVersion {
         if self == Self::V1 {
             verify_v1(&review, &response, uid, phase)?;
         }
+
         let is_allowed = response.allowed == Some(true);
         let patch = match response.patch.as_deref() {
             Some(patch) if is_allowed && phase == AdmissionWebhookPhase::Mutating && !patch.is_empty() => {
@@ -138,6 +139,7 @@ impl AdmissionReviewVersion {
             }
             _ => None,
         };
+
         Ok(AdmissionResponse {
             denial: (!is_allowed).then(|| denial(name, response.status.unwrap_or_default())),
             patch,
@@ -157,11 +159,13 @@ fn verify_v1(
     if actual != uid {
         return Err(AdmissionResponseError::WrongUid { expected: uid.to_owned(), actual: actual.to_owned() });
     }
+
     let api_version = review.api_version.as_deref().unwrap_or("/");
     let kind = review.kind.as_deref().unwrap_or("");
     if (api_version, kind) != (AdmissionReviewVersion::V1.api_version(), KIND) {
         return Err(AdmissionResponseError::WrongKind(format!("{api_version}, Kind={kind}")));
     }
+
     let has_patch = response.patch.as_ref().is_some_and(|patch| !patch.is_empty());
     match (phase, has_patch, response.patch_type.is_some()) {
         (AdmissionWebhookPhase::Mutating, true, false) => {
@@ -186,7 +190,8 @@ fn decode_patch(encoded: &str, patch_type: Option<&str>) -> Result<Option<Value>
     if let Some(other) = patch_type.filter(|patch_type| *patch_type != JSON_PATCH) {
         return Err(WebhookCallError::UnsupportedPatchType(other.to_owned()));
     }
-    // They also omit a value that is null, which Kubernetes accepts.
+
+    // Webhooks that are written in Go omit a value that is null, which Kubernetes accepts.
     for operation in &mut operations {
         if matches!(meta::text(operation, &["op"]), "add" | "replace" | "test") && operation.get("value").is_none() {
             operation["value"] = Value::Null;
@@ -204,6 +209,7 @@ fn denial(name: &str, status: StatusBody) -> AdmissionStatus {
         None => format!("admission webhook {name:?} denied the request without explanation"),
     };
     message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+
     let code = status.code.and_then(|code| u16::try_from(code).ok()).filter(|code| (400..1000).contains(code));
     AdmissionStatus { code: code.unwrap_or(400), reason, message, details: status.details.map(Value::Object) }
 }
