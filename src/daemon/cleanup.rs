@@ -155,10 +155,13 @@ pub fn list_entries(data_dir: &Path) -> Result<DataDirEntries> {
 /// Fails with the name of the entry that contains the path.
 pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
     let path = std::path::absolute(path).with_context(|| format!("cannot resolve {}", path.display()))?;
+
+    // The path may not exist yet, so resolve the symbolic links of its nearest existing ancestor.
     let resolved = path.ancestors().find_map(|ancestor| {
         let rest = path.strip_prefix(ancestor).ok()?;
         Some(ancestor.canonicalize().ok()?.join(rest))
     });
+
     for entry in path.ancestors().chain(resolved.iter().flat_map(|resolved| resolved.ancestors())) {
         let (Some(parent), Some(name)) = (entry.parent(), entry.file_name()) else { continue };
         let is_data_dir = data_dir == Some(parent) || parent.join("hactl.json").exists();
@@ -183,6 +186,7 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
             let files = [data_dir.join(file), data_dir.join(format!("{file}.new"))];
             files.iter().filter(|file| !file.is_dir()).try_for_each(|file| remove(file))?;
         }
+
         // A crash may have left a key under a temporary name.
         for file in children(&path)? {
             if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(TEMPORARY_PREFIX)) {
@@ -192,6 +196,7 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
         remove(&path)?;
         return Ok(Some(target));
     }
+
     if profiles.starts_with(&path) && profiles.exists() {
         children(&path)?.iter().filter(|child| **child != profiles).try_for_each(|child| remove(child))?;
     } else {
@@ -210,6 +215,7 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths
     if !data_dir.exists() {
         return Ok(kept);
     }
+
     // A pod's directory can hold bind mounts of a claim's data, which a recursive removal would follow.
     kubelet::release_volumes(data_dir).context("cannot unmount the volumes of pods")?;
     let volumes = kubelet::provisioned_volumes(data_dir);
@@ -222,19 +228,26 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths
         }
         remove_if_empty(&volumes)?;
     }
+
     let snapshots = data_dir.join(AUTO_SNAPSHOTS);
     remove_if_empty(&snapshots)?;
-    kept.snapshots = Some(snapshots).filter(|snapshots| snapshots.exists());
+    kept.snapshots = snapshots.exists().then_some(snapshots);
+
     let DataDirEntries { owned, unknown } = list_entries(data_dir)?;
     for name in owned {
         kept.others.extend(remove_entry(data_dir, &name)?);
     }
-    kept.others.extend(Some(data_dir.join(SECCOMP_PROFILES)).filter(|profiles| profiles.exists()));
+    let profiles = data_dir.join(SECCOMP_PROFILES);
+    if profiles.exists() {
+        kept.others.push(profiles);
+    }
+
     if !unknown.is_empty() {
         let marker = data_dir.join(FORMER_DATA_DIR_MARKER);
         base::fs::replace(&marker, "", 0o644).with_context(|| format!("cannot write {}", marker.display()))?;
     }
     kept.others.extend(unknown.iter().map(|name| data_dir.join(name)));
+
     remove_if_empty(data_dir)?;
     Ok(kept)
 }

@@ -121,10 +121,10 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
 
     // The address must not change during the shutdown, so its watcher ends here.
     let result = tokio::select! {
-    () = signalled.cancelled() => Ok(()),
-    () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
-    Some(ended) = roles.join_next() => ended_early(ended),
-    Some(ended) = kubelet.join_next() => ended_early(ended),
+        () = signalled.cancelled() => Ok(()),
+        () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
+        Some(ended) = roles.join_next() => ended_early(ended),
+        Some(ended) = kubelet.join_next() => ended_early(ended),
     };
 
     if !kubelet.is_empty() {
@@ -135,6 +135,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             ),
         }
     }
+
+    // The kubelet stops last, so that its heartbeats continue while the other roles drain.
     shutdown.cancel();
     let result = result.and(drain(roles, DRAIN_TIMEOUT).await);
     stop_kubelet.cancel();
@@ -254,20 +256,20 @@ async fn run_master(
         let _stop_master = stop.clone().drop_guard();
         proxy::hold_virtual_ip(&cluster, address, api, ready, stop.clone()).await
     };
-    let ran = async {
+    let master_role = async {
         let _release_virtual_ip = stop.clone().drop_guard();
         master::run(config, stop.clone()).await
     };
-    let (virtual_ip_holder, ran) = tokio::join!(virtual_ip_holder, ran);
+    let (virtual_ip_result, master_result) = tokio::join!(virtual_ip_holder, master_role);
 
-    virtual_ip_holder.context("failed to assign virtual-ip")?;
-    match ran {
+    virtual_ip_result.context("failed to assign virtual-ip")?;
+    match master_result {
         Err(error) if has_node && error.needs_replacement() => {
             tracing::error!("the master stopped, and the node keeps running: {error}");
             shutdown.cancelled().await;
             Ok(())
         }
-        ran => ran.context("the master stopped"),
+        result => result.context("the master stopped"),
     }
 }
 
