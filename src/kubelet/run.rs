@@ -117,8 +117,8 @@ async fn run_tasks(
 
     let kubelet = Kubelet::load(config, dependencies, tls, problems).await?;
     kubelet.announce_start();
-    let alive = kubelet.adopt_pods().await;
-    kubelet.spawn_tasks(&tasks, alive);
+    let running_pods = kubelet.adopt_pods().await;
+    kubelet.spawn_tasks(&tasks, running_pods);
 
     let failure = shutdown.run_until_cancelled(tasks.failed()).await;
     tasks.shut_down(SHUTDOWN_TIMEOUT).await;
@@ -145,7 +145,7 @@ struct Kubelet {
     checkpoint_file: Arc<CheckpointStore>,
     has_rebooted: bool,
     address: NodeAddressTracker,
-    claim: Arc<NodeOwnership>,
+    ownership: Arc<NodeOwnership>,
     machine: MachineInfo,
     components: Components,
     runtime_health: watch::Sender<runtime::Health>,
@@ -177,7 +177,7 @@ impl Kubelet {
             NodeAddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
         address.start().await;
 
-        let claim = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
+        let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
         let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
         let store = Arc::new(Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
         let components = Components::new(&config, &dependencies, store, address.announced());
@@ -190,7 +190,7 @@ impl Kubelet {
             checkpoint_file,
             has_rebooted,
             address,
-            claim: Arc::new(claim),
+            ownership: Arc::new(ownership),
             machine,
             components,
             runtime_health: watch::Sender::new(Ok(())),
@@ -203,7 +203,7 @@ impl Kubelet {
         let PodWorkerContext { store, proxy, recorder, .. } = &*self.components.workers;
         let Config { node_name, node_uid, .. } = &self.config;
         proxy.announce_existing(store);
-        proxy.publish_site(&self.address.announced(), self.claim.is_blocked(), self.uplink.client());
+        proxy.publish_site(&self.address.announced(), self.ownership.is_blocked(), self.uplink.client());
 
         recorder.record_node_event(node_uid, "Normal", "Starting", "Starting kubelet.");
         if self.has_rebooted {
@@ -225,14 +225,14 @@ impl Kubelet {
         };
         tracing::info!(containers = containers.len(), rebooted = self.has_rebooted, "starting kubelet");
 
-        let alive = adopt(store, &containers);
-        if !alive.is_empty() {
+        let running_pods = adopt(store, &containers);
+        if !running_pods.is_empty() {
             self.components.disks.refresh().await;
         }
-        alive
+        running_pods
     }
 
-    fn spawn_tasks(mut self, tasks: &Supervisor, alive: BTreeSet<String>) {
+    fn spawn_tasks(mut self, tasks: &Supervisor, running_pods: BTreeSet<String>) {
         let workers = &self.components.workers;
         let options = &workers.options;
         let (assignments, assigned) = mpsc::channel(options.max_queued_assignments);
@@ -243,7 +243,7 @@ impl Kubelet {
             let stats = session.stream_server.stats.clone();
             tasks.restarting("kubelet-port", move || listener.clone().serve(stats.clone()));
         }
-        self.spawn_pod_tasks(tasks, assigned, alive);
+        self.spawn_pod_tasks(tasks, assigned, running_pods);
         self.spawn_usage_reports(tasks);
         if options.writes_checkpoint {
             let writer =
@@ -265,7 +265,7 @@ impl Kubelet {
 
         let subscribers = NodeAddressSubscribers {
             host_ip: self.components.host_ip,
-            claim: self.claim,
+            claim: self.ownership,
             proxy: workers.proxy.clone(),
             problems: self.problems,
             recorder: workers.recorder.clone(),
@@ -310,7 +310,7 @@ impl Kubelet {
             store: store.clone(),
             outbox: outbox.clone(),
             leases: leases.clone(),
-            claim: self.claim.clone(),
+            claim: self.ownership.clone(),
             host: host.clone(),
             stream_server: Arc::new(components.stream_server(config, self.usage.subscribe(), tls.certificate.clone())),
             uplink: self.uplink.clone(),
@@ -327,14 +327,23 @@ impl Kubelet {
         }
     }
 
-    fn spawn_pod_tasks(&self, tasks: &Supervisor, assigned: mpsc::Receiver<pb::Assignment>, alive: BTreeSet<String>) {
+    fn spawn_pod_tasks(
+        &self,
+        tasks: &Supervisor,
+        assigned: mpsc::Receiver<pb::Assignment>,
+        running_pods: BTreeSet<String>,
+    ) {
         let workers = &self.components.workers;
         let saved_cidr = workers.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.clone());
         let (cidr_sender, cidr) = watch::channel(saved_cidr);
         let manifests = watch::Sender::default();
 
-        let manager = PodManager::new(workers.clone(), self.claim.clone(), cidr_sender, self.runtime_health.clone());
-        tasks.essential("pod-manager", manager.run(assigned, manifests.subscribe(), alive, CHECKPOINT_START_DELAY));
+        let manager =
+            PodManager::new(workers.clone(), self.ownership.clone(), cidr_sender, self.runtime_health.clone());
+        tasks.essential(
+            "pod-manager",
+            manager.run(assigned, manifests.subscribe(), running_pods, CHECKPOINT_START_DELAY),
+        );
 
         let store = workers.store.clone();
         let problems = self.problems.clone();
