@@ -1,6 +1,11 @@
 //! Starts the components of a master in order, and shuts them down gracefully.
 //!
-//! The stages are in `startup`. The background tasks and their policies are here.
+//! The stages are in `startup`. The background tasks and their policies are here:
+//!
+//! - `essential`: the master stops if the task ends.
+//! - `restarting`: the task starts again whenever it ends.
+//! - `once`: the task is expected to end.
+//! - `graceful`, with any of these: the task watches the stop token and finishes its work at shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -266,7 +271,8 @@ fn spawn_heartbeat_relay(tasks: &Supervisor, store: &Store, services: &Services)
         runtime: Handle::current(),
     };
 
-    // While a restart waited, the leader would evict healthy nodes. If this master ends, they move to another.
+    // The relay is essential: during the delay before a restart, the leader would miss heartbeats and evict healthy
+    // nodes. If this master stops instead, the nodes connect to another one.
     tasks.on(store.consensus.runtime()).essential("relay-heartbeats", relay.clone().run());
     tasks.restarting("ping-suspects", move || relay.clone().ping_suspects());
 }

@@ -103,6 +103,7 @@ impl<W: Write> SnapshotFileWriter<W> {
             totals: SnapshotChunkTotals::default(),
             file_hash: digest::Context::new(&digest::SHA256),
         };
+
         let header = header.encode_to_vec();
         let length = u32::try_from(header.len()).map_err(io::Error::other)?;
         this.emit(MAGIC)?;
@@ -122,12 +123,15 @@ impl<W: Write> SnapshotFileWriter<W> {
         if self.chunk.is_empty() {
             return Ok(());
         }
+
         let chunk = std::mem::take(&mut self.chunk);
         self.emit(&(chunk.len() as u32).to_le_bytes())?;
         self.emit(&crc32fast::hash(&chunk).to_le_bytes())?;
         self.emit(&chunk)?;
         self.totals.chunks += 1;
         self.totals.bytes += chunk.len() as u64;
+
+        // Reuse the allocation for the next chunk.
         self.chunk = chunk;
         self.chunk.clear();
         Ok(())
@@ -139,13 +143,15 @@ impl<W: Write> SnapshotFileWriter<W> {
     /// Returns the I/O errors of `out`.
     pub fn finish(mut self) -> io::Result<W> {
         self.end_chunk()?;
-        let mut end = Vec::with_capacity(TRAILER_BYTES);
-        end.extend(self.totals.chunks.to_le_bytes());
-        end.extend(self.totals.bytes.to_le_bytes());
-        end.extend(self.file_hash.clone().finish().as_ref());
+        let mut trailer = Vec::with_capacity(TRAILER_BYTES);
+        trailer.extend(self.totals.chunks.to_le_bytes());
+        trailer.extend(self.totals.bytes.to_le_bytes());
+        trailer.extend(self.file_hash.clone().finish().as_ref());
+
+        // A chunk length of zero marks the trailer.
         self.out.write_all(&0u32.to_le_bytes())?;
-        self.out.write_all(&crc32fast::hash(&end).to_le_bytes())?;
-        self.out.write_all(&end)?;
+        self.out.write_all(&crc32fast::hash(&trailer).to_le_bytes())?;
+        self.out.write_all(&trailer)?;
         self.out.flush()?;
         Ok(self.out)
     }
@@ -174,7 +180,8 @@ pub struct SnapshotFileReader<R: Read> {
     header: SnapshotFileHeader,
     header_digest: digest::Digest,
     chunk: Vec<u8>,
-    at: usize,
+    /// The offset in `chunk` of the next byte to return.
+    position: usize,
     totals: SnapshotChunkTotals,
     file_hash: digest::Context,
     ended: bool,
@@ -186,28 +193,29 @@ impl<R: Read> SnapshotFileReader<R> {
     /// # Errors
     /// Fails if the input is not a snapshot, has a newer format or has a corrupt header.
     pub fn begin(mut input: R) -> io::Result<Self> {
-        let mut whole = digest::Context::new(&digest::SHA256);
-        let fixed: [u8; 20] = read_array(&mut input, "the header")?;
-        if fixed[..8] != MAGIC[..] {
+        let mut file_hash = digest::Context::new(&digest::SHA256);
+        let prefix: [u8; 20] = read_array(&mut input, "the header")?;
+        if prefix[..8] != MAGIC[..] {
             return Err(corrupt("this is not a hactl snapshot"));
         }
-        let format = read_u32_le(&fixed[8..12]);
+        let format = read_u32_le(&prefix[8..12]);
         if format != FORMAT_VERSION {
             return Err(corrupt(format!(
                 "the file has format {format}, this hactl reads {FORMAT_VERSION}; use a newer hactl"
             )));
         }
-        let length = read_u32_le(&fixed[12..16]) as usize;
+
+        let length = read_u32_le(&prefix[12..16]) as usize;
         if length > MAX_HEADER_BYTES {
             return Err(corrupt("the header is damaged"));
         }
         let mut header = vec![0; length];
         fill(&mut input, &mut header, "the header")?;
-        if crc32fast::hash(&header) != read_u32_le(&fixed[16..20]) {
+        if crc32fast::hash(&header) != read_u32_le(&prefix[16..20]) {
             return Err(corrupt("the header is damaged"));
         }
-        whole.update(&fixed);
-        whole.update(&header);
+        file_hash.update(&prefix);
+        file_hash.update(&header);
 
         let header_digest = digest::digest(&digest::SHA256, &header);
         let header = SnapshotFileHeader::decode(header.as_slice()).map_err(|_| corrupt("the header is damaged"))?;
@@ -222,9 +230,9 @@ impl<R: Read> SnapshotFileReader<R> {
             header,
             header_digest,
             chunk: Vec::new(),
-            at: 0,
+            position: 0,
             totals: SnapshotChunkTotals::default(),
-            file_hash: whole,
+            file_hash,
             ended: false,
         })
     }
@@ -253,54 +261,58 @@ impl<R: Read> SnapshotFileReader<R> {
         if self.ended {
             return Ok(false);
         }
+
         let what = format!("chunk {}", self.totals.chunks + 1);
-        let fixed: [u8; 8] = read_array(&mut self.input, &what)?;
-        let length = read_u32_le(&fixed[..4]) as usize;
-        let crc = read_u32_le(&fixed[4..]);
+        let prefix: [u8; 8] = read_array(&mut self.input, &what)?;
+        let length = read_u32_le(&prefix[..4]) as usize;
+        let crc = read_u32_le(&prefix[4..]);
         if length == 0 {
             return self.read_trailer(crc).map(|()| false);
         }
         if length > MAX_CHUNK_BYTES {
             return Err(corrupt(format!("{what} is damaged")));
         }
+
         self.chunk.resize(length, 0);
         fill(&mut self.input, &mut self.chunk, &what)?;
         if crc32fast::hash(&self.chunk) != crc {
             return Err(corrupt(format!("{what} is damaged: its checksum does not match")));
         }
-        self.file_hash.update(&fixed);
+
+        self.file_hash.update(&prefix);
         self.file_hash.update(&self.chunk);
-        self.at = 0;
+        self.position = 0;
         self.totals.chunks += 1;
         self.totals.bytes += length as u64;
         Ok(true)
     }
 
     fn read_trailer(&mut self, crc: u32) -> io::Result<()> {
-        let end: [u8; TRAILER_BYTES] = read_array(&mut self.input, "the end")?;
-        let whole = self.file_hash.clone().finish();
-        let sums = SnapshotChunkTotals { chunks: read_u64_le(&end[..8]), bytes: read_u64_le(&end[8..16]) };
-        if crc32fast::hash(&end) != crc || sums != self.totals || end[16..] != *whole.as_ref() {
+        let trailer: [u8; TRAILER_BYTES] = read_array(&mut self.input, "the end")?;
+        let file_hash = self.file_hash.clone().finish();
+        let totals = SnapshotChunkTotals { chunks: read_u64_le(&trailer[..8]), bytes: read_u64_le(&trailer[8..16]) };
+        if crc32fast::hash(&trailer) != crc || totals != self.totals || trailer[16..] != *file_hash.as_ref() {
             return Err(corrupt("the sums at the end do not match: chunks are missing, doubled or changed"));
         }
         if self.input.read(&mut [0])? != 0 {
             return Err(corrupt("the file has trailing data"));
         }
+
         self.ended = true;
         self.chunk.clear();
-        self.at = 0;
+        self.position = 0;
         Ok(())
     }
 }
 
 impl<R: Read> Read for SnapshotFileReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.chunk.len() && !self.next_chunk()? {
+        if self.position == self.chunk.len() && !self.next_chunk()? {
             return Ok(0);
         }
-        let taken = out.len().min(self.chunk.len() - self.at);
-        out[..taken].copy_from_slice(&self.chunk[self.at..self.at + taken]);
-        self.at += taken;
+        let taken = out.len().min(self.chunk.len() - self.position);
+        out[..taken].copy_from_slice(&self.chunk[self.position..self.position + taken]);
+        self.position += taken;
         Ok(taken)
     }
 }
