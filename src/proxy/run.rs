@@ -42,11 +42,12 @@ pub fn run(config: Config, link: Arc<ProxyLink>, shutdown: CancellationToken) ->
         let reader = checkpoint.clone();
         let loading = blocking(move || reader.load());
         let (attached, saved_view) = tokio::join!(DataplaneSupervisor::attach(&config, stored_sockets), loading);
-        let (supervisor, running) = attached.map_err(Error::context("failed to look for the dataplane"))?;
+        let (supervisor, handover) = attached.map_err(Error::context("failed to look for the dataplane"))?;
 
-        // Both processes were killed: the kernel's rules still work, and may be newer than the checkpoint.
-        let wait_for_feed = has_stored_sockets && running.is_none();
-        let mut state = running.unwrap_or_default();
+        // Stored sockets without a running dataplane mean that both `hactl run` and the dataplane were killed. The
+        // kernel's rules still work, and may be newer than the checkpoint.
+        let wait_for_feed = has_stored_sockets && handover.is_none();
+        let mut state = handover.unwrap_or_default();
         state.view = saved_view.or_newer(state.view);
 
         let components = Components::connect(config, &link, state);

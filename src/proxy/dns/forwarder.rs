@@ -95,6 +95,8 @@ impl DnsForwarder {
         let resolve =
             || async move { self.ask_servers(&Query::query(name, kind)).await.and_then(CachedDnsResponse::new) };
         let result = slot.get_or_init(resolve).await;
+
+        // Failures and responses with a TTL of zero do not stay in the cache.
         if is_expired(&slot) {
             let mut cache = self.cache.lock();
             if cache.get(&key).is_some_and(|current| Arc::ptr_eq(current, &slot)) {
@@ -104,6 +106,7 @@ impl DnsForwarder {
         result.as_ref()?.message()
     }
 
+    /// Returns the cache entry for `key`. A missing or expired one is replaced with an empty one.
     fn slot(&self, key: &(Name, RecordType)) -> Arc<DnsCacheSlot> {
         let mut cache = self.cache.lock();
         if let Some(slot) = cache.get(key).filter(|slot| !is_expired(slot)) {
@@ -118,8 +121,12 @@ impl DnsForwarder {
         slot
     }
 
+    /// Asks the servers in order, the silent ones last, and returns the best conclusive response.
+    ///
+    /// A response with answers wins at once. A negative one waits for earlier servers that are not silent, at most
+    /// until [`NEGATIVE_DELAY`] after the start.
     async fn ask_servers(&self, query: &Query) -> Option<Message> {
-        let (mut servers, silent): (Vec<&Arc<UpstreamNameServer>>, Vec<&Arc<UpstreamNameServer>>) =
+        let (mut servers, silent): (Vec<&Arc<UpstreamNameServer>>, Vec<_>) =
             self.servers.iter().partition(|server| server.probe_at.lock().is_none());
         if !servers.is_empty() {
             for server in &silent {
@@ -131,22 +138,25 @@ impl DnsForwarder {
 
         let started = Instant::now();
         let mut exchanges = FuturesUnordered::new();
-        // `waiting` holds the indexes of the running exchanges in order, and `best` a response with its server's index.
         let mut asked = 0;
-        let mut next_at = started;
+        let mut ask_next_at = started;
+        // The indexes of the servers whose exchange is running, in ascending order.
         let mut waiting = Vec::<usize>::new();
+        // The best response so far, with the index of its server.
         let mut best = None::<(usize, Message)>;
         loop {
             if let Some((index, response)) = &best {
-                let has_earlier = waiting.first().is_some_and(|first| first < index && *first < responsive);
-                if !response.answers.is_empty() || !has_earlier {
+                let awaits_earlier = waiting.first().is_some_and(|first| first < index && *first < responsive);
+                if !response.answers.is_empty() || !awaits_earlier {
                     break;
                 }
-            } else if asked < servers.len() && next_at <= Instant::now() {
+            } else if asked < servers.len() && ask_next_at <= Instant::now() {
                 exchanges.push(indexed(asked, servers[asked].exchange_and_probe(query)));
                 waiting.push(asked);
-                (asked, next_at) = (asked + 1, Instant::now() + NEXT_SERVER_DELAY);
+                asked += 1;
+                ask_next_at = Instant::now() + NEXT_SERVER_DELAY;
             }
+
             let deadline = started + if best.is_some() { NEGATIVE_DELAY } else { LOOKUP_TIMEOUT };
             tokio::select! {
                 finished = timeout_at(deadline, exchanges.next()) => {
@@ -161,13 +171,15 @@ impl DnsForwarder {
                         other => {
                             let result = other.map(|response| response.metadata.response_code);
                             tracing::debug!(server = %servers[index].address, ?result, "a name server failed");
-                            next_at = Instant::now();
+                            ask_next_at = Instant::now();
                         }
                     }
                 }
-                () = sleep_until(next_at), if best.is_none() && asked < servers.len() => {}
+                () = sleep_until(ask_next_at), if best.is_none() && asked < servers.len() => {}
             }
         }
+
+        // Demote unresponsive servers: those before the winner, or all that were asked if the lookup failed.
         for index in waiting.into_iter().filter(|index| best.as_ref().is_none_or(|(winner, _)| index < winner)) {
             // Any pod can ask for a name that takes long to resolve. That must not demote the server, because a later
             // one would then deny its private names to all pods.
@@ -218,6 +230,7 @@ impl CachedDnsResponse {
         }
         let bytes =
             response.to_vec().inspect_err(|error| tracing::debug!(%error, "failed to encode a response")).ok()?;
+
         // A negative response without an SOA record is not cached (RFC 2308, section 5).
         let ttl = response.answers.iter().chain(&response.authorities).map(|record| record.ttl).min();
         let ttl = ttl.filter(|_| bytes.len() <= MAX_CACHED_BYTES).unwrap_or(0);
@@ -281,17 +294,20 @@ impl UpstreamNameServer {
         request.metadata.recursion_desired = true;
         request.add_query(query.clone());
         request.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
+
         let mut response = self.send(&request).await?;
         // The server does not know EDNS (RFC 6891, section 7).
         if matches!(response.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
             request.edns = None;
             response = self.send(&request).await?;
         }
+
         *self.last_response.lock() = Some(Instant::now());
         *self.probe_at.lock() = None;
         Ok(response)
     }
 
+    /// Sends the request over UDP, or over TCP if `tcp_only` is set or the UDP response is truncated.
     async fn send(&self, request: &Message) -> io::Result<Message> {
         let bytes = request.to_vec().map_err(io::Error::other)?;
         if !self.tcp_only
@@ -299,6 +315,7 @@ impl UpstreamNameServer {
         {
             return Ok(response);
         }
+
         let stream = TcpStream::connect(self.address).await?;
         let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
         frames.send(bytes::Bytes::from(bytes)).await?;
@@ -313,6 +330,7 @@ impl UpstreamNameServer {
             if self.address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
         socket.connect(self.address).await?;
+
         let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
         loop {
             socket.send(bytes).await?;
@@ -320,11 +338,12 @@ impl UpstreamNameServer {
             while let Ok(length) = timeout_at(retransmit_at, socket.recv(&mut buffer)).await {
                 let datagram = &buffer[..length?];
                 // A truncated response may end within a record, so only its header can be trusted to parse.
-                let header = Header::from_bytes(datagram).ok().filter(|one| one.metadata.id == request.metadata.id);
+                let header =
+                    Header::from_bytes(datagram).ok().filter(|header| header.metadata.id == request.metadata.id);
                 if header.is_some_and(|header| header.metadata.truncation || datagram.len() == RECEIVE_BUFFER_BYTES) {
                     return Ok(None);
                 }
-                if let Some(response) = Message::from_vec(datagram).ok().filter(|one| responds_to(request, one)) {
+                if let Some(response) = Message::from_vec(datagram).ok().filter(|reply| responds_to(request, reply)) {
                     return Ok(Some(response));
                 }
             }
