@@ -39,7 +39,6 @@ struct ExportedContainerLog {
     is_failing: bool,
 }
 
-/// Locks a mutex. A panic leaves nothing half done here, because the progress of a copy is on disk.
 impl CriLogExporter {
     /// Creates an exporter for the Docker Engine whose files are in `data_root`.
     ///
