@@ -80,7 +80,9 @@ impl Checker {
     /// Runs the hash check until the future is dropped. Cancels `serving` and quarantines this member if its state
     /// differs from the majority's.
     pub async fn run(self) {
-        metrics::gauge!("hactl_state_quarantined").set(0.0);
+        let is_quarantined = self.consensus.quarantined().is_some();
+        metrics::gauge!("hactl_state_quarantined").set(f64::from(u8::from(is_quarantined)));
+
         let mut ticker = tokio::time::interval(HASH_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
