@@ -124,19 +124,8 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if a sync fails, or if `path` exists and is not an empty directory.
 pub fn commit_tree(staged: &Path, path: &Path) -> io::Result<()> {
-    let mut pending = vec![staged.to_owned()];
-    while let Some(dir) = pending.pop() {
-        for entry in fs::read_dir(&dir)? {
-            let entry = entry?;
-            let file_type = entry.file_type()?;
-            if file_type.is_dir() {
-                pending.push(entry.path());
-            } else if file_type.is_file() {
-                sync(&entry.path())?;
-            }
-        }
-        sync(&dir)?;
-    }
+    // One call for the whole file system, because a tree can have a million files and each sync flushes the disk.
+    nix::unistd::syncfs(File::open(staged)?)?;
     rename(staged, path)
 }
 
