@@ -71,7 +71,7 @@ mod tests {
         let ops = vec![put("1-old.1", now - 2 * TTL_MS), put("2-new.1", now), put("2-new.2", now)];
         world.apply(&Command { ops, ..Command::default() });
         let names = |world: &ControllerTestHarness| -> Vec<String> {
-            world.list(GROUP, RESOURCE, "").into_iter().map(|(key, _)| key.name).collect()
+            world.state.list(GROUP, RESOURCE, None).map(|(key, _)| key.name.clone()).collect()
         };
         world.advance(RESYNC_INTERVAL);
         assert_eq!(names(&world), ["2-new.1", "2-new.2"]);
