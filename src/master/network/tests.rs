@@ -239,7 +239,7 @@ fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
 
 #[test]
 fn a_panic_fails_one_object() {
-    assert_eq!(catch_panic("network", &Key::default(), || -> u8 { panic!("a fault") }), None);
+    assert_eq!(catch_panic("network", Key::default(), || -> u8 { panic!("a fault") }), None);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of upgrades: the pure decisions, and whole upgrades of simulated machines by the real leader task.
 
+#![expect(clippy::disallowed_types, reason = "a poisoned lock carries a failed assertion from a task to its test")]
+
 mod decisions;
 mod fake;
 mod scenarios;
