@@ -68,7 +68,7 @@ const CONSOLE_FILES_PER_REQUEST: usize = 3;
 /// Maximum total size of one request's headers, in bytes.
 const MAX_HEADER_BYTES: u32 = 64 * 1024;
 /// Time that in-flight requests have to complete at shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time that a client whose access was revoked has to read the reason before its connection is closed.
 const REVOCATION_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time that in-flight requests have to complete after their connection's client certificate has expired.
@@ -274,6 +274,9 @@ impl TlsListener {
                 run_on(runtime, evicted.run_until_cancelled_owned(Box::pin(served))).await;
             });
         }
+
+        // A refused client tries another master at once. In the backlog it would wait, and then be reset.
+        drop(self.listener);
         connections.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
     }

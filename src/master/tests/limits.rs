@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::ListenerConnectionLimits;
+use crate::server::listeners::DRAIN_TIMEOUT;
 
 const NAMESPACES: &str = "/api/v1/namespaces?resourceVersion=0";
 const OWN_NODE: &str = "/api/v1/nodes/node-1";
@@ -254,5 +255,25 @@ async fn connections_that_do_nothing_are_closed() {
     assert_eq!(sender.send_request(request).await.expect("answers").status(), StatusCode::OK);
     let ended = tokio::time::timeout(TIMEOUT, connection).await.expect("closed in time").expect("no panic");
     assert!(ended.is_ok(), "closed in good order: {ended:?}");
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_refuses_new_connections_while_it_drains() {
+    let one = start_first_master().await;
+    let address = one.addresses.api;
+    // This connection never starts its handshake, so the drain lasts until its timeout.
+    let _silent = tokio::net::TcpStream::connect(address).await.expect("connects");
+    // Connections are accepted in order.
+    one.tls(&one.administrator("admin")).await;
+
+    let refused = tokio::time::timeout(DRAIN_TIMEOUT, async {
+        one.shutdown.cancel();
+        let mut attempts = tokio::time::interval(Duration::from_millis(20));
+        while tokio::net::TcpStream::connect(address).await.is_ok() {
+            attempts.tick().await;
+        }
+    });
+    refused.await.expect("the port closes before the drain ends");
     one.stop().await;
 }
