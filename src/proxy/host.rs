@@ -138,7 +138,7 @@ impl HostNetwork {
         let ports = self.dataplane_ports(network).await?;
         let mut rules = sync::NftablesSyncer::new(self.rules.clone(), network, ports, nft);
         tasks.essential("proxy-repair", rules.watch_for_external_changes(monitor));
-        rules.step().await?;
+        rules.start().await?;
 
         tasks.essential("proxy-rules", rules.run());
         tasks.essential("proxy-routes", routes::run(self.routes.clone(), mesh, changes));

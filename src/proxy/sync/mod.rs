@@ -146,6 +146,16 @@ impl NftablesSyncer {
         }
     }
 
+    /// Applies the first rules, and deletes the flows that still lead to the sockets of an earlier dataplane.
+    ///
+    /// # Errors
+    /// As for [`Self::step`].
+    pub async fn start(&mut self) -> Result<(), Error> {
+        self.step().await?;
+        self.clean_conntrack().await;
+        Ok(())
+    }
+
     /// Syncs the rules after every change, forever. Failures are reported and retried.
     pub async fn run(mut self) {
         let mut pods = self.channels.link.pods.subscribe();

@@ -21,18 +21,23 @@ const INGRESS: &str = "192.0.2.10";
 const ROUNDS: usize = 10;
 const CLIENT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Sends one query for the A record of a Service in `default`. It is never retried.
-fn send_query(dns: &str, service: &str) -> io::Result<UdpSocket> {
+/// Returns a query for the A record of a Service in `default`.
+fn encode_query(service: &str) -> Vec<u8> {
     let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in [service, "default", "svc", "cluster", "local", ""] {
         query.push(label.len() as u8);
         query.extend(label.bytes());
     }
     query.extend([0, 1, 0, 1]);
+    query
+}
+
+/// Sends one query from a new port. It is never retried.
+fn send_query(dns: &str, service: &str) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.set_read_timeout(Some(Duration::from_secs(30)))?;
     socket.connect((dns, 53))?;
-    socket.send(&query).map(|_| socket)
+    socket.send(&encode_query(service)).map(|_| socket)
 }
 
 /// Expects the address 10.96.0.`last`.
@@ -289,6 +294,8 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     eventually("w1 knows a Ready peer", || {
         lab.sh("w1", "nft list ruleset").contains("numgen inc").then_some(()).ok_or("none")
     });
+    let reused = pod.within(|| send_query(dns, "web")).expect("sent");
+    receive_response(reused.try_clone(), 20).expect("the last dataplane responds");
     let last = only_dataplane(lab, "w1");
     stop(lab, &["w1"], Signal::SIGKILL);
     kill(last, Signal::SIGKILL).expect("signalled");
@@ -300,6 +307,8 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
         from.connect(&format!("{dns}:53")).expect("another node accepts TCP");
     }
     start(lab, &["w1"], HACTL);
+    reused.send(&encode_query("web")).expect("sent");
+    receive_response(Ok(reused), 20).expect("a flow to the dead dataplane moves to the new one");
     let down = lab.sh("w1", "nft list ruleset | sed -n '/set dns-down/,/}/p'");
     assert!(down.contains("dns-down") && !down.contains("elements"), "the fallback has ended: {down}");
     pod.within(attempt).expect("the new dataplane responds");
