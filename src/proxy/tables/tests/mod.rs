@@ -255,6 +255,9 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
                 Ok(server.recv(&mut [0; 8]).is_ok())
             };
             assert!(arrives(&local)?, "a live server gets the queries");
+            // A child that another test has forked holds a copy of the socket until its `exec`. Once connected
+            // elsewhere, that copy receives nothing either.
+            local.connect("10.244.0.1:9")?;
             drop(local);
             assert!(arrives(&remote)? || arrives(&remote)?, "the retry reaches {server}");
 
