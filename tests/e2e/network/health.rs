@@ -7,8 +7,8 @@ use crate::support::{HACTL, eventually};
 
 /// Prints the reasons of the problem conditions that are True, and of Ready.
 const TRUE_CONDITIONS: &str = "{.status.conditions[?(@.status=='True')].reason}";
-/// The documented detection time of 30 s, doubled for a busy machine.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The documented detection time.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn status(lab: &NetworkTestLab) -> String {
     lab.sh("m1", &format!("{HACTL} cluster status --data-dir {}/m1/data || true", lab.dir))
