@@ -116,13 +116,9 @@ fn wait_for_session(local: &LocalTestCluster, name: &str) {
     });
 }
 
-/// Runs the CA rotation command until it succeeds. An election can interrupt it, and repeating it resumes the rotation.
+/// Runs the CA rotation command, which must succeed, and returns its output.
 fn rotate(local: &LocalTestCluster, extra: &[&str]) -> String {
-    let command = [&["cluster", "certs", "rotate-issuers"], extra].concat();
-    eventually("the issuers rotate", || {
-        let output = local.hactl(&command);
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-    })
+    local.ok(&[&["cluster", "certs", "rotate-issuers"], extra].concat())
 }
 
 fn installation(data: &Path) -> Value {
