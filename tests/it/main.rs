@@ -5,10 +5,8 @@
 
 mod cluster;
 mod commands;
-mod documentation;
 mod monitoring;
 mod security;
-mod source;
 mod storage;
 #[path = "../support/mod.rs"]
 mod support;

@@ -276,7 +276,7 @@ fn npm_packages_are_locked() {
 #[test]
 fn tests_install_packages_only_from_locks() {
     const ALLOWED: &[&str] = &[
-        "tests/it/source.rs",
+        "tests/repository/source.rs",
         "tests/support/install-packages",
         "tests/support/update-locks",
         // `make test` does not run these.
