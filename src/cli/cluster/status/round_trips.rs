@@ -14,7 +14,9 @@ pub fn format(micros: u64) -> String {
 /// Returns a line with the leader's round-trip times, and one with the election timeout if it was raised. Empty for a
 /// single master.
 pub fn summary(status: &pb::ClusterStatusResponse) -> String {
-    let members = status.members.iter().filter_map(|member| member.member.as_ref());
+    // The leader keeps its last measurement of a master that no longer responds.
+    let responding = status.members.iter().filter(|member| member.status.is_some());
+    let members = responding.filter_map(|member| member.member.as_ref());
     let each: Vec<String> = members
         .filter_map(|info| Some(format!("{} {}", info.name, format(member_round_trip(status, info.id)?))))
         .collect();
@@ -54,7 +56,7 @@ mod tests {
         let round_trips = [(2, 420), (3, 200_300)].map(|(member, micros)| pb::RoundTrip { member, micros }).to_vec();
         let timing = pb::TimingStatus { round_trips, election_timeout_us: 2_500_000, raised: true };
         let members = vec![member(1, "a", Some(timing)), member(2, "b", None), member(3, "c", None)];
-        let status = pb::ClusterStatusResponse { leader: 1, members, ..Default::default() };
+        let mut status = pb::ClusterStatusResponse { leader: 1, members, ..Default::default() };
         assert_eq!(
             summary(&status),
             "Round trips to the other masters: b 0.4 ms, c 200 ms.\nThe election timeout is raised to 2500 ms for \
@@ -62,5 +64,8 @@ mod tests {
         );
         assert_eq!(node_round_trips_us(&status), BTreeMap::from([("node-1", 300_000)]));
         assert_eq!(summary(&pb::ClusterStatusResponse::default()), "");
+
+        status.members[2].status = None;
+        assert!(summary(&status).starts_with("Round trips to the other masters: b 0.4 ms.\n"));
     }
 }
