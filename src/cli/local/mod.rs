@@ -35,7 +35,7 @@ pub enum LocalClusterCommand {
     Up(up::UpArgs),
     /// Stop all processes and pods of the cluster
     Down(stop::DownArgs),
-    /// Kill one process with SIGKILL, to simulate a power failure of one machine
+    /// Kill one process with SIGKILL, as if it had crashed
     Kill(stop::KillArgs),
     /// Start a killed process again, and wait until it serves
     Start(stop::StartArgs),
