@@ -16,7 +16,7 @@
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
 # make bench     build hactl and the load generators of hactl-bench, which is not shipped (docs/bench.md)
-# make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
+# make setup     only install what the other targets need (Debian, Ubuntu; as root or with sudo)
 # make release   the release files in dist/; takes HACTL_RELEASE_URL, and BINARY to package a static binary (docs/installation.md)
 # make test-install   run the commands of docs/quick-start.md and docs/installation.md on new machines, with the files in dist/
 # make image     the image `hactl` for docker-compose.yml, of the program built here
