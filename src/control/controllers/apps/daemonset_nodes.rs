@@ -13,7 +13,7 @@ use state::{Key, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::history::REVISION_HASH_LABEL;
-use super::workload::{KeyedRecord, MIN_RECREATE_DELAY_MS};
+use super::workload::{KeyedRecord, MIN_RECREATE_DELAY_MS, recreate_at_ms};
 use crate::index_cache::{IndexChange, PodIndex};
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
@@ -187,7 +187,7 @@ impl DaemonSetNode {
             let wait_ms =
                 ((pod.header.creation_ms - inputs.creation_ms) / 2).clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
             let is_obsolete = if PodHeader::new(pod).is_finished() {
-                pod.header.deletion_ms == 0 && result.is_due(pod.header.creation_ms + wait_ms, now_ms)
+                pod.header.deletion_ms == 0 && result.is_due(recreate_at_ms(pod, wait_ms, now_ms), now_ms)
             } else {
                 is_deletable(pod)
             };
@@ -237,6 +237,8 @@ pub struct DaemonSetNodeIndex {
     changed: BTreeSet<Arc<str>>,
     /// The times at which assessments expire, in Unix milliseconds.
     timers: BTreeSet<(i64, Arc<str>)>,
+    /// The time of the last [`Self::advance`], in Unix milliseconds.
+    advanced_ms: i64,
     /// The pods whose node is unknown, because they cannot be decoded.
     damaged: BTreeSet<Key>,
 }
@@ -255,7 +257,9 @@ impl DaemonSetNodeIndex {
         if let Some(pod) = self.damaged.first().and_then(|key| state.get(key)) {
             node_of(pod)?;
         }
-        let expired = self.timers.iter().take_while(|(at_ms, _)| *at_ms <= now_ms);
+        let clock_went_back = now_ms < self.advanced_ms;
+        self.advanced_ms = now_ms;
+        let expired = self.timers.iter().take_while(|(at_ms, _)| clock_went_back || *at_ms <= now_ms);
         self.changed.extend(expired.map(|(_, name)| name.clone()));
         for name in std::mem::take(&mut self.changed) {
             let node = self.nodes.entry(name.clone()).or_default();

@@ -494,6 +494,12 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     }
 }
 
+/// Returns when a finished pod may be recreated, in Unix milliseconds: `delay_ms` after its creation. A creation time
+/// in the future comes from a clock that was wrong, and delays nothing.
+pub fn recreate_at_ms(pod: &Record, delay_ms: i64, now_ms: i64) -> i64 {
+    if pod.header.creation_ms > now_ms { now_ms } else { pod.header.creation_ms + delay_ms }
+}
+
 /// Returns the pod template in the JSON of a workload, or in the data of a ControllerRevision.
 pub fn raw_template(workload: &Value) -> &Value {
     &workload["spec"]["template"]

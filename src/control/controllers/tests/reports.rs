@@ -62,6 +62,22 @@ fn a_daemon_set_reports_a_failed_pod() {
 }
 
 #[test]
+fn a_failed_pod_is_replaced_after_the_clock_is_set_back() {
+    for resource in ["daemonsets", "statefulsets"] {
+        let (mut world, web) = running(resource);
+        world.exit(&world.pods()[0].0, 1);
+        world.settle();
+        assert_eq!(world.pods().len(), 0, "{resource}: the replacement waits");
+
+        world.now -= Duration::from_secs(3600);
+        // This stands for the requeue, which a master times on the monotonic clock.
+        world.change(&web, "metadata.labels.requeued", "true".into());
+        world.settle();
+        assert_eq!(world.pods().len(), 1, "{resource}");
+    }
+}
+
+#[test]
 fn a_deployment_adopts_a_replica_set_of_its_template_and_creates_no_other() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let set = with(named("old", deployment("web", 1)["spec"].take()), "metadata.labels.app", "web".into());
