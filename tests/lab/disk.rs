@@ -1,7 +1,6 @@
 //! Disk faults that work on the files of hactl's data directory.
 
 use std::fs::File;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -71,9 +70,12 @@ impl Machine {
     }
 
     pub(crate) fn remove_filler(&self) -> Result<()> {
-        match std::fs::remove_file(self.data_dir().join(FILLER)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => Ok(removed?),
+        let filler = self.data_dir().join(FILLER);
+        if filler.exists() {
+            // Removal alone frees nothing while a child that another thread has forked holds a copy of a descriptor.
+            File::options().write(true).open(&filler)?.set_len(0)?;
+            std::fs::remove_file(filler)?;
         }
+        Ok(())
     }
 }
