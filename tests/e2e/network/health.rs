@@ -100,5 +100,10 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
     });
     let events = lab.kubectl.run("get events --field-selector involvedObject.name=w2", &[]);
     assert!(!events.contains("pods of node w3"), "{events}");
-    assert_eq!(lab.sh("w3", "ip -br link show type veth | grep -v ^eth0 || true"), "");
+
+    // The kernel destroys a network namespace some time after its last process has exited.
+    eventually("the probe's link disappears", || {
+        let links = lab.sh("w3", "ip -br link show type veth | grep -v ^eth0 || true");
+        if links.is_empty() { Ok(()) } else { Err(links) }
+    });
 }
