@@ -1,11 +1,18 @@
 //! What is currently wrong with a role. Components raise and clear conditions, and the status reads them.
+//! A component that hangs can raise nothing, so [`Registry::watch`] does it from the age of its unfinished work.
 //!
 //! **Invariant:** the registry touches neither disk nor network, so it works when they do not.
+
+mod progress;
+mod watcher;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+
+pub use progress::{Pending, Progress};
+pub use watcher::Stall;
 
 /// Longer messages are truncated, because they are copied into API objects.
 const MAX_MESSAGE_BYTES: usize = 1000;
@@ -70,12 +77,13 @@ impl<K: Kind> Conditions<K> {
 #[derive(Clone, Debug)]
 pub struct Registry<K> {
     conditions: watch::Sender<Conditions<K>>,
+    watched: watcher::Watched<K>,
     subject: Arc<str>,
 }
 
 impl<K> Default for Registry<K> {
     fn default() -> Self {
-        Self { conditions: watch::Sender::default(), subject: Arc::default() }
+        Self { conditions: watch::Sender::default(), watched: Arc::default(), subject: Arc::default() }
     }
 }
 
@@ -83,7 +91,7 @@ impl<K: Kind> Registry<K> {
     /// Returns a handle that raises and clears only the conditions of `subject`, such as one task or one file.
     #[must_use]
     pub fn about(&self, subject: &str) -> Self {
-        Self { conditions: self.conditions.clone(), subject: subject.into() }
+        Self { subject: subject.into(), ..self.clone() }
     }
 
     /// Raises a condition, or replaces it.
