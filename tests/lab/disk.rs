@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{Backend, Lab, Machine};
+use crate::{Backend, Disk, Lab, Machine};
 
 /// The file in the data directory that takes up the free space.
 const FILLER: &str = "filler";
@@ -23,6 +23,14 @@ impl Lab {
 }
 
 impl Machine {
+    /// Saves an image of the disk for one [`crate::Fault::RollBackDisk`]. Writes wait meanwhile, as for a VM snapshot.
+    ///
+    /// # Errors
+    /// Without [`Disk::Loop`].
+    pub fn save_disk(&self) -> Result<()> {
+        self.host.call(&["save_disk", self.name()])
+    }
+
     /// Starts to record hactl's syncs for [`Self::lose_unsynced_data`].
     ///
     /// # Errors
@@ -63,10 +71,14 @@ impl Machine {
 
         let disk = nix::sys::statvfs::fstatvfs(&filler)?;
         let excess = (disk.blocks_available() * disk.fragment_size()).saturating_sub(left_kib << 10);
-        if excess > 0 {
-            nix::fcntl::posix_fallocate(&filler, length.try_into()?, excess.try_into()?)?;
+        if excess == 0 {
+            return Ok(());
         }
-        Ok(())
+        match nix::fcntl::posix_fallocate(&filler, length.try_into()?, excess.try_into()?) {
+            // ext4 needs some of the blocks for the file's extents, and keeps those that it has allocated.
+            Err(nix::errno::Errno::ENOSPC) if self.spec.disk == Disk::Loop => Ok(()),
+            allocated => Ok(allocated?),
+        }
     }
 
     pub(crate) fn remove_filler(&self) -> Result<()> {

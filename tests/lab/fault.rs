@@ -11,6 +11,15 @@ use crate::{Backend, Disk, Machine, ProcessSignal, shell_quote, systemd};
 const WATCHDOG_CHECKS: u32 = 120;
 const WATCHDOG_INTERVAL: &str = "5s";
 
+/// Which of a machine's packets a fault affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// Those that it receives.
+    Inbound,
+    /// Those that it sends.
+    Outbound,
+}
+
 /// Something that goes wrong on one machine until it is healed. [`Backend::Processes`] has no network faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -21,6 +30,9 @@ pub enum Fault {
     /// The machine drops the packets that this address sends to it, for at most ten minutes. The other direction works,
     /// and so does traffic that the machine only forwards to its pods.
     CutFrom(Ipv4Addr),
+    /// The machine drops TCP and UDP packets with this destination port on its link, also those of established
+    /// connections and of its pods. A power cycle heals it.
+    BlockPort(Direction, u16),
     /// All processes and containers end at once, and no peer gets a packet. Unsynced data is not lost. Healing boots the
     /// machine. With [`Backend::Processes`] it is a [`Self::Crash`].
     PowerOff,
@@ -28,13 +40,18 @@ pub enum Fault {
     Crash,
     /// All processes and containers stop, while the kernel still responds. [`Backend::Processes`] stops only hactl.
     Freeze,
+    /// containerd stops, so that no container starts or stops, while Docker still responds and containers keep
+    /// running. Needs [`Backend::Systemd`].
+    StallRuntime,
     /// Every write to the disk waits. Needs [`Disk::Loop`].
     StallDisk,
     /// The file system turns read-only after an error. As on a real machine, healing takes a power cycle with a file
     /// system check. Needs [`Disk::Loop`].
     ReadOnlyDisk,
+    /// The machine reboots with the disk that [`Machine::save_disk`] saved. Healing changes nothing.
+    RollBackDisk,
     /// Only this many KiB of the disk are free. It can be injected again with less; healing either frees all the space.
-    /// Needs [`Disk::Small`].
+    /// Needs [`Disk::Small`] or [`Disk::Loop`].
     FullDisk(u64),
     /// Each sync of hactl takes this many milliseconds longer. Needs [`crate::Spec::shim`].
     SlowDisk(u64),
@@ -66,12 +83,13 @@ impl Machine {
 
     fn supports(&self, fault: Fault) -> bool {
         match fault {
-            Fault::Unplug | Fault::CutFrom(_) => self.host.backend != Backend::Processes,
+            Fault::StallRuntime => self.host.backend == Backend::Systemd,
+            Fault::Unplug | Fault::CutFrom(_) | Fault::BlockPort(..) => self.host.backend != Backend::Processes,
             Fault::LinkDown => self.host.backend == Backend::Namespaces,
             Fault::Crash => self.host.backend != Backend::Systemd,
             Fault::PowerOff | Fault::Freeze => true,
-            Fault::StallDisk | Fault::ReadOnlyDisk => self.spec.disk == Disk::Loop,
-            Fault::FullDisk(_) => matches!(self.spec.disk, Disk::Small(_)),
+            Fault::StallDisk | Fault::ReadOnlyDisk | Fault::RollBackDisk => self.spec.disk == Disk::Loop,
+            Fault::FullDisk(_) => self.spec.disk != Disk::Host,
             Fault::SlowDisk(_) | Fault::ShiftClock(_) => self.spec.shim,
         }
     }
@@ -87,6 +105,11 @@ impl Machine {
                 let (inject, heal) = drop_rules(&format!("lab_cut_{:x}", sender.to_bits()), &[sender.to_string()]);
                 self.sh(if is_active { &inject } else { &heal }).map(drop)
             }
+            Fault::BlockPort(direction, port) => self.set_port_blocked(direction, port, is_active),
+            Fault::StallRuntime => {
+                let signal = if is_active { "STOP" } else { "CONT" };
+                self.sh(&format!("systemctl kill --kill-whom=main --signal={signal} containerd")).map(drop)
+            }
             Fault::PowerOff if is_active => self.power_off(),
             Fault::Crash if is_active => self.crash(),
             Fault::PowerOff | Fault::Crash => self.power_on(),
@@ -96,16 +119,36 @@ impl Machine {
             Fault::Freeze => self.host.call(&["set_frozen", name, if is_active { "1" } else { "0" }]),
             Fault::StallDisk => self.host.call(&[if is_active { "stall_disk" } else { "resume_disk" }, name]),
             Fault::ReadOnlyDisk if is_active => self.host.call(&["fail_disk", name]),
-            Fault::ReadOnlyDisk => {
-                self.power_off()?;
-                self.host.call(&["repair_disk", name])?;
-                self.power_on()
-            }
+            Fault::ReadOnlyDisk => self.while_off("repair_disk"),
+            Fault::RollBackDisk if is_active => self.while_off("roll_back_disk"),
+            Fault::RollBackDisk => Ok(()),
             Fault::FullDisk(left_kib) if is_active => self.fill_disk(left_kib),
             Fault::FullDisk(_) => self.remove_filler(),
             Fault::SlowDisk(ms) => self.set_shim("sync-ms", if is_active { ms.try_into()? } else { 0 }),
             Fault::ShiftClock(ms) => self.set_shim("clock-ms", if is_active { ms } else { 0 }),
         }
+    }
+
+    /// Calls a function of `host.sh` during a power cycle.
+    fn while_off(&self, function: &str) -> Result<()> {
+        self.power_off()?;
+        self.host.call(&[function, self.name()])?;
+        self.power_on()
+    }
+
+    fn set_port_blocked(&self, direction: Direction, port: u16, is_blocked: bool) -> Result<()> {
+        let (hook, interface) = match direction {
+            Direction::Inbound => ("prerouting", "iifname"),
+            Direction::Outbound => ("postrouting", "oifname"),
+        };
+        let table = format!("table inet lab_{hook}_{port}");
+        if !is_blocked {
+            return self.sh(&format!("nft delete {table}")).map(drop);
+        }
+
+        let rule = format!("{interface} eth0 meta l4proto {{ tcp, udp }} th dport {port} drop");
+        self.sh(&format!("nft '{table} {{ chain block {{ type filter hook {hook} priority -300; {rule}; }}; }}'"))
+            .map(drop)
     }
 
     /// Replaces a file that `shim.c` reads.

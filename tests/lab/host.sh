@@ -85,13 +85,21 @@ mount_disk() { mount -o loop,errors=remount-ro,noinit_itable "$dir/$1.disk" "$2"
 # MACHINE POINT
 create_disk() {
     truncate -s 8G "$dir/$1.disk" &&
-        mke2fs -q -t ext4 -J size=16 -E lazy_itable_init=1,lazy_journal_init=1 "$dir/$1.disk" && mount_disk "$@"
+        mke2fs -q -t ext4 -m 0 -J size=16 -E lazy_itable_init=1,lazy_journal_init=1 "$dir/$1.disk" && mount_disk "$@"
 }
 
 # MACHINE, which must be off. e2fsck exits with 1 after a repair.
 repair_disk() {
     find_disk "$1" && umount -l "$point" && await is_detached "$1" &&
         { e2fsck -y "$dir/$1.disk" || [ $? = 1 ]; } && mount_disk "$1" "$point"
+}
+
+save_disk() { stall_disk "$1" && step cp --sparse=always "$dir/$1.disk" "$dir/$1.image" && resume_disk "$1"; }
+
+# MACHINE, which must be off.
+roll_back_disk() {
+    [ -f "$dir/$1.image" ] && find_disk "$1" && umount -l "$point" && await is_detached "$1" &&
+        mv "$dir/$1.image" "$dir/$1.disk" && mount_disk "$1" "$point"
 }
 
 unmount_below() {

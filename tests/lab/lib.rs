@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 pub use cluster::{Role, Topology};
 pub use command::{run, shell_quote, wait_for};
 pub use docker::Docker;
-pub use fault::{Fault, drop_rules};
+pub use fault::{Direction, Fault, drop_rules};
 use host::Host;
 pub use machine::{Disk, Machine, ProcessSignal, Spec};
 pub use network::isolate_process;

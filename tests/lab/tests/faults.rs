@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Backend, Disk, Fault, Lab, Machine, Role, Spec, Topology, run, wait_for};
+use lab::{Backend, Direction, Disk, Fault, Lab, Machine, Role, Spec, Topology, run, wait_for};
 use nix::sched::{CloneFlags, setns};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,10 @@ fn socket(machine: &Machine) -> Result<UdpSocket> {
 
 /// Sends one packet, and fails unless it arrives.
 fn send(from: &Machine, to: &Machine) -> Result<()> {
-    let receiver = socket(to)?;
+    send_to(from, to, &socket(to)?)
+}
+
+fn send_to(from: &Machine, to: &Machine, receiver: &UdpSocket) -> Result<()> {
     receiver.set_read_timeout(Some(SILENCE))?;
     socket(from)?.send_to(b"x", (to.address(), receiver.local_addr()?.port()))?;
     receiver.recv(&mut [0])?;
@@ -76,6 +79,26 @@ fn network_faults_drop_packets_until_they_are_healed() {
 
         for fault in [Fault::StallDisk, Fault::ReadOnlyDisk, Fault::ShiftClock(1)] {
             assert!(victim.inject(fault).is_err(), "{fault:?} needs another spec");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_port_is_blocked_in_one_direction() {
+    with_lab(Backend::Namespaces, |lab| {
+        let victim = lab.add(Spec::new("a", 2, Role::Master))?;
+        let peer = lab.add(Spec::new("b", 3, Role::Master))?;
+        for (direction, from, to) in [(Direction::Inbound, &peer, &victim), (Direction::Outbound, &victim, &peer)] {
+            let receiver = socket(to)?;
+            let fault = Fault::BlockPort(direction, receiver.local_addr()?.port());
+
+            victim.inject(fault)?;
+            wait_for("other ports are open", TIMEOUT, || send(from, to))?;
+            assert!(send_to(from, to, &receiver).is_err(), "{fault:?}");
+
+            victim.heal(fault)?;
+            wait_for("the port is open", TIMEOUT, || send_to(from, to, &receiver))?;
         }
         Ok(())
     });
@@ -154,7 +177,20 @@ fn faults_affect_a_systemd_machine_until_they_are_healed() {
         let victim = lab.machine("master-1")?;
         let peer = lab.add(Spec::new("peer", 2, Role::Node))?;
         check_network_fault(&victim, &peer, Fault::Unplug)?;
-        check_network_fault(&victim, &peer, Fault::CutFrom(peer.address()))
+        check_network_fault(&victim, &peer, Fault::CutFrom(peer.address()))?;
+
+        peer.inject(Fault::StallRuntime)?;
+        peer.sh("docker ps")?;
+        assert!(peer.sh("timeout 1 ctr version").is_err());
+        peer.heal(Fault::StallRuntime)?;
+        peer.sh("ctr version")?;
+
+        victim.sh("echo old >/var/lib/hactl/file")?;
+        victim.save_disk()?;
+        victim.sh("echo new >/var/lib/hactl/file")?;
+        victim.inject(Fault::RollBackDisk)?;
+        assert_eq!(victim.sh("cat /var/lib/hactl/file")?, "old");
+        Ok(())
     });
 }
 
