@@ -7,6 +7,7 @@
 # make lint      check the format and the lints
 # make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
+# make test-matrix      inject each lasting fault on a leader, a follower and a node (docs/failures.md); FILTER selects cells
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
@@ -40,7 +41,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-LONG_TESTS = test-install test-stability test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
+LONG_TESTS = test-install test-stability test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
 .PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
@@ -106,6 +107,10 @@ test-programs: rocksdb
 
 test-stability: test-programs
 	$(ROOT) $(CHAOS) run --scenario stability --target systemd --hactl $(or $(BINARY),$(STRIPPED))
+
+# Wrong clocks and slow disks need a dynamically linked binary, so this ignores BINARY.
+test-matrix: test-programs
+	$(ROOT) $(CHAOS) matrix --hactl $(STRIPPED) $(FILTER)
 
 # OLD and NEW are the binaries before and after the upgrade. By default NEW is a changed copy of OLD.
 test-upgrade: test-programs

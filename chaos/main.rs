@@ -2,7 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RelayArgs, RunArgs, benchmarks, nemeses, scenarios, stability, workloads};
+use chaos::run::{RelayArgs, RunArgs, benchmarks, matrix, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -16,6 +16,8 @@ enum ChaosCommand {
     Run(Box<RunArgs>),
     /// Measure how long the cluster is unavailable when a part of it fails
     Figures(Box<benchmarks::AvailabilityBenchmarkArgs>),
+    /// Inject each lasting fault on a leader, a follower and a node, and measure the recovery
+    Matrix(matrix::Args),
     /// Forward TCP traffic with added latency, for the `delay` nemesis
     #[command(hide = true)]
     Relay(RelayArgs),
@@ -42,6 +44,7 @@ fn main() -> Result<()> {
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
         ChaosCommand::Figures(figures) => figures.target_args.prepare_process()?,
+        ChaosCommand::Matrix(_) => lab::isolate_process()?,
         _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
@@ -51,6 +54,7 @@ async fn run(command: ChaosCommand) -> Result<()> {
     match command {
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Figures(figures) => figures.run().await,
+        ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Relay(relay) => relay.run().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,
@@ -69,6 +73,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
             chaos::run::CHECKERS.iter().for_each(|checker| println!("{}", checker.name));
             println!("Figures (figures):");
             benchmarks::ALL.iter().for_each(|figure| line(figure.name, figure.objective));
+            println!("Cells (matrix):");
+            matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
             println!("Workloads (sim):");
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");

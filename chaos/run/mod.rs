@@ -19,6 +19,7 @@ mod clients;
 mod command;
 mod context;
 mod history;
+pub mod matrix;
 pub mod nemeses;
 mod observe;
 mod relay;

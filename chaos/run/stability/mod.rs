@@ -3,11 +3,11 @@
 //! Unlike the other scenarios, these are fixed sequences with one fault at a time, and their clients are applications
 //! rather than API clients. The `undisturbed` and `failover` checkers evaluate the `record` of the run.
 
-mod cluster;
+pub(super) mod cluster;
 mod database;
 mod disruptions;
 mod power_off;
-mod probes;
+pub(super) mod probes;
 pub(super) mod record;
 mod upgrade;
 

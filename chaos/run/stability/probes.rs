@@ -122,7 +122,8 @@ fn interrupted(error: std::io::Error) -> RequestFailure {
     RequestFailure::Interrupted(error.to_string())
 }
 
-async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
+/// Sends one request for `web.example` on a new connection, and expects the status 200.
+pub async fn request_ingress(address: SocketAddr) -> ProbeAttemptResult {
     let mut stream = connect(address).await?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web.example\r\nConnection: close\r\n\r\n").await.map_err(interrupted)?;
     let mut response = Vec::new();

@@ -226,14 +226,7 @@ impl TargetArgs {
 
     /// Returns the absolute path of the hactl binary. Fails if it does not exist.
     pub fn program(&self) -> Result<PathBuf> {
-        let path = match &self.hactl {
-            Some(path) => path.clone(),
-            None => std::env::current_exe()?.with_file_name("hactl"),
-        };
-        if !path.exists() {
-            bail!("there is no {}; build it with `cargo build`, or give --hactl", path.display());
-        }
-        Ok(std::path::absolute(path)?)
+        find_program(self.hactl.as_deref())
     }
 
     fn parsed_settings(&self) -> Result<Vec<(String, String)>> {
@@ -277,14 +270,26 @@ impl TargetArgs {
 }
 
 /// Runs a blocking operation of a lab or a machine outside the async threads.
-async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
+pub(super) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
     subject: Arc<S>,
     operation: impl FnOnce(&S) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(move || operation(&subject)).await?
 }
 
-async fn create_lab(backend: Backend, program: &Path, dir: &Path) -> Result<Arc<Lab>> {
+/// Returns the absolute path of the given hactl binary, or of the one next to this program. Fails if it does not exist.
+pub(super) fn find_program(given: Option<&Path>) -> Result<PathBuf> {
+    let path = match given {
+        Some(path) => path.to_owned(),
+        None => std::env::current_exe()?.with_file_name("hactl"),
+    };
+    if !path.exists() {
+        bail!("there is no {}; build it with `cargo build`, or give --hactl", path.display());
+    }
+    Ok(std::path::absolute(path)?)
+}
+
+pub(super) async fn create_lab(backend: Backend, program: &Path, dir: &Path) -> Result<Arc<Lab>> {
     let program = program.to_owned();
     let dir = dir.to_owned();
     tokio::task::spawn_blocking(move || Lab::in_dir(backend, program, &dir).map(Arc::new)).await?

@@ -1,0 +1,98 @@
+//! The cells of the fault matrix, and what each must achieve. `docs/failures.md` states the same limits.
+
+use std::time::Duration;
+
+use lab::Direction::{Inbound, Outbound};
+use lab::Fault;
+
+/// The longest pause between two writes of a client of a healthy master.
+pub const WRITE_LIMIT: Duration = Duration::from_secs(5);
+/// The time from the fault until a pod that was created at that moment is Ready.
+pub const POD_LIMIT: Duration = Duration::from_secs(60);
+/// The time from the fault until the status names the machine and the cause.
+pub const STATUS_LIMIT: Duration = Duration::from_secs(30);
+/// The time from the end of the fault until the machine works again.
+pub const HEAL_LIMIT: Duration = Duration::from_secs(60);
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// The role of the machine that suffers the fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Victim {
+    /// The leading master, which is also a node.
+    Leader,
+    /// Another master, which is also a node.
+    Follower,
+    /// A machine that is only a node.
+    Node,
+}
+
+/// What the visitors of an application with a pod on the victim may notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visitors {
+    /// No request fails.
+    Unaffected,
+    /// No request fails after this many seconds.
+    Recover(u64),
+    /// Requests fail until the fault ends: hactl reports a broken pod network, but does not route around it.
+    Affected,
+}
+
+/// A fault and its expected effects.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    pub(super) name: &'static str,
+    pub(super) fault: Fault,
+    /// What the status must say beside the machine's name, in lower case.
+    pub(super) cause: &'static str,
+    pub(super) visitors: Visitors,
+}
+
+const fn row(name: &'static str, fault: Fault, cause: &'static str, visitors: Visitors) -> Row {
+    Row { name, fault, cause, visitors }
+}
+
+const ROWS: &[Row] = &[
+    row("disk-hung", Fault::StallDisk, "disk", Visitors::Unaffected),
+    row("disk-slow", Fault::SlowDisk(3000), "disk", Visitors::Unaffected),
+    row("disk-read-only", Fault::ReadOnlyDisk, "read-only", Visitors::Unaffected),
+    row("disk-full", Fault::FullDisk(0), "disk", Visitors::Recover(30)),
+    row("disk-rolled-back", Fault::RollBackDisk, "rolled back", Visitors::Recover(30)),
+    row("frozen", Fault::Freeze, "frozen", Visitors::Recover(30)),
+    row("runtime-hung", Fault::StallRuntime, "runtime", Visitors::Unaffected),
+    row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), "clock", Visitors::Unaffected),
+    row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), "clock", Visitors::Unaffected),
+    row("6443-in", Fault::BlockPort(Inbound, 6443), "6443", Visitors::Unaffected),
+    row("6443-out", Fault::BlockPort(Outbound, 6443), "6443", Visitors::Unaffected),
+    row("6444-in", Fault::BlockPort(Inbound, 6444), "6444", Visitors::Unaffected),
+    row("6444-out", Fault::BlockPort(Outbound, 6444), "6444", Visitors::Unaffected),
+    row("8472-in", Fault::BlockPort(Inbound, 8472), "8472", Visitors::Affected),
+    row("8472-out", Fault::BlockPort(Outbound, 8472), "8472", Visitors::Affected),
+];
+
+/// One fault on one victim. It is displayed as its name, such as `leader/disk-hung`.
+#[derive(Clone, Copy, Debug)]
+pub struct Cell {
+    pub(super) victim: Victim,
+    pub(super) row: Row,
+}
+
+impl std::fmt::Display for Cell {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let victim = format!("{:?}", self.victim).to_lowercase();
+        write!(formatter, "{victim}/{}", self.row.name)
+    }
+}
+
+/// Returns all cells, except those that would block a port that a node does not use.
+pub fn all() -> Vec<Cell> {
+    let mut cells = Vec::new();
+    for &row in ROWS {
+        cells.push(Cell { victim: Victim::Leader, row });
+        cells.push(Cell { victim: Victim::Follower, row });
+        if !matches!(row.fault, Fault::BlockPort(_, 6444) | Fault::BlockPort(Inbound, 6443)) {
+            cells.push(Cell { victim: Victim::Node, row });
+        }
+    }
+    cells
+}

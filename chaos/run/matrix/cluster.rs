@@ -1,0 +1,225 @@
+//! The cluster of the fault matrix, and the application on it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use http::Method;
+use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::run::clients::{ApiClient, ApiClients};
+use crate::run::stability::cluster::eventually;
+use crate::run::targets::{TargetMachine, blocking, create_lab};
+
+/// The machine through which the operator and the visitors see the cluster.
+pub const OBSERVER: &str = "m1";
+pub const VICTIM_MASTER: &str = "m3";
+pub const VICTIM_NODE: &str = "n1";
+pub const MASTERS: [&str; 3] = [OBSERVER, "m2", VICTIM_MASTER];
+pub const NODE_PORT: u16 = 30080;
+pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+
+/// The part of `hactl cluster status -o json` that the checks use.
+#[derive(Debug, Deserialize)]
+pub struct Status {
+    pub leader: Option<String>,
+    pub members: Vec<Value>,
+    pub problems: Vec<String>,
+}
+
+/// Whether a Deployment's pod may run on another node than the given one.
+#[derive(Clone, Copy)]
+pub enum Placement<'a> {
+    Preferred(&'a str),
+    Required(&'a str),
+}
+
+/// Three masters that are also nodes and a further node, installed as documented.
+pub struct Cluster {
+    pub lab: Arc<Lab>,
+    /// The clients of [`MASTERS`], in that order.
+    pub clients: ApiClients,
+}
+
+impl Cluster {
+    /// Installs the cluster, with a Service and an Ingress for the pods of the application `web`.
+    pub async fn install(program: &Path) -> Result<Self> {
+        let mut topology = Topology::combined(3);
+        let masters = Vec::from_iter(topology.machines.iter().map(TargetMachine::from));
+        topology.machines.push(Spec::new(VICTIM_NODE, 14, Role::Node));
+        for spec in &mut topology.machines {
+            spec.shim = true;
+            if [VICTIM_MASTER, VICTIM_NODE].contains(&spec.name.as_str()) {
+                spec.disk = Disk::Loop;
+            }
+        }
+
+        let dir = tempfile::Builder::new().prefix("lab").tempdir()?.keep();
+        let lab = create_lab(Backend::Systemd, program, &dir).await?;
+        blocking(lab.clone(), move |lab| lab.start(&topology)).await?;
+        let clients = ApiClients::open(&lab.kubeconfig(), &masters).await?;
+
+        let cluster = Self { lab, clients };
+        eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
+        cluster.expose().await?;
+        cluster.deploy("steady", "web", Placement::Required(OBSERVER)).await?;
+        eventually("the application runs", async || cluster.ready_node("steady").await).await?;
+        Ok(cluster)
+    }
+
+    /// Removes the machines. With `keep`, their journals stay.
+    pub async fn remove(self, keep: bool) -> Result<()> {
+        blocking(self.lab, move |lab| lab.stop(keep)).await
+    }
+
+    fn api(&self) -> &ApiClient {
+        &self.clients.0[0]
+    }
+
+    async fn create(&self, collection: &str, object: &Value) -> Result<()> {
+        let path = format!("{collection}/{}", object["metadata"]["name"].as_str().context("the object has no name")?);
+        eventually(&format!("{path} exists"), async || {
+            if let Err(error) = self.api().request(Method::POST, collection, Some(object)).await {
+                self.api().get(&path).await.context(error)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn expose(&self) -> Result<()> {
+        let ports = json!([{"port": 80, "targetPort": 8080, "nodePort": NODE_PORT}]);
+        let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ports": ports});
+        self.create("/api/v1/namespaces/default/services", &json!({"metadata": {"name": "web"}, "spec": spec})).await?;
+
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+        let spec = json!({"rules": [{"host": "web.example", "http": {"paths": paths}}]});
+        let ingress = json!({"metadata": {"name": "web"}, "spec": spec});
+        self.create("/apis/networking.k8s.io/v1/namespaces/default/ingresses", &ingress).await
+    }
+
+    /// Creates a Deployment of one pod with the label `app`.
+    pub async fn deploy(&self, name: &str, app: &str, placement: Placement<'_>) -> Result<()> {
+        let probe = json!({"httpGet": {"path": "/healthz", "port": 8080}, "periodSeconds": 2, "timeoutSeconds": 3});
+        let container = json!({"name": "web", "image": "hactl.local/sample:1", "readinessProbe": probe});
+        let mut pod = json!({"terminationGracePeriodSeconds": 1, "containers": [container]});
+        match placement {
+            Placement::Required(node) => pod["nodeSelector"] = json!({"kubernetes.io/hostname": node}),
+            Placement::Preferred(node) => {
+                let expression = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node]});
+                let terms = json!([{"weight": 100, "preference": {"matchExpressions": [expression]}}]);
+                pod["affinity"] = json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}});
+            }
+        }
+
+        let labels = json!({"name": name, "app": app});
+        let template = json!({"metadata": {"labels": labels}, "spec": pod});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+        self.create(DEPLOYMENTS, &json!({"metadata": {"name": name, "labels": labels}, "spec": spec})).await
+    }
+
+    /// Returns the node of a Deployment's Ready pod, and fails if there is none.
+    pub async fn ready_node(&self, name: &str) -> Result<String> {
+        let mut seen = Vec::new();
+        for pod in list(self.api(), &format!("{PODS}?labelSelector=name%3D{name}")).await? {
+            let node = pod["spec"]["nodeName"].as_str().unwrap_or("no node");
+            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+            let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+            if is_ready && pod["metadata"]["deletionTimestamp"].is_null() {
+                return Ok(node.to_owned());
+            }
+            seen.push(format!("{} on {node}", pod["status"]["phase"]));
+        }
+        anyhow::bail!("no pod of {name} is Ready: {}", seen.join(", "))
+    }
+
+    /// Removes what a cell has created.
+    pub async fn reset(&self) -> Result<()> {
+        let of_cell = "labelSelector=name,name!%3Dsteady";
+        eventually("the objects of the cell are gone", async || {
+            for collection in [DEPLOYMENTS, CONFIG_MAPS] {
+                self.api().request(Method::DELETE, &format!("{collection}?{of_cell}"), None).await?;
+            }
+            let pods = list(self.api(), &format!("{PODS}?{of_cell}")).await?;
+            ensure!(pods.is_empty(), "{} pods remain", pods.len());
+            Ok(())
+        })
+        .await
+    }
+
+    /// Runs a script on a machine, and returns its output.
+    pub async fn sh(&self, machine: &str, script: &str) -> Result<String> {
+        let script = script.to_owned();
+        blocking(self.lab.machine(machine)?, move |machine| machine.sh(&script)).await
+    }
+
+    pub async fn inject(&self, machine: &str, fault: Fault) -> Result<()> {
+        blocking(self.lab.machine(machine)?, move |machine| machine.inject(fault)).await
+    }
+
+    pub async fn heal(&self, machine: &str, fault: Fault) -> Result<()> {
+        blocking(self.lab.machine(machine)?, move |machine| machine.heal(fault)).await
+    }
+
+    pub async fn status(&self) -> Result<Status> {
+        // The command also prints the status when it fails for want of a leader.
+        let printed = self.sh(OBSERVER, "hactl cluster status -o json || true").await?;
+        serde_json::from_str(&printed).context("`hactl cluster status` printed no status")
+    }
+
+    /// Fails unless the status has no problem, and all masters vote and accept a write.
+    pub async fn check_healthy(&self) -> Result<()> {
+        let status = self.status().await?;
+        ensure!(status.problems.is_empty(), "{:#?}", status.problems);
+        let voters = status.members.iter().filter(|member| member["voter"] == true).count();
+        ensure!(voters == MASTERS.len(), "{voters} masters vote");
+
+        for client in self.clients.0.iter() {
+            write(client, 0).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes `master` the leader of a healthy cluster.
+    pub async fn elect(&self, master: &str) -> Result<()> {
+        eventually(&format!("{master} leads a healthy cluster"), async || {
+            if self.status().await?.leader.as_deref() != Some(master) {
+                self.sh(OBSERVER, &format!("hactl cluster transfer-leadership {master}")).await?;
+            }
+            self.check_healthy().await?;
+            ensure!(self.status().await?.leader.as_deref() == Some(master), "another master leads");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Fails unless every master has all of these ConfigMaps.
+    pub async fn check_stored(&self, acknowledged: &BTreeSet<String>) -> Result<()> {
+        for client in self.clients.0.iter() {
+            let stored = eventually("a master lists the writes", async || list(client, CONFIG_MAPS).await).await?;
+            let stored = BTreeSet::from_iter(stored.iter().filter_map(|object| object["metadata"]["name"].as_str()));
+            let lost = Vec::from_iter(acknowledged.iter().filter(|name| !stored.contains(name.as_str())));
+            ensure!(lost.is_empty(), "{} has lost the acknowledged writes {lost:?}", client.master);
+        }
+        Ok(())
+    }
+}
+
+/// Creates a ConfigMap with this many bytes of data, and returns its name.
+pub async fn write(client: &ApiClient, bytes: usize) -> Result<String> {
+    let metadata = json!({"generateName": "write-", "labels": {"name": "write"}});
+    let object = json!({"metadata": metadata, "data": {"data": "x".repeat(bytes)}});
+    let created = client.request(Method::POST, CONFIG_MAPS, Some(&object)).await?;
+    Ok(created["metadata"]["name"].as_str().context("the response has no name")?.to_owned())
+}
+
+async fn list(client: &ApiClient, path: &str) -> Result<Vec<Value>> {
+    Ok(serde_json::from_value(client.get(path).await?["items"].take())?)
+}

@@ -1,0 +1,148 @@
+//! Runs one cell: injects its fault, measures the recovery, ends the fault and measures the healing.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use lab::{Fault, Machine};
+
+use super::cells::{Cell, HEAL_LIMIT, POD_LIMIT, STATUS_LIMIT, Victim, Visitors, WRITE_LIMIT};
+use super::cluster::{Cluster, OBSERVER, Placement, VICTIM_MASTER, VICTIM_NODE};
+use super::load::Load;
+use crate::run::stability::cluster::eventually;
+use crate::run::targets::blocking;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Every fault lasts at least this long, so that a harmful reaction to it has time to show.
+const MIN_FAULT_DURATION: Duration = Duration::from_secs(15);
+
+/// The heading of the table whose rows [`run`] prints.
+pub const HEADING: &str =
+    "| Cell | Write pause | New pod | Last failed visit | Status | Healed |\n|---|---|---|---|---|---|";
+
+/// Runs a cell and prints its row.
+///
+/// # Errors
+/// Describes all checks that failed.
+pub async fn run(cluster: &Cluster, cell: Cell) -> Result<()> {
+    let victim = if cell.victim == Victim::Node { VICTIM_NODE } else { VICTIM_MASTER };
+    let load = prepare(cluster, cell, victim).await.context("failed to prepare")?;
+
+    let began = Instant::now();
+    cluster.inject(victim, cell.row.fault).await?;
+    let (pod, status, ()) = tokio::join!(
+        start_pod(cluster, "during", Placement::Preferred(victim), began, POD_LIMIT),
+        measure(Instant::now(), STATUS_LIMIT, async || check_status(cluster, cell, victim).await),
+        tokio::time::sleep(MIN_FAULT_DURATION),
+    );
+    let visits = check_visitors(&load, cell.row.visitors, began).await;
+
+    cluster.heal(victim, cell.row.fault).await?;
+    let healed = await_healing(cluster, &load, victim).await;
+    let pause = within(load.longest_pause(began), WRITE_LIMIT);
+
+    let columns = [
+        pause.map(seconds).context("writes paused"),
+        pod.map(seconds).context("a new pod did not start"),
+        visits.context("requests failed"),
+        status.map(seconds).context("the status did not name the machine and the cause"),
+        healed.map(seconds).context("the cluster did not heal"),
+    ];
+    let texts = columns.each_ref().map(|column| column.as_deref().unwrap_or("FAILED"));
+    println!("| {cell} | {} |", texts.join(" | "));
+
+    let stored = cluster.check_stored(&load.acknowledged()).await;
+    let failures = columns.into_iter().filter_map(Result::err).chain(stored.err());
+    let failures = Vec::from_iter(failures.map(|error| format!("{error:#}")));
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Gives the victim its role and a pod of the application, and starts the clients.
+async fn prepare(cluster: &Cluster, cell: Cell, victim: &str) -> Result<Load> {
+    cluster.reset().await?;
+    if cell.row.fault == Fault::RollBackDisk {
+        blocking(cluster.lab.machine(victim)?, Machine::save_disk).await?;
+        eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
+    }
+
+    cluster.deploy("before", "web", Placement::Preferred(victim)).await?;
+    let node = eventually("the victim's pod runs", async || cluster.ready_node("before").await).await?;
+    ensure!(node == victim, "the pod for {victim} runs on {node}");
+
+    let load = Load::start(cluster)?;
+    await_quiet(&load, Instant::now()).await?;
+    cluster.elect(if cell.victim == Victim::Leader { victim } else { OBSERVER }).await?;
+    Ok(load)
+}
+
+async fn check_status(cluster: &Cluster, cell: Cell, victim: &str) -> Result<()> {
+    let problems = cluster.status().await?.problems;
+    // A rollback is over when the machine has booted, and the cluster may heal before anyone asks.
+    if cell.row.fault == Fault::RollBackDisk && problems.is_empty() {
+        return cluster.check_healthy().await;
+    }
+
+    let names_both = |problem: &&String| problem.contains(victim) && problem.to_lowercase().contains(cell.row.cause);
+    let problem = problems.iter().find(names_both).with_context(|| format!("{problems:#?}"))?;
+    eprintln!("{cell}: {problem}");
+    Ok(())
+}
+
+/// Waits until the visitors have recovered, and describes their last failure.
+async fn check_visitors(load: &Load, expected: Visitors, began: Instant) -> Result<String> {
+    let limit = match expected {
+        Visitors::Affected if !load.is_quiet(began) => return Ok("until healed".to_owned()),
+        Visitors::Affected => Duration::MAX,
+        Visitors::Recover(limit) => Duration::from_secs(limit),
+        Visitors::Unaffected => Duration::ZERO,
+    };
+    await_quiet(load, began).await?;
+    match load.last_failure(began) {
+        Some(time) => within(time, limit).map(seconds),
+        None => Ok("none".to_owned()),
+    }
+}
+
+async fn await_quiet(load: &Load, since: Instant) -> Result<()> {
+    eventually("all requests succeed", async || load.is_quiet(since).then_some(()).context("some fail")).await
+}
+
+async fn await_healing(cluster: &Cluster, load: &Load, victim: &str) -> Result<Duration> {
+    let ended = Instant::now();
+    start_pod(cluster, "after", Placement::Required(victim), ended, HEAL_LIMIT).await?;
+    let healthy = measure(ended, HEAL_LIMIT, async || cluster.check_healthy().await).await?;
+
+    await_quiet(load, ended).await?;
+    within(healthy.max(load.last_failure(ended).unwrap_or_default()), HEAL_LIMIT)
+}
+
+async fn start_pod(
+    cluster: &Cluster,
+    name: &str,
+    placement: Placement<'_>,
+    since: Instant,
+    limit: Duration,
+) -> Result<Duration> {
+    cluster.deploy(name, "new", placement).await?;
+    measure(since, limit, async || cluster.ready_node(name).await.map(drop)).await
+}
+
+/// Returns the time from `since` until `check` succeeds, and fails if that exceeds `limit`.
+async fn measure(since: Instant, limit: Duration, check: impl AsyncFn() -> Result<()>) -> Result<Duration> {
+    loop {
+        match check().await {
+            Ok(()) => return within(since.elapsed(), limit),
+            Err(error) if since.elapsed() > limit => return Err(error.context(format!("not within {limit:?}"))),
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn within(time: Duration, limit: Duration) -> Result<Duration> {
+    ensure!(time <= limit, "{time:.1?}, and the limit is {limit:?}");
+    Ok(time)
+}
+
+fn seconds(time: Duration) -> String {
+    format!("{:.1} s", time.as_secs_f64())
+}
