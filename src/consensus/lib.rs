@@ -31,6 +31,7 @@ mod tests;
 pub use error::Error;
 pub use node::{Config, RaftMemberHandle, start, start_on_current_runtime, start_with_storage};
 pub use raft::async_runtime::seed_thread;
+pub use raft::fitness::{DISK_STALL_LIMIT, DiskProgress, MemberHealth};
 pub use raft::members::{MemberProgress, RaftRole, RaftStatus};
 pub use raft::peers::RaftPeerService;
 pub use raft::timers::MeasuredRaftTiming;

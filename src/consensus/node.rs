@@ -28,6 +28,8 @@ use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::commit_updates::AwaitedCommitIndex;
+use crate::raft::fitness::Fitness;
+use crate::raft::handover;
 use crate::raft::heartbeats;
 use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
 use crate::raft::members::{MemberProgress, RaftStatus};
@@ -159,6 +161,8 @@ pub(crate) struct RaftInstance {
     pub contact: Arc<LastLeaderContact>,
     /// The adaptive Raft timers.
     pub timers: Arc<AdaptiveTimers>,
+    /// Whether this member and its followers are fit to lead.
+    pub fitness: Arc<Fitness>,
     /// The tasks that run beside openraft.
     pub tasks: InstanceTasks,
     /// Batches proposals into log entries.
@@ -172,14 +176,15 @@ pub(crate) struct RaftInstance {
     pub disk: Arc<DiskMonitor>,
     peer_disks: Arc<FullDisks>,
     random: Arc<Mutex<StdRng>>,
-    member: RaftMember,
+    /// Id, name and addresses of this member.
+    pub member: RaftMember,
     log: RaftLogStore,
     store: StateWriterHandle,
 }
 
 /// Handle to a running Raft member: membership changes, status and shutdown.
 pub struct RaftMemberHandle {
-    supervisor: Arc<RaftSupervisor>,
+    pub(crate) supervisor: Arc<RaftSupervisor>,
     /// The dedicated consensus runtime. `None` after stopping, or if the member runs on the caller's runtime.
     runtime: Mutex<Option<RaftTokioRuntime>>,
     handle: Handle,
@@ -281,7 +286,17 @@ pub(crate) async fn open(
     let timers = Arc::new(AdaptiveTimers::new(&config));
     let raft_config = Arc::new(config.to_openraft()?);
     let awaited_commit = Arc::new(AwaitedCommitIndex::default());
+    let contact = Arc::new(LastLeaderContact::new());
+    let fitness = Arc::new(Fitness {
+        disk: disk.clone(),
+        published: published.clone(),
+        timers: timers.clone(),
+        contact: contact.clone(),
+        leadership: out.subscribe(),
+        observed: Mutex::default(),
+    });
     let network = ConnectionFactory {
+        fitness: fitness.clone(),
         transport: transport.clone(),
         peer_disks: peer_disks.clone(),
         timers: timers.clone(),
@@ -305,7 +320,6 @@ pub(crate) async fn open(
     let known = raft.metrics().wait_until(|metrics| metrics.membership_config.nodes().count() >= members).await;
     known.map_err(|_| stopped("while starting".into()))?;
 
-    let contact = Arc::new(LastLeaderContact::new());
     let leadership = out.subscribe();
     if published.quarantined.get().is_some() {
         raft.runtime_config().elect(false);
@@ -324,6 +338,8 @@ pub(crate) async fn open(
         out,
     };
     tasks.essential("raft-leadership", watcher.run());
+    tasks.essential("raft-handover", handover::run(raft.clone(), fitness.clone()));
+    tasks.essential("raft-leader-probe", handover::probe_leader(raft.clone(), fitness.clone(), transport.clone()));
     tasks.essential("raft-snapshots", snapshot_by_bytes(raft.clone(), published.clone()));
     tasks.essential("raft-log-purge", purge_behind_snapshots(raft.clone(), published.clone()));
 
@@ -350,6 +366,7 @@ pub(crate) async fn open(
         snapshots,
         contact,
         timers,
+        fitness,
         leadership,
         disk,
         peer_disks,
@@ -560,16 +577,16 @@ impl RaftMemberHandle {
         self.supervisor.published.commit_latency.take()
     }
 
-    /// Returns the Raft and storage status of this member.
+    /// Returns the Raft and storage status of this member. The disk usage is zero while the disk hangs.
     pub async fn status(&self) -> Result<RaftStatus, Error> {
-        let supervisor = self.supervisor.clone();
+        let supervisor = &self.supervisor;
+        let disk = supervisor.disk.clone();
         let executor = supervisor.current().storage.executor();
-        let status = executor.call(move || {
-            let mut status = supervisor.current().status();
-            status.problem = supervisor.storage_error().or(supervisor.quarantined()).or(status.problem);
-            status
-        });
-        status.await
+        let sizes = self.unless_disk_hangs(executor.call(move || disk.sizes())).await.transpose()?;
+
+        let mut status = supervisor.current().status(sizes.unwrap_or_default());
+        status.problem = supervisor.storage_error().or(supervisor.quarantined()).or(status.problem);
+        Ok(status)
     }
 
     /// Returns the reason why this member rejects writes: its disk is full, or the storage failed and has not been
@@ -672,6 +689,7 @@ impl RaftInstance {
                 Err(_) => "consensus has stopped".into(),
             },
             reason = self.store.failure() => reason,
+            error = self.log.probe_until_failure(&self.disk.log) => error.to_string(),
             () = self.log.writer_stopped() => "the log thread has stopped".into(),
             failure = self.tasks.failed() => failure.to_string(),
         }

@@ -37,6 +37,8 @@ pub enum WriteJob {
     Truncate { after: Option<LogId>, done: WriteResultSender },
     /// Deletes the entries up to and including `upto`.
     Purge { upto: LogId, done: WriteResultSender },
+    /// Syncs something, to prove that the disk works.
+    Probe { done: WriteResultSender },
     /// Stops the thread after the earlier jobs.
     Stop,
 }
@@ -117,6 +119,8 @@ impl LogWriter {
                     None => return,
                 },
             };
+            let _pending = self.disk.log.writes.begin();
+            storage::wait_while_hung(self.db.as_ref()).await;
             let sync_delay = self.db.simulated_sync_latency() / 2;
             pause(sync_delay).await;
             let mut group = GroupCommit::default();
@@ -145,8 +149,12 @@ impl LogWriter {
                 waiting = queue.try_recv().ok();
             }
             let stop = group.stop;
+            let is_synced = group.sync;
             let written = self.write(group);
             pause(sync_delay).await;
+            if is_synced {
+                self.disk.log.record_sync();
+            }
             if let Some(written) = written {
                 written.notify();
             }
@@ -191,7 +199,13 @@ impl LogWriter {
             if sync {
                 worker.disk.syncs.begin();
             }
-            worker.db.write(writes, durability)?;
+            if writes.is_empty() {
+                // A probe rewrites the watermark in place, so that no file grows.
+                let next = worker.watermark.next();
+                worker.watermark.set(next, durability)?;
+            } else {
+                worker.db.write(writes, durability)?;
+            }
             if sync {
                 worker.disk.syncs.end();
                 metrics::histogram!("hactl_raft_fsync_seconds").record(started.elapsed().as_secs_f64());
@@ -286,6 +300,10 @@ impl GroupCommit {
                 self.writes.push(DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));
                 self.writes.push(DatabaseWriteOp::DeleteRange(entry_key(0), entry_key(upto.index + 1)));
                 self.done.push(done);
+            }
+            WriteJob::Probe { done } => {
+                self.done.push(done);
+                self.sync = true;
             }
             WriteJob::Truncate { .. } | WriteJob::Stop => unreachable!("handled before"),
         }

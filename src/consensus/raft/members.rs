@@ -173,11 +173,11 @@ async fn wait_committed<T>(change: impl Future<Output = T>) -> Result<T, Error> 
 }
 
 impl RaftInstance {
-    /// Returns the status of this member. Blocks, because it measures directory sizes.
-    pub(crate) fn status(&self) -> RaftStatus {
+    /// Returns the status of this member. `sizes` is the disk usage of the log, the state and the snapshots, in bytes.
+    pub(crate) fn status(&self, sizes: [u64; 3]) -> RaftStatus {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let state = self.published.state.load_full();
-        let [log_bytes, state_bytes, snapshot_bytes] = self.disk.sizes();
+        let [log_bytes, state_bytes, snapshot_bytes] = sizes;
         RaftStatus {
             id: metrics.id,
             role: if metrics.running_state.is_ok() { role(metrics.state) } else { RaftRole::Stopped },
@@ -495,11 +495,14 @@ impl RaftInstance {
 
     /// Transfers leadership to the most up-to-date live voter and waits until another member leads.
     pub(crate) async fn transfer_to_best_voter(&self) -> Result<(), Error> {
-        let live = self.live_voters(|live| live.len() > 1).await;
+        let is_fit = |id: MemberId| self.fitness.follower(id).is_some_and(|report| !report.is_unfit);
+        let has_fit_voter = self.members().iter().any(|one| one.voter && is_fit(one.member.id));
+        let is_successor = |id: MemberId| id != self.id && (is_fit(id) || !has_fit_voter);
+        let live = self.live_voters(|live| live.iter().any(|id| is_successor(*id))).await;
         self.ensure_leader()?;
         let members = self.members();
         let others = members.iter().filter(|one| live.contains(&one.member.id) && one.member.id != self.id);
-        let best = others.max_by_key(|member| (member.matched, std::cmp::Reverse(member.last_contact)));
+        let best = others.max_by_key(|one| (is_fit(one.member.id), one.matched, std::cmp::Reverse(one.last_contact)));
         let best = best.ok_or_else(|| Error::Invalid("no other voting master answers".into()))?;
         match self.transfer_and_wait(best.member.id).await {
             // A different member won the election, which is good enough.
@@ -529,6 +532,12 @@ impl RaftInstance {
         if !live.contains(&to) {
             return Err(Error::Invalid(format!(
                 "{} (member {to}) does not answer, so it cannot lead; start it first, or name another master",
+                target.member.name
+            )));
+        }
+        if self.fitness.is_follower_unfit(to) {
+            return Err(Error::Invalid(format!(
+                "{} (member {to}) is not healthy enough to lead; `hactl cluster status` shows why",
                 target.member.name
             )));
         }

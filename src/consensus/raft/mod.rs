@@ -7,6 +7,8 @@ pub(crate) mod clock;
 pub(crate) mod commit_latency;
 pub(crate) mod commit_updates;
 pub(crate) mod deferred_wakeup;
+pub(crate) mod fitness;
+pub(crate) mod handover;
 pub(crate) mod heartbeats;
 pub(crate) mod leadership;
 pub(crate) mod members;

@@ -23,6 +23,7 @@ use tonic::Status;
 
 use crate::raft::clock::REAL_TIME;
 use crate::raft::commit_updates::AwaitedCommitIndex;
+use crate::raft::fitness::Fitness;
 use crate::raft::peer_disks::FullDisks;
 use crate::raft::timers::{AdaptiveTimers, CandidateRank, RESPONSE_TIMEOUT};
 use crate::raft::transport::PeerTransport;
@@ -40,6 +41,8 @@ pub struct ConnectionFactory {
     pub transport: Arc<dyn PeerTransport>,
     /// Receives the disk status that members report in heartbeat responses.
     pub peer_disks: Arc<FullDisks>,
+    /// Receives the followers' reports, and decides whether this member campaigns.
+    pub fitness: Arc<Fitness>,
     /// The adaptive timers, which receive round-trip samples.
     pub timers: Arc<AdaptiveTimers>,
     /// openraft's configuration, used for the retry back-off.
@@ -52,6 +55,7 @@ pub struct ConnectionFactory {
 pub struct PeerConnection {
     transport: Arc<dyn PeerTransport>,
     peer_disks: Arc<FullDisks>,
+    fitness: Arc<Fitness>,
     timers: Arc<AdaptiveTimers>,
     config: Arc<openraft::Config>,
     awaited_commit: Arc<AwaitedCommitIndex>,
@@ -78,6 +82,7 @@ impl ConnectionFactory {
         PeerConnection {
             transport: self.transport.clone(),
             peer_disks: self.peer_disks.clone(),
+            fitness: self.fitness.clone(),
             timers: self.timers.clone(),
             config: self.config.clone(),
             awaited_commit: self.awaited_commit.clone(),
@@ -201,6 +206,7 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         let call = self.measure(async move { transport.heartbeat(&to, body).await });
         let response = self.with_timeout(self.timeout(&option), call).await?;
         let response = wire::decode_heartbeat_response(response).map_err(malformed)?;
+        self.fitness.record_follower(self.to.id, response.fitness);
         self.peer_disks.record(self.to.id, response.full);
         if !matches!(response.result, Err(AppendError::HigherVote(_))) {
             self.timers.record_lease_grant(self.to.id, term, sent, response.lease);
@@ -267,6 +273,9 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         request: VoteRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        if self.fitness.abstains() {
+            return Err(unreachable("this member leaves the election to healthier members"));
+        }
         self.timers.record_candidacy(CandidateRank::from_request(&request));
         let transport = self.transport.clone();
         let to = self.to.clone();

@@ -22,6 +22,10 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 /// How long a heartbeat response waits for pending log syncs. Far below the heartbeat timeout.
 const HEARTBEAT_SYNC_WAIT: Duration = Duration::from_millis(5);
 
+/// A member rejects heartbeats after its disk has hung for this long, because openraft keeps each of them in memory
+/// until the disk returns.
+const MAX_HEARTBEAT_BACKLOG: Duration = Duration::from_secs(300);
+
 /// Timeout for building a snapshot that another member has requested.
 const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -68,6 +72,9 @@ impl RaftPeerService {
         let vote = request.vote;
         let previous = request.prev_log_id;
         let inner = self.0.current();
+        if inner.fitness.disk_wait() > MAX_HEARTBEAT_BACKLOG {
+            return Err(Status::failed_precondition(format!("the disk of member {} hangs", inner.id)));
+        }
         let metrics = inner.raft.metrics();
         let is_current = vote.leader_id.term >= metrics.borrow_watched().current_term;
         let lease = is_current.then(|| inner.timers.follow(round_trip));
@@ -97,6 +104,7 @@ impl RaftPeerService {
             result: response,
             full: self.0.disk.full_reason(),
             lease,
+            fitness: inner.fitness.report(),
         }))
     }
 
@@ -105,6 +113,16 @@ impl RaftPeerService {
         &self,
         requests: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<Bytes, Status>> {
+        // Entries stay in memory until they are synced, so none is read while the disk hangs.
+        let fitness = self.0.current().fitness.clone();
+        let requests = requests.then(move |body| {
+            let fitness = fitness.clone();
+            async move {
+                fitness.wait_for_disk().await;
+                body
+            }
+        });
+
         // A request that cannot be read ends the stream; the leader opens another.
         let disk = self.0.disk.clone();
         let decoded = requests.map(move |body| {
@@ -191,6 +209,9 @@ impl RaftPeerService {
         let request = wire::decode_transfer(body).map_err(malformed)?;
         self.ensure_available()?;
         let inner = self.0.current();
+        if *request.to_node_id() == inner.id && !inner.fitness.is_fit() {
+            return Err(Status::failed_precondition(format!("member {} is not healthy enough to lead", inner.id)));
+        }
         let outcome =
             inner.timers.clock.clone().scope(inner.raft.handle_transfer_leader(request)).await.map_err(fatal)?;
         outcome.map_err(|error| Status::aborted(error.to_string()))?;

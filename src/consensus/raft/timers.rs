@@ -244,12 +244,17 @@ impl AdaptiveTimers {
         granted.min(self.clock.real_deadline(acked + self.lease).saturating_duration_since(Instant::now()))
     }
 
+    /// Returns the longest time without contact to the leader before this member starts an election.
+    pub fn election_timeout(&self) -> Duration {
+        self.clock.stretch(2 * self.lease)
+    }
+
     /// Returns the measured round-trip times and the election timeout in effect.
     pub fn timing(&self) -> MeasuredRaftTiming {
         let state = self.state.lock();
         MeasuredRaftTiming {
             round_trips: state.peers.iter().filter_map(|(id, peer)| Some((*id, peer.round_trip()?))).collect(),
-            election_timeout: self.clock.stretch(2 * self.lease),
+            election_timeout: self.election_timeout(),
             raised: self.clock.scale() > REAL_TIME,
         }
     }

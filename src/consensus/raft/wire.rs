@@ -116,6 +116,29 @@ struct WireAppendResponse {
     /// Older builds send 0.
     #[prost(uint32, tag = "6")]
     lease_ms: u32,
+    /// In a heartbeat response, how well the follower would lead.
+    #[prost(message, optional, tag = "100")]
+    fitness: Option<FitnessReport>,
+}
+
+/// How well a follower would lead. The default is a healthy follower.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct FitnessReport {
+    /// Whether it should not lead.
+    #[prost(bool, tag = "1")]
+    pub is_unfit: bool,
+    /// The duration of its last sync, or its current wait for the disk if that is longer, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub sync_ms: u64,
+    /// The time since its last sync ended, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub since_sync_ms: u64,
+    /// Whether its requests to the leader do not complete.
+    #[prost(bool, tag = "4")]
+    pub cannot_reach_leader: bool,
+    /// Whether it has recently given up leadership because its followers could not reach it.
+    #[prost(bool, tag = "5")]
+    pub was_unreachable: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -318,7 +341,7 @@ pub type AppendResponse = openraft::raft::AppendResult<RaftTypes>;
 
 /// Encodes the response to an AppendEntries request.
 pub fn encode_append_response(response: &AppendResponse) -> Bytes {
-    encode_reply(response, String::new(), 0)
+    encode_reply(response, String::new(), 0, None)
 }
 
 /// A follower's response to a heartbeat.
@@ -329,15 +352,17 @@ pub struct RaftHeartbeatResponse {
     pub full: Option<String>,
     /// Time for which the follower will not vote for another member. Older builds do not send it.
     pub lease: Option<Duration>,
+    /// How well the follower would lead.
+    pub fitness: FitnessReport,
 }
 
 /// Encodes a follower's response to a heartbeat.
 pub fn encode_heartbeat_response(response: &RaftHeartbeatResponse) -> Bytes {
     let lease_ms = u32::try_from(response.lease.unwrap_or_default().as_millis()).unwrap_or(u32::MAX);
-    encode_reply(&response.result, response.full.clone().unwrap_or_default(), lease_ms)
+    encode_reply(&response.result, response.full.clone().unwrap_or_default(), lease_ms, Some(response.fitness))
 }
 
-fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes {
+fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32, fitness: Option<FitnessReport>) -> Bytes {
     let result = match response {
         Ok(Some(id)) => WireAppendResult::Matched((*id).into()),
         Ok(None) => WireAppendResult::MatchedNothing(true),
@@ -345,7 +370,7 @@ fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes
         Err(AppendError::Conflict { log_id, hint: _ }) => WireAppendResult::Conflict((*log_id).into()),
         Err(AppendError::HigherVote(vote)) => WireAppendResult::HigherVote((*vote).into()),
     };
-    WireAppendResponse { result: Some(result), full, lease_ms }.encode_to_vec().into()
+    WireAppendResponse { result: Some(result), full, lease_ms, fitness }.encode_to_vec().into()
 }
 
 /// Decodes the response to an AppendEntries request.
@@ -364,7 +389,10 @@ pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, 
         WireAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
     };
     let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
-    Ok(RaftHeartbeatResponse { result: response, full, lease })
+    // Older builds report only a full disk.
+    let mut fitness = reply.fitness.unwrap_or_default();
+    fitness.is_unfit |= full.is_some();
+    Ok(RaftHeartbeatResponse { result: response, full, lease, fitness })
 }
 
 /// Encodes a RequestVote request, or a PreVote request if `pre_vote` is set.

@@ -16,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base::health::Progress;
 use futures::{Stream, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::OptionalSend;
@@ -83,6 +84,10 @@ pub struct PublishedState {
     pub quarantined: OnceLock<String>,
     /// The time that recent log entries took until they were applied.
     pub commit_latency: CommitLatencyTracker,
+    /// The wait of `apply` for the state database, during which no write completes on this member.
+    pub apply_wait: Progress,
+    /// The flushes of the state database for snapshots.
+    pub flushes: Progress,
     /// The hash of the state at the latest revisions.
     hashes: Mutex<VecDeque<(Revision, u128)>>,
 }
@@ -109,6 +114,8 @@ impl PublishedState {
             unsupported_version: OnceLock::new(),
             quarantined: OnceLock::new(),
             commit_latency: CommitLatencyTracker::default(),
+            apply_wait: Progress::default(),
+            flushes: Progress::default(),
             hashes: Mutex::new(known),
         }
     }
@@ -249,6 +256,7 @@ impl ClusterStateMachine {
         let mut rows = std::mem::take(&mut self.rows);
         rows.push(rows::meta(&self.state));
         self.rows_bytes = 0;
+        let _pending = self.published.apply_wait.begin();
         Ok(self.store.write(rows, self.applied, &self.membership).await?)
     }
 
@@ -382,6 +390,7 @@ impl RaftSnapshotBuilder<RaftTypes> for StateSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
+        let _pending = self.published.flushes.begin();
         let snapshot = self.snapshots.build(&self.store).await?;
         let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         self.published.snapshot_upto.store(upto, Ordering::Relaxed);

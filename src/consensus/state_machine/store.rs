@@ -309,6 +309,7 @@ struct StateWriter {
 impl StateWriter {
     async fn run(mut self, mut queue: mpsc::Receiver<WriteJob>) {
         while let Some(job) = queue.recv().await {
+            storage::wait_while_hung(self.db.as_ref()).await;
             if let Err(error) = self.write_pending() {
                 self.fail(&error);
             }

@@ -21,6 +21,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::log::progress::LogProgress;
 use crate::storage::StorageBackend;
 
 /// Interval between checks of the free disk space.
@@ -48,6 +49,8 @@ pub struct DiskMonitor {
     corruption: OnceLock<String>,
     /// Latency of the recent fsync calls on the Raft log.
     pub syncs: FsyncLatencyTracker,
+    /// Whether the writes of the Raft log complete.
+    pub log: LogProgress,
 }
 
 impl DiskMonitor {
@@ -62,6 +65,7 @@ impl DiskMonitor {
             reserved: AtomicBool::new(false),
             corruption: OnceLock::new(),
             syncs: FsyncLatencyTracker::default(),
+            log: LogProgress::default(),
         })
     }
 

@@ -74,8 +74,20 @@ pub trait KeyValueDatabase: Send + Sync + 'static {
     fn simulated_sync_latency(&self) -> Duration {
         Duration::ZERO
     }
+    /// Returns whether the caller must wait before it writes. Only a simulated disk that must not block says so.
+    fn simulates_hang(&self) -> bool {
+        false
+    }
     /// Flushes, then makes a copy at `dir`, which must not exist; cheap, and unaffected by later writes.
     fn checkpoint(&self, dir: &Path) -> Result<(), Error>;
+}
+
+/// Waits while a simulated disk hangs. A real disk blocks the write instead.
+pub(crate) async fn wait_while_hung(db: &dyn KeyValueDatabase) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    while db.simulates_hang() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The callback of a database scan. It receives a key and a value, and returns whether to continue.

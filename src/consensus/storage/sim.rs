@@ -93,6 +93,8 @@ struct SimDiskState {
     free: Option<u64>,
     /// Latency of a sync of the log.
     sync_latency: Duration,
+    /// Whether the writers of the log and the state wait.
+    hung: bool,
     syncs: u64,
     databases: BTreeMap<PathBuf, SimDatabaseContents>,
     files: BTreeMap<PathBuf, Vec<u8>>,
@@ -320,6 +322,12 @@ impl SimulatedDisk {
         self.lock().sync_latency = duration;
     }
 
+    /// Makes all writes of the log and the state wait, until this is called with `false` or until the next crash or
+    /// kill. It affects only a disk from [`Self::non_blocking`].
+    pub fn set_hung(&self, hung: bool) {
+        self.lock().hung = hung;
+    }
+
     /// Returns the number of database syncs so far.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
@@ -373,6 +381,7 @@ impl SimDiskState {
     fn invalidate_handles(&mut self) {
         self.incarnation += 1;
         self.failing = None;
+        self.hung = false;
         self.scheduled_cut = None;
     }
 
@@ -534,6 +543,10 @@ impl KeyValueDatabase for SimDatabase {
         }
     }
 
+    fn simulates_hang(&self) -> bool {
+        self.sim.executor == BlockingExecutor::Tasks && self.sim.lock().hung
+    }
+
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         self.with(|disk| {
             disk.check_power(DiskOperation::Checkpoint)?;
@@ -588,7 +601,12 @@ impl InPlaceFile for SimFile {
         if disk.incarnation != self.incarnation {
             return Err(power_cut());
         }
-        if durability == WriteDurability::Synced {
+        if durability == WriteDurability::Synced && disk.failing == Some(RaftDatabaseKind::Log) {
+            return Err(Error::Storage("the disk fails".into()));
+        }
+        // A probe changes nothing, so a scheduled power failure waits for a write that does.
+        let is_probe = disk.cells.get(&self.path).is_some_and(|cell| cell.current.as_deref() == Some(bytes));
+        if durability == WriteDurability::Synced && !is_probe {
             disk.check_power(DiskOperation::OverwriteInPlace)?;
         }
         let cell = disk.cells.entry(self.path.clone()).or_default();

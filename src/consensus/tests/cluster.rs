@@ -28,6 +28,8 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TestNetwork {
     peers: Mutex<BTreeMap<u64, (RaftPeerService, Handle)>>,
     cut: Mutex<BTreeSet<u64>>,
+    /// The pairs of caller and callee whose calls are lost. Calls in the other direction get their responses.
+    blocked: Mutex<BTreeSet<(u64, u64)>>,
     /// The round trip between two members, by their ids in ascending order.
     round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
     changed: tokio::sync::Notify,
@@ -35,6 +37,9 @@ pub struct TestNetwork {
 
 impl TestNetwork {
     fn reach(&self, from: u64, to: u64) -> Result<(RaftPeerService, Handle), Status> {
+        if self.is_blocked(from, to) {
+            return Err(Status::unavailable(format!("the port of {to} is blocked for {from}")));
+        }
         let cut = self.cut.lock();
         let peers = self.peers.lock();
         match peers.get(&to) {
@@ -51,6 +56,15 @@ impl TestNetwork {
             members.remove(&id)
         };
         drop(members);
+        self.changed.notify_waiters();
+    }
+
+    fn is_blocked(&self, from: u64, to: u64) -> bool {
+        self.blocked.lock().contains(&(from, to))
+    }
+
+    pub fn set_blocked(&self, pairs: BTreeSet<(u64, u64)>) {
+        *self.blocked.lock() = pairs;
         self.changed.notify_waiters();
     }
 
@@ -101,6 +115,9 @@ impl TestTransport {
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
         self.net.travel(self.from, to.id).await;
+        if self.net.is_blocked(self.from, to.id) {
+            std::future::pending::<()>().await;
+        }
         // A request that was never sent certainly had no effect.
         let (peers, handle) =
             self.net.reach(self.from, to.id).map_err(|status| Status::failed_precondition(status.message()))?;

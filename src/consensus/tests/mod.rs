@@ -8,6 +8,7 @@ mod faults;
 mod healthy_cluster;
 mod invariants;
 mod openraft_suite;
+mod progress;
 mod slow_links;
 
 use cluster::{RaftTestCluster, TestDisk};

@@ -1,0 +1,269 @@
+//! Whether this member and its followers are fit to lead. Followers report that in their heartbeat responses, and the
+//! `handover` module acts on it.
+//!
+//! **Invariant:** nothing here waits for the disk, openraft's core or the main runtime.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::health::Progress;
+use parking_lot::Mutex;
+use replica::{Leadership, MemberId, Term};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::RaftMemberHandle;
+use crate::raft::leadership::LastLeaderContact;
+use crate::raft::timers::AdaptiveTimers;
+use crate::raft::wire::FitnessReport;
+use crate::state_machine::PublishedState;
+use crate::storage::disk_space::DiskMonitor;
+
+/// A disk counts as hung when a write of the log has taken this long.
+pub const DISK_STALL_LIMIT: Duration = Duration::from_secs(4);
+/// A disk is too slow for a leader while one sync takes this long, or the election timeout if that is longer.
+const SYNC_LIMIT: Duration = Duration::from_millis(1500);
+/// A disk is also too slow for a leader after three syncs in a row that each took this long.
+const SUSTAINED_SYNC_LIMIT: Duration = Duration::from_secs(1);
+/// A disk is also too slow for a leader while `apply` has waited this long for the state database.
+const APPLY_LIMIT: Duration = Duration::from_secs(3);
+/// A successor's disk must be this many times as fast as the leader's.
+const MIN_SPEEDUP: u32 = 4;
+/// The number of syncs that a flush of the state counts as when disks are compared.
+const SYNCS_PER_FLUSH: u32 = 10;
+/// A member is cut off after this long without a confirmed leader, or after three election timeouts if that is longer.
+const ISOLATION_LIMIT: Duration = Duration::from_secs(3);
+/// Time after a hand-over during which a member starts no other, and leaves elections to the other members.
+const HANDOVER_COOLDOWN: Duration = Duration::from_secs(5);
+/// Time for which a leader that its followers could not reach does not succeed another such leader.
+const UNREACHABLE_COOLDOWN: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What consensus knows about the health of its member. The default is healthy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberHealth {
+    /// See [`RaftMemberHandle::quarantined`].
+    pub quarantined: Option<String>,
+    /// See [`RaftMemberHandle::disk_problem`].
+    pub disk_problem: Option<String>,
+    /// Whether each of the last three syncs of the log took more than a second.
+    pub is_disk_slow: bool,
+    /// The member's own peer address, if it has neither led nor heard from a leader for a few seconds.
+    pub cut_off: Option<String>,
+    /// The peer address of a leader whose heartbeats arrive, but which completes no request of this member.
+    pub unreachable_leader: Option<String>,
+}
+
+/// The unfinished disk work of a member. It stays valid when the storage is reopened.
+pub struct DiskProgress {
+    /// Writes and syncs of the Raft log.
+    pub log: Progress,
+    /// The wait of `apply` for the state database.
+    pub apply: Progress,
+    /// Flushes of the state database.
+    pub flush: Progress,
+}
+
+/// The fitness of one member, and the reports of its followers.
+pub struct Fitness {
+    /// Monitor of this member's disk.
+    pub disk: Arc<DiskMonitor>,
+    /// Holds the progress of `apply`.
+    pub published: Arc<PublishedState>,
+    /// The timers, with which the limits grow on slow links.
+    pub timers: Arc<AdaptiveTimers>,
+    /// Time of the last message from a leader.
+    pub contact: Arc<LastLeaderContact>,
+    /// The published leadership.
+    pub leadership: watch::Receiver<Leadership>,
+    /// What the methods have recorded.
+    pub observed: Mutex<Observations>,
+}
+
+/// The mutable part of [`Fitness`].
+pub struct Observations {
+    may_lead: bool,
+    /// When this member last led, or else when it started.
+    led_at: Instant,
+    handed_over_at: Option<Instant>,
+    unreachable_at: Option<Instant>,
+    /// The term and the peer address of a leader that this member cannot reach.
+    unreachable_leader: Option<(Term, String)>,
+    followers: BTreeMap<MemberId, (Instant, FitnessReport)>,
+}
+
+impl Default for Observations {
+    fn default() -> Self {
+        Self {
+            may_lead: true,
+            led_at: Instant::now(),
+            handed_over_at: None,
+            unreachable_at: None,
+            unreachable_leader: None,
+            followers: BTreeMap::new(),
+        }
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Fitness {
+    /// Returns the master's last verdict.
+    pub fn may_lead(&self) -> bool {
+        self.observed.lock().may_lead
+    }
+
+    /// Returns whether this member should take over leadership.
+    pub fn is_fit(&self) -> bool {
+        self.may_lead() && self.better_sync().is_none()
+    }
+
+    /// If this member's disk is too slow for a leader, returns the longest sync of a disk that is clearly better.
+    pub fn better_sync(&self) -> Option<Duration> {
+        let sync_limit = SYNC_LIMIT.max(self.timers.election_timeout());
+        let in_flight = Some(self.disk.log.writes.age()).filter(|age| *age > sync_limit);
+        let sustained = Some(self.disk.log.fastest_sync()).filter(|sync| *sync > SUSTAINED_SYNC_LIMIT);
+        let apply = Some(self.published.apply_wait.age()).filter(|age| *age > APPLY_LIMIT);
+
+        let sync = in_flight.max(sustained).max(apply.map(|age| age / SYNCS_PER_FLUSH))?;
+        Some(sync / MIN_SPEEDUP)
+    }
+
+    /// Returns for how long the log or `apply` has been waiting for the disk.
+    pub fn disk_wait(&self) -> Duration {
+        self.disk.log.writes.age().max(self.published.apply_wait.age())
+    }
+
+    /// Waits while the disk hangs.
+    pub async fn wait_for_disk(&self) {
+        while self.disk_wait() > DISK_STALL_LIMIT {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether this member leaves an election to the others. If they elect no leader, it campaigns after all:
+    /// they may be unfit too, or lack entries that it has.
+    pub fn abstains(&self) -> bool {
+        (!self.is_fit() || self.has_just_handed_over()) && !self.is_cut_off()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        let limit = ISOLATION_LIMIT.max(3 * self.timers.election_timeout());
+        let leads = self.leadership.borrow().leading.is_some();
+        let since_leading = self.observed.lock().led_at.elapsed();
+        !leads && since_leading > limit && self.contact.age().is_none_or(|age| age > limit)
+    }
+
+    /// Returns whether a leader's heartbeats arrive.
+    pub fn hears_leader(&self) -> bool {
+        self.contact.age().is_some_and(|age| age < self.timers.election_timeout())
+    }
+
+    /// Records that this member leads now.
+    pub fn record_leading(&self) {
+        self.observed.lock().led_at = Instant::now();
+    }
+
+    /// Records that this member gives up leadership.
+    pub fn record_handover(&self, is_unreachable: bool) {
+        let mut observed = self.observed.lock();
+        observed.handed_over_at = Some(Instant::now());
+        if is_unreachable {
+            observed.unreachable_at = observed.handed_over_at;
+        }
+    }
+
+    /// Returns whether this member gave up leadership within the last few seconds.
+    pub fn has_just_handed_over(&self) -> bool {
+        self.observed.lock().handed_over_at.is_some_and(|at| at.elapsed() < HANDOVER_COOLDOWN)
+    }
+
+    /// Records the term and the peer address of a leader that this member cannot reach, or that there is none.
+    pub fn set_unreachable_leader(&self, leader: Option<(Term, String)>) {
+        self.observed.lock().unreachable_leader = leader;
+    }
+
+    fn unreachable_leader(&self) -> Option<String> {
+        let (term, address) = self.observed.lock().unreachable_leader.clone()?;
+        let current_term = self.leadership.borrow().term;
+        (term == current_term).then_some(address)
+    }
+
+    /// Returns this member's report for a heartbeat response.
+    pub fn report(&self) -> FitnessReport {
+        let unreachable_at = self.observed.lock().unreachable_at;
+        FitnessReport {
+            is_unfit: !self.is_fit(),
+            sync_ms: millis(self.disk_wait().max(self.disk.log.last_sync())),
+            since_sync_ms: millis(self.disk.log.since_sync()),
+            cannot_reach_leader: self.unreachable_leader().is_some(),
+            was_unreachable: unreachable_at.is_some_and(|at| at.elapsed() < UNREACHABLE_COOLDOWN),
+        }
+    }
+
+    /// Records the report in a follower's heartbeat response.
+    pub fn record_follower(&self, id: MemberId, report: FitnessReport) {
+        self.observed.lock().followers.insert(id, (Instant::now(), report));
+    }
+
+    /// Returns a follower's report, or `None` if it has not responded within the election timeout.
+    pub fn follower(&self, id: MemberId) -> Option<FitnessReport> {
+        let (received_at, mut report) = self.observed.lock().followers.get(&id).copied()?;
+        let age = received_at.elapsed();
+        report.since_sync_ms = report.since_sync_ms.saturating_add(millis(age));
+        (age < self.timers.election_timeout()).then_some(report)
+    }
+
+    /// Returns whether a follower has reported a reason why it should not lead.
+    pub fn is_follower_unfit(&self, id: MemberId) -> bool {
+        self.follower(id).is_some_and(|report| report.is_unfit)
+    }
+}
+
+impl RaftMemberHandle {
+    /// Returns what consensus knows about this member's health. Never waits for the disk.
+    pub fn health(&self) -> MemberHealth {
+        let inner = self.supervisor.current();
+        MemberHealth {
+            quarantined: self.quarantined(),
+            disk_problem: self.disk_problem(),
+            is_disk_slow: inner.disk.log.fastest_sync() > SUSTAINED_SYNC_LIMIT,
+            cut_off: inner.fitness.is_cut_off().then(|| inner.member.peer_address.clone()),
+            unreachable_leader: inner.fitness.unreachable_leader(),
+        }
+    }
+
+    /// Sets whether this member may lead. If not, it hands leadership to a member that may, rejects transfers, and
+    /// campaigns only if the others elect no leader. Reopening the storage resets it, so repeat the call regularly.
+    pub fn set_may_lead(&self, may_lead: bool) {
+        let inner = self.supervisor.current();
+        inner.fitness.observed.lock().may_lead = may_lead;
+    }
+
+    /// Returns the unfinished disk work, for a health registry to watch.
+    pub fn disk_progress(&self) -> DiskProgress {
+        DiskProgress {
+            log: self.supervisor.disk.log.writes.clone(),
+            apply: self.supervisor.published.apply_wait.clone(),
+            flush: self.supervisor.published.flushes.clone(),
+        }
+    }
+
+    /// Runs `work` that reads the data directory. Returns `None` as soon as the disk counts as hung. If it does
+    /// already, `work` is not started, so that repeated calls do not use up the blocking threads.
+    pub async fn unless_disk_hangs<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let hangs = async {
+            while self.supervisor.disk.log.writes.age() <= DISK_STALL_LIMIT {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = hangs => None,
+            result = work => Some(result),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests of members that respond but make no progress, in virtual time and with the default timers.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{accepted, put};
+use super::{RaftTestCluster, TestDisk};
+use crate::storage::RaftDatabaseKind;
+
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// Starts three voters, of which member 1 leads.
+async fn three() -> RaftTestCluster {
+    let mut cluster = RaftTestCluster::new(TestDisk::Tasks);
+    cluster.tune = |config| (config.heartbeat_ms, config.election_ms_min, config.election_ms_max) = (75, 150, 200);
+    cluster.start(1).await.expect("starts");
+    cluster.members[&1].initialize().await.expect("the first member");
+    cluster.join(2).await;
+    cluster.join(3).await;
+
+    sleep(MAX_PAUSE).await;
+    assert_eq!(cluster.leader().await, 1);
+    cluster
+}
+
+/// Writes through member 2 for at least 10 s, enough to fill the queue of a hung state database. Returns the duration
+/// of the slowest write.
+async fn load(cluster: &RaftTestCluster) -> Duration {
+    let value = "x".repeat(70_000);
+    let mut slowest = Duration::ZERO;
+    for round in 0..40 {
+        let started = Instant::now();
+        accepted(cluster.replica(2).propose(put(&format!("thing-{round}"), &value)).await);
+        slowest = slowest.max(started.elapsed());
+        if round >= 20 {
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+    slowest
+}
+
+fn term(cluster: &RaftTestCluster) -> u64 {
+    cluster.replica(2).leadership().borrow().term
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_hung_disk_hands_over_and_leads_again_only_after_recovery() {
+    let cluster = three().await;
+    cluster.sims[&1].set_hung(true);
+    let pause = load(&cluster).await;
+    assert!(pause < Duration::from_secs(3), "{pause:?}");
+    assert_ne!(cluster.leader().await, 1);
+    cluster.members[&1].status().await.expect("it still responds");
+    cluster.members[&2].request_leader_transfer(1).await.expect_err("its disk hangs");
+
+    cluster.sims[&1].set_hung(false);
+    cluster.catch_up(1, 2).await;
+    sleep(MAX_PAUSE).await;
+    cluster.members[&2].request_leader_transfer(1).await.expect("it has recovered");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_leader_finds_its_hung_slow_or_failed_disk() {
+    for fault in ["hung", "slow", "failed"] {
+        let cluster = three().await;
+        match fault {
+            "hung" => cluster.sims[&1].set_hung(true),
+            "slow" => cluster.sims[&1].set_sync_latency(Duration::from_secs(2)),
+            _ => cluster.sims[&1].fail_syncs(RaftDatabaseKind::Log),
+        }
+
+        sleep(4 * MAX_PAUSE).await;
+        assert_ne!(cluster.leader().await, 1, "{fault}");
+        let health = cluster.members[&1].health();
+        assert_eq!(health.is_disk_slow, fault == "slow", "{fault}");
+        assert_eq!(health.disk_problem.is_some(), fault == "failed", "{fault}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_with_a_hung_disk_delays_no_write_and_stops_taking_entries() {
+    let cluster = three().await;
+    let before = term(&cluster);
+    let last_index = async || cluster.members[&3].status().await.expect("status").last_log_index;
+    cluster.sims[&3].set_hung(true);
+    assert!(load(&cluster).await < Duration::from_secs(1));
+
+    let taken = last_index().await;
+    assert!(load(&cluster).await < Duration::from_secs(1));
+    assert_eq!(last_index().await, taken);
+
+    cluster.sims[&3].set_hung(false);
+    cluster.catch_up(3, 1).await;
+    assert_eq!(term(&cluster), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn disks_that_are_all_slow_or_all_hung_cause_no_election() {
+    let cluster = three().await;
+    let before = term(&cluster);
+
+    cluster.sims.values().for_each(|disk| disk.set_hung(true));
+    sleep(4 * MAX_PAUSE).await;
+    cluster.sims.values().for_each(|disk| disk.set_hung(false));
+
+    for latency_ms in [500, 2000] {
+        cluster.sims.values().for_each(|disk| disk.set_sync_latency(Duration::from_millis(latency_ms)));
+        load(&cluster).await;
+        sleep(4 * MAX_PAUSE).await;
+    }
+    assert_eq!(term(&cluster), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_port_that_is_blocked_in_one_direction_does_not_stop_writes() {
+    for (sick, is_inbound) in [(1, true), (1, false), (3, true), (3, false)] {
+        let case = format!("member {sick}, inbound: {is_inbound}");
+        let cluster = three().await;
+        let others = (1..=3).filter(|id| *id != sick);
+        cluster.net.set_blocked(others.map(|id| if is_inbound { (id, sick) } else { (sick, id) }).collect());
+
+        assert!(load(&cluster).await < MAX_PAUSE, "{case}");
+        assert_eq!(cluster.leader().await == 1, sick != 1, "{case}");
+        let health = cluster.members[&sick].health();
+        assert_eq!(health.cut_off.is_some(), is_inbound, "{case}");
+        assert_eq!(health.unreachable_leader.is_some(), !is_inbound, "{case}");
+
+        cluster.net.set_blocked(Default::default());
+        sleep(2 * MAX_PAUSE).await;
+        assert_eq!(cluster.members[&sick].health(), crate::MemberHealth::default(), "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_may_not_lead_does_so_only_if_no_other_can() {
+    let mut cluster = three().await;
+    cluster.members[&1].set_may_lead(false);
+    cluster.members[&2].set_may_lead(false);
+    sleep(MAX_PAUSE).await;
+    assert_eq!(cluster.leader().await, 3);
+    cluster.members[&3].transfer_leader(2).await.expect_err("it may not lead");
+
+    cluster.kill(3).await;
+    cluster.leader().await;
+    let elected = term(&cluster);
+    load(&cluster).await;
+    assert_eq!(term(&cluster), elected);
+}
