@@ -176,6 +176,7 @@ impl SimControlPlane {
         });
         let settings = watch::Sender::new(settings);
         let leader = LeaderContext {
+            progress: Default::default(),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             replica: replica.clone(),
@@ -197,6 +198,7 @@ impl SimControlPlane {
         let control = Arc::new(Self { sessions, heartbeats, api });
         let cluster = cluster.clone();
         let reporting = control.clone();
+        let consensus = consensus.clone();
         let replica = replica.clone();
         let shutdown = shutdown.clone();
         tokio::spawn(async move {
@@ -206,7 +208,11 @@ impl SimControlPlane {
                 let exchanged = reporting.exchange_pings(&cluster, id, &replica, results);
                 tokio::time::timeout(RPC_TIMEOUT, exchanged).map(|targets| targets.ok().flatten().unwrap_or_default())
             };
-            let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
+            let health = Registry::<master::Problem>::default();
+            let tasks = Tasks::new(&shutdown, &health);
+            master::health::spawn(&tasks, &consensus, &health, &leader.progress);
+            tasks.essential("health-watcher", health.run_watcher());
+
             let raise = Arc::new(raise);
             Task::new("state-version", move |_| raise.clone().run()).spawn(&tasks, &replica);
             tokio::join!(

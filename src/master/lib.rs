@@ -26,6 +26,7 @@ mod config;
 mod error;
 mod fair_share;
 mod grpc;
+pub mod health;
 pub mod leader;
 mod machines;
 mod manifests;

@@ -5,6 +5,10 @@
 pub enum Problem {
     /// A task has failed.
     Task,
+    /// The disk hangs, is full or has failed. The master neither serves nor leads.
+    Disk,
+    /// A loop or a thread is wedged. The master neither serves nor leads.
+    Loop,
     /// The state hash differs from another master's, and no majority decides. Only a restart clears it.
     StateHash,
     /// The leader cannot save or prune automatic snapshots.
@@ -13,6 +17,8 @@ pub enum Problem {
     Manifests,
     /// The file `authentication-config` on disk is not the one in use.
     AuthenticationConfig,
+    /// The clock disagrees with the majority of the masters. The master serves, but does not lead.
+    Clock,
 }
 
 impl base::health::Kind for Problem {

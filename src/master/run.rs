@@ -34,7 +34,6 @@ use crate::startup::operations::Operations;
 use crate::startup::services::{Extensions, Services};
 use crate::startup::store::Store;
 use crate::status::gauges;
-use crate::storage::disk_space;
 use crate::upgrade::{self, UpgradeDriver};
 use crate::{Config, Error, manifests, server, snapshot};
 
@@ -96,6 +95,7 @@ pub(crate) async fn run_with(
     peer_tasks.graceful().on(store.consensus.runtime()).essential("peer-port", peer_port);
 
     let leader = spawn_controllers(&tasks, &config, &identity, &store, &services);
+    crate::health::spawn(&tasks, &store.consensus, &health, &leader.progress);
     spawn_leader_tasks(&tasks, leader, &operations);
     spawn_cloud_controller(&tasks, &identity, &store, &services);
     spawn_credential_tasks(&tasks, &identity, &store, &services, &operations, &extensions);
@@ -141,6 +141,7 @@ fn spawn_controllers(
         store_limits: config.store_limits,
         usages: services.usages.clone(),
         aggregation: services.backends.clone(),
+        progress: Default::default(),
     };
     tasks.graceful().essential("leader", leader.clone().run(tasks.clone()));
 
@@ -292,13 +293,6 @@ fn spawn_storage_checks(
         serving: serving.clone(),
     };
     tasks.restarting("hash-check", move || checker.clone().run());
-
-    let monitor = disk_space::Monitor {
-        consensus: store.consensus.clone(),
-        replica: store.replica.clone(),
-        members: store.members.clone(),
-    };
-    tasks.restarting("disk-space", move || monitor.clone().run());
 }
 
 fn spawn_snapshots(

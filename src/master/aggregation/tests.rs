@@ -262,6 +262,7 @@ impl apiserver::AggregatedApiTransport for HealthyAggregatedServer {
 async fn the_leader_keeps_the_available_condition_up_to_date() {
     let replica = store().await;
     let leader = crate::leader::LeaderContext {
+        progress: Default::default(),
         replica: replica.clone(),
         settings: tokio::sync::watch::channel(Arc::default()).1,
         heartbeats: Default::default(),

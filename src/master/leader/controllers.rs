@@ -63,6 +63,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         if position.is_none() {
             let state = leader.replica.local_state();
             position = Some(state.revision());
+            let _pending = leader.progress.begin();
             offload(move || worker::resync(controllers, &state)).await.into_iter().for_each(|item| queue.enqueue(item));
         }
         queue.tick(Instant::now());
@@ -73,7 +74,10 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
             let index_cache = index_cache.clone();
             let rejected = batch.items.iter().filter_map(|item| Some((item.clone(), rejections.get(item)?.clone())));
             let rejected = rejected.collect();
-            batches.push(offload(move || worker::run(controllers, &leader, &index_cache, batch, rejected)));
+            batches.push(offload(move || {
+                let _pending = leader.progress.begin();
+                worker::run(controllers, &leader, &index_cache, batch, rejected)
+            }));
         }
         metrics::gauge!("hactl_controller_queue").set(queue.ready_count() as f64);
         let timer = queue.next_timer();

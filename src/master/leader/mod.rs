@@ -71,6 +71,8 @@ pub struct LeaderContext {
     pub usages: Arc<dyn apiserver::ResourceUsageSource>,
     /// The connections to aggregated API servers, for their probes and their metrics.
     pub aggregation: Arc<dyn apiserver::AggregatedApiTransport>,
+    /// The unfinished steps of the loops.
+    pub progress: base::health::Progress,
 }
 
 impl LeaderContext {
@@ -187,6 +189,7 @@ mod tests {
         LeaderContext {
             usages: Arc::new(()),
             aggregation: Arc::new(()),
+            progress: Default::default(),
             replica,
             settings: watch::channel(Arc::new(Services::default())).1,
             heartbeats: NodeHeartbeats::default(),

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
+use crate::health::track_steps;
 
 /// Delay before all loops start again if one has returned while its term continues.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -129,7 +130,7 @@ impl LeaderContext {
                 // The loop's last proposals may still be applied, and must not be planned a second time.
                 let is_restart = has_started.swap(true, Ordering::Relaxed);
                 if !is_restart || self.commit_barrier(term).await {
-                    run(self.clone(), term, loop_ended.clone()).await;
+                    track_steps(self.progress.clone(), run(self.clone(), term, loop_ended.clone())).await;
                 }
 
                 loop_ended.cancel();

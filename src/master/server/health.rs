@@ -8,6 +8,7 @@ use replica::Replica;
 use rpc::peer::PeerPool;
 
 use crate::config::Config;
+use crate::health::Verdict;
 
 /// Provides the API server with this master's liveness and readiness checks.
 #[derive(Clone)]
@@ -32,7 +33,7 @@ impl HealthChecks {
 
 impl HealthChecker for HealthChecks {
     fn liveness(&self) -> Vec<HealthCheckResult> {
-        Vec::new()
+        Verdict::current(&self.consensus, &self.config.health).liveness
     }
 
     fn no_leader_diagnosis(&self) -> String {
@@ -41,28 +42,6 @@ impl HealthChecker for HealthChecks {
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        let now = self.replica.leadership().borrow().clone();
-        let leader = match now.leader {
-            Some(_) => None,
-            None => Some("no leader: too few masters are running or can reach each other".to_owned()),
-        };
-        let serving = if now.serving {
-            None
-        } else {
-            Some("no leader was confirmed within the last 10 s, or what was committed before the start is still being applied"
-                .to_owned())
-        };
-        vec![
-            HealthCheckResult { name: "leader", failure: leader },
-            HealthCheckResult { name: "caught-up", failure: serving },
-            HealthCheckResult {
-                name: "state",
-                failure: self.consensus.quarantined().map(|reason| format!("this master {reason}")),
-            },
-            HealthCheckResult {
-                name: "disk",
-                failure: self.consensus.disk_problem().map(|reason| format!("this master {reason}")),
-            },
-        ]
+        Verdict::current(&self.consensus, &self.config.health).readiness
     }
 }

@@ -24,6 +24,7 @@ use state::State;
 
 use self::node_problems::{NodeProblemSummary, truncated};
 use crate::config::Config;
+use crate::health::Verdict;
 use crate::membership::members::{Members, STATUS_TIMEOUT};
 use crate::membership::port_probe;
 use crate::oidc::Authenticator;
@@ -66,20 +67,18 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the status of this member.
+    /// Returns the status of this member. While its disk hangs, the certificates and the disk usage are missing.
     pub async fn local_status(&self) -> pb::MemberStatusResponse {
         let now = unix_now();
         // Read the certificates on a blocking thread, because this may run on the Raft thread.
         let trust = self.trust.clone();
         let own =
             task::blocking(move || (trust.earliest_expiry(now), trust.certificates(), trust.ca_expiry_warning(now)));
+        let own = self.consensus.unless_disk_hangs(own);
         let ((certificate_expires, missed), certificates, issuers_age) =
-            task::catch_panic("status", "certificates", own).await.unwrap_or_default();
+            task::catch_panic("status", "certificates", own).await.ok().flatten().unwrap_or_default();
         let issuers = self.trust.signing_cas();
-        let mut problems = Vec::new();
-        if !self.replica.leadership().borrow().serving {
-            problems.push("does not serve: it has no confirmed leader, or is still catching up".to_owned());
-        }
+        let mut problems = Verdict::current(&self.consensus, &self.health).problems;
         if let Some(key) = self.keys.active().filter(|key| !self.keys.ids().contains(key)) {
             problems.push(format!(
                 "lacks the encryption key {key} for Secrets, and cannot serve them until the leader has sent it"
@@ -94,7 +93,8 @@ impl Reporter {
         problems.extend(self.webhooks.problems(&self.replica.local_state()));
         let data_dir = self.config.data_dir.clone();
         let measure = task::blocking(move || free_disk_bytes(&data_dir));
-        let disk_free_bytes = task::catch_panic("status", "free space", measure).await.ok().flatten();
+        let measure = self.consensus.unless_disk_hangs(measure);
+        let disk_free_bytes = task::catch_panic("status", "free space", measure).await.ok().flatten().flatten();
         let warn = LOW_DISK_BYTES.max(self.config.store_limits.disk_reserve * 2);
         if let Some(free) = disk_free_bytes.filter(|free| *free < warn && !self.consensus.is_disk_full()) {
             problems.push(format!(
@@ -141,13 +141,16 @@ impl Reporter {
                 if let Some(mismatch) = self.health.current().get(Problem::StateHash) {
                     problems.push(mismatch.message);
                 }
-                problems.extend(status.disk_full.clone());
                 problems.extend(slow_disk_problem(&status, self.config.store_limits.disk_slow));
                 let disk = disk_status(&status, &self.replica.local_state());
                 response.disk_bytes = disk.log_bytes + disk.state_bytes + disk.snapshot_bytes;
                 response.disk = Some(disk);
                 response.state_hash = status.state_hash.to_string();
-                problems.extend(status.problem);
+                for problem in [status.disk_full, status.problem].into_iter().flatten() {
+                    if !problems.contains(&problem) {
+                        problems.push(problem);
+                    }
+                }
             }
             Err(error) => problems.push(error.to_string()),
         }
@@ -160,7 +163,7 @@ impl Reporter {
         let mut problems = Vec::new();
         for (kind, condition) in self.health.current().iter() {
             match kind {
-                Problem::StateHash => {}
+                Problem::StateHash | Problem::Disk | Problem::Loop | Problem::Clock => {}
                 Problem::Task => problems.push(format!("reports that {}", condition.message)),
                 Problem::Snapshots | Problem::Manifests | Problem::AuthenticationConfig => {
                     problems.push(condition.message.clone())
@@ -424,7 +427,10 @@ fn describe_problems(
         let peer = info.map_or("", |info| info.peer_address.as_str());
         match &member.status {
             None if leader.is_none() && !rejections.is_empty() => {}
-            None => problems.push(format!("master {name} does not respond at {peer}: check its machine and that port")),
+            None => {
+                let port = port_probe::port(peer);
+                problems.push(format!("master {name} does not respond at {peer}: check its machine and port {port}"));
+            }
             Some(status) => {
                 let all = status.problems.iter().chain(&status.task_problems);
                 problems.extend(all.map(|problem| format!("master {name} {problem}")));

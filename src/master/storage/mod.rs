@@ -1,6 +1,5 @@
 //! The masters' internal records, the limits of the store, and checks of the disk.
 
-pub(crate) mod disk_space;
 pub(crate) mod fsync_latency;
 pub(crate) mod limits;
 pub(crate) mod records;

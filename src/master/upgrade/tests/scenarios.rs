@@ -99,6 +99,7 @@ impl UpgradeSimulation {
             self.term += 1;
             self.controls.lead(self.term);
             let context = LeaderContext {
+                progress: Default::default(),
                 usages: Arc::new(()),
                 aggregation: Arc::new(()),
                 replica: self.operations.replica.clone(),

@@ -1,0 +1,102 @@
+//! Watches the unfinished work of a master, and tells consensus whether the master may lead.
+//!
+//! ```text
+//!   disk, loops, threads ──age of work──▶ conditions ─┐             ┌─▶ /readyz, /livez, the status
+//!   consensus: leadership, storage, peers ────────────┴─▶ verdict ──┴─▶ consensus hands over leadership
+//! ```
+//!
+//! **Invariant:** the way from a condition to consensus uses neither the disk nor the main runtime.
+
+mod verdict;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::health::{Progress, Registry, Stall};
+use base::task::Supervisor;
+use consensus::{DISK_STALL_LIMIT, RaftMemberHandle};
+
+pub(crate) use verdict::Verdict;
+
+use crate::problem::Problem;
+
+const DISK_STALLED: &str = "DiskStalled";
+const VERDICT_INTERVAL: Duration = Duration::from_millis(500);
+const CANARY_INTERVAL: Duration = Duration::from_secs(1);
+/// Limit for one step of a loop, and for the wait for a thread. It is long, because a restart may follow.
+const LOOP_LIMIT: Duration = Duration::from_secs(25);
+/// Limit for the wait of `apply` for the state database, which may be in a flush of many syncs.
+const APPLY_LIMIT: Duration = Duration::from_secs(20);
+/// Limit for a flush of the state database, for which no request waits.
+const FLUSH_LIMIT: Duration = Duration::from_secs(60);
+
+/// Registers the watches of a master in `health`, and starts the tasks that act on them. `leader_loops` is
+/// [`crate::leader::LeaderContext::progress`]. The caller runs [`Registry::run_watcher`].
+pub fn spawn(
+    tasks: &Supervisor,
+    consensus: &Arc<RaftMemberHandle>,
+    health: &Registry<Problem>,
+    leader_loops: &Progress,
+) {
+    let disk = consensus.disk_progress();
+    health.watch("log-sync", &disk.log, disk_stall(DISK_STALL_LIMIT));
+    health.watch("state-write", &disk.apply, disk_stall(APPLY_LIMIT));
+    health.watch("state-flush", &disk.flush, disk_stall(FLUSH_LIMIT));
+    health.watch("leader-loops", leader_loops, loop_stall("its scheduler or a controller"));
+
+    let main_runtime = Progress::default();
+    health.watch("main-runtime", &main_runtime, loop_stall("its API server"));
+    tasks.essential("canary", run_canary(main_runtime));
+
+    // `apply` runs on this thread too.
+    let consensus_thread = Progress::default();
+    health.watch("consensus-thread", &consensus_thread, loop_stall("its consensus thread"));
+    let publish = publish_verdict(consensus.clone(), health.clone(), consensus_thread);
+    tasks.on(consensus.runtime()).essential("verdict", publish);
+}
+
+fn disk_stall(limit: Duration) -> Stall<Problem> {
+    let message = "has a hung disk: writes to its data dir do not complete. Check the device and the kernel log; the \
+                   master recovers when the disk does";
+    Stall { limit, kind: Problem::Disk, reason: DISK_STALLED, message: message.to_owned() }
+}
+
+fn loop_stall(component: &str) -> Stall<Problem> {
+    let message = format!("is stalled: {component} has made no progress for {LOOP_LIMIT:?}. Restart it if this lasts");
+    Stall { limit: LOOP_LIMIT, kind: Problem::Loop, reason: "LoopStalled", message }
+}
+
+/// Keeps work pending that ends only if the current runtime runs its timers and tasks.
+async fn run_canary(progress: Progress) {
+    loop {
+        let _pending = progress.begin();
+        tokio::time::sleep(CANARY_INTERVAL).await;
+    }
+}
+
+/// Passes the verdict to consensus. It is also the canary of the consensus thread.
+async fn publish_verdict(consensus: Arc<RaftMemberHandle>, health: Registry<Problem>, progress: Progress) {
+    let storage = health.about("storage");
+    loop {
+        let _pending = progress.begin();
+
+        // This tells the watchdog that a restart would not help.
+        match consensus.disk_problem() {
+            Some(_) => storage.raise(Problem::Disk, "DiskFailed", "cannot write to its disk"),
+            None => storage.clear(Problem::Disk),
+        }
+
+        consensus.set_may_lead(Verdict::current(&consensus, &health).may_lead);
+        tokio::time::sleep(VERDICT_INTERVAL).await;
+    }
+}
+
+/// Runs `work` with each poll as one piece of work in `progress`. A step that blocks or spins therefore stalls, and a
+/// wait for an event, a webhook or a quorum does not.
+pub(crate) fn track_steps<F: Future>(progress: Progress, work: F) -> impl Future<Output = F::Output> {
+    let mut work = Box::pin(work);
+    std::future::poll_fn(move |context| {
+        let _pending = progress.begin();
+        work.as_mut().poll(context)
+    })
+}
