@@ -19,6 +19,7 @@ mod error;
 mod log;
 mod node;
 pub mod recovery;
+mod rollback;
 mod runtime;
 mod state_machine;
 pub mod storage;

@@ -42,6 +42,7 @@ use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
 use crate::raft::transport::{MembershipChange, PeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
 use crate::recovery::quarantine;
+use crate::rollback::{self, GuardedTransport, Rejoin};
 use crate::runtime::RaftTokioRuntime;
 use crate::state_machine::repair;
 use crate::state_machine::snapshot::RaftSnapshotStore;
@@ -123,6 +124,8 @@ impl Config {
             enable_tick: false,
             // A former leader that restarts would raise the term without a pre-vote, and so depose its successor.
             enable_leader_restore: Some(false),
+            // A rolled-back follower responds only once it is safe for it to catch up.
+            allow_log_reversion: Some(rollback::is_enabled()),
             install_snapshot_timeout: 30 * 60 * 1000,
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
@@ -155,6 +158,8 @@ pub(crate) struct RaftInstance {
     pub data_dir: PathBuf,
     /// The applied state that readers see.
     pub published: Arc<PublishedState>,
+    /// Keeps this member out of elections and quorums if its disk was rolled back.
+    pub rollback: Arc<rollback::Guard>,
     /// The snapshots on disk.
     pub snapshots: Arc<RaftSnapshotStore>,
     /// Time of the last message from a leader.
@@ -280,6 +285,15 @@ pub(crate) async fn open(
         Arc::new(PublishedState::new(&loaded, config.snapshot_bytes, retention))
     });
     let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
+    let applied = loaded.applied.max(covered);
+    let guard = match rollback::Guard::open(&config, storage.clone(), log.clone(), published.clone(), applied).await {
+        Ok(guard) => guard,
+        Err(error) => {
+            store.close(false).await;
+            log.close().await;
+            return Err(error);
+        }
+    };
     published.init_log_sizes(&log.take_sizes(), covered, loaded.applied);
     let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
     let peer_disks = Arc::new(FullDisks::default());
@@ -297,7 +311,7 @@ pub(crate) async fn open(
     });
     let network = ConnectionFactory {
         fitness: fitness.clone(),
-        transport: transport.clone(),
+        transport: Arc::new(GuardedTransport { inner: transport.clone(), guard: guard.clone() }),
         peer_disks: peer_disks.clone(),
         timers: timers.clone(),
         config: raft_config.clone(),
@@ -334,12 +348,16 @@ pub(crate) async fn open(
         contact: contact.clone(),
         published: published.clone(),
         timers: timers.clone(),
+        rollback: guard.clone(),
         last_at_start,
         out,
     };
     tasks.essential("raft-leadership", watcher.run());
     tasks.essential("raft-handover", handover::run(raft.clone(), fitness.clone()));
     tasks.essential("raft-leader-probe", handover::probe_leader(raft.clone(), fitness.clone(), transport.clone()));
+    let rejoin =
+        Rejoin { guard: guard.clone(), raft: raft.clone(), transport: transport.clone(), contact: contact.clone() };
+    tasks.essential("raft-rollback", rejoin.run());
     tasks.essential("raft-snapshots", snapshot_by_bytes(raft.clone(), published.clone()));
     tasks.essential("raft-log-purge", purge_behind_snapshots(raft.clone(), published.clone()));
 
@@ -363,6 +381,7 @@ pub(crate) async fn open(
         storage,
         data_dir: config.data_dir,
         published,
+        rollback: guard,
         snapshots,
         contact,
         timers,
@@ -700,15 +719,19 @@ impl RaftInstance {
         let _ = self.raft.shutdown().await;
         self.store.close(flush).await;
         self.log.close().await;
+        if flush && let Err(error) = self.rollback.save().await {
+            tracing::warn!(%error, "failed to write log.acknowledged");
+        }
     }
 
     fn is_stopped(&self) -> bool {
         self.raft.metrics().borrow_watched().running_state.is_err()
     }
 
-    /// Returns the reason why this member rejects proposals: it is quarantined or its disk is full.
+    /// Returns the reason why this member rejects proposals: it is quarantined or rolled back, or its disk is full.
     pub(crate) fn rejection_reason(&self) -> Option<String> {
-        let reason = self.published.quarantined.get().cloned().or_else(|| self.disk.full_reason())?;
+        let reason = self.published.quarantined.get().cloned().or_else(|| self.rollback.problem());
+        let reason = reason.or_else(|| self.disk.full_reason())?;
         Some(format!("member {} {reason}", self.id))
     }
 

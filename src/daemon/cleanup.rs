@@ -43,7 +43,7 @@ const KEY_FILES: [&str; 22] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 24] = [
+const OTHER_ENTRIES: [&str; 25] = [
     "address.json",
     "admin.kubeconfig",
     objects::quarantine::CRASH_LOG,
@@ -51,6 +51,7 @@ const OTHER_ENTRIES: [&str; 24] = [
     "founder",
     "join.nonce",
     "log",
+    "log.acknowledged",
     "log.synced",
     "state",
     "members",

@@ -158,6 +158,25 @@ impl RaftLogStore {
         Ok(self.truncate_after(before).await?)
     }
 
+    /// Truncates the entries that are not known to be committed. `applied` is known to be.
+    pub async fn drop_uncommitted(&mut self, applied: Option<LogId>) -> Result<(), Error> {
+        let committed = applied.max(self.tail.committed()).max(self.purged());
+        if committed < self.last() {
+            self.truncate_after(committed).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the last synced vote.
+    pub fn vote(&self) -> Option<RaftVote> {
+        self.tail.vote()
+    }
+
+    /// Returns whether the entries up to `index` are synced.
+    pub fn is_synced(&self, index: u64) -> bool {
+        self.tail.is_synced(index)
+    }
+
     /// Returns whether the log still contains its very first entry.
     pub fn is_complete(&self) -> bool {
         self.has_first_entry && self.purged().is_none()

@@ -98,6 +98,11 @@ impl TailCache {
         }
     }
 
+    /// Returns whether the entries up to `index` are synced.
+    pub fn is_synced(&self, index: u64) -> bool {
+        index < self.inner.lock().unsynced
+    }
+
     /// Removes the entries after `last`.
     pub fn truncate_after(&self, last: Option<LogId>) {
         let mut inner = self.inner.lock();

@@ -88,6 +88,8 @@ pub struct LeadershipWatcher {
     pub published: Arc<PublishedState>,
     /// The adaptive timers, which compute the remaining leader lease.
     pub timers: Arc<AdaptiveTimers>,
+    /// Knows whether this member was rolled back.
+    pub rollback: Arc<crate::rollback::Guard>,
     /// The last log index at startup. The member serves only after this much is known to be committed and has been
     /// applied.
     pub last_at_start: Option<u64>,
@@ -144,8 +146,8 @@ impl LeadershipWatcher {
         }
         self.update_catch_up(metrics, recovered);
         let done = matches!(recovered, Some(CatchUpState::Done)) || leading.is_some();
-        // A member whose state has diverged neither leads nor serves, whatever its Raft role.
-        let trusted = self.published.quarantined.get().is_none();
+        // A member that has diverged or was rolled back neither leads nor serves, whatever its Raft role.
+        let trusted = self.published.quarantined.get().is_none() && self.rollback.is_intact();
         let leading = leading.filter(|_| trusted);
         let now = Leadership {
             leader: metrics.current_leader.filter(|_| metrics.running_state.is_ok()),

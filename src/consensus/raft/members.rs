@@ -198,6 +198,7 @@ impl RaftInstance {
                 .running_state
                 .err()
                 .map(|error| error.to_string())
+                .or_else(|| self.rollback.problem())
                 .or_else(|| self.insufficient_space_reason()),
         }
     }

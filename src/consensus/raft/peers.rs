@@ -53,6 +53,7 @@ impl RaftPeerService {
         let inner = self.0.current();
         let raft = &inner.raft;
         let own = raft.metrics().borrow_watched().vote;
+        let caller = inner.rollback.receive(&body)?;
         let (request, pre_vote) = wire::decode_vote(body, own).map_err(malformed)?;
         let rival = CandidateRank::from_request(&request);
         if pre_vote && let Some(deadline) = inner.timers.hold_back_until(rival) {
@@ -60,21 +61,26 @@ impl RaftPeerService {
             // it as usual.
             let _ = tokio::time::timeout_at(deadline, crate::raft::leadership::wait_for_term(raft, rival.term)).await;
         }
+        if let Some(denial) = inner.rollback.deny(&request) {
+            return Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&denial)));
+        }
         let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
-        Ok(wire::encode_vote_response(&response.map_err(fatal)?))
+        Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&response.map_err(fatal)?)))
     }
 
     /// Handles a heartbeat. openraft responds only when all earlier entries are synced, but a slow disk must not cost
     /// the leader its lease. So the response is also sent as soon as openraft's core has processed the heartbeat, which
     /// renews the lease, provided that the leader's vote is already on disk.
     pub async fn heartbeat(&self, body: Bytes) -> Result<Bytes, Status> {
-        let (request, round_trip) = wire::decode_heartbeat(body).map_err(malformed)?;
+        let (request, round_trip) = wire::decode_heartbeat(body.clone()).map_err(malformed)?;
         let vote = request.vote;
         let previous = request.prev_log_id;
         let inner = self.0.current();
         if inner.fitness.disk_wait() > MAX_HEARTBEAT_BACKLOG {
             return Err(Status::failed_precondition(format!("the disk of member {} hangs", inner.id)));
         }
+        inner.rollback.receive(&body)?;
+        inner.rollback.check_leader(vote.leader_id.term)?;
         let metrics = inner.raft.metrics();
         let is_current = vote.leader_id.term >= metrics.borrow_watched().current_term;
         let lease = is_current.then(|| inner.timers.follow(round_trip));
@@ -100,12 +106,13 @@ impl RaftPeerService {
         if response.is_ok() {
             inner.contact.record();
         }
-        Ok(wire::encode_heartbeat_response(&wire::RaftHeartbeatResponse {
+        let response = wire::encode_heartbeat_response(&wire::RaftHeartbeatResponse {
             result: response,
             full: self.0.disk.full_reason(),
             lease,
             fitness: inner.fitness.report(),
-        }))
+        });
+        Ok(inner.rollback.attach(&response))
     }
 
     /// Handles a stream of encoded AppendEntries requests and returns the stream of responses.
@@ -123,10 +130,19 @@ impl RaftPeerService {
             }
         });
 
+        let inner = self.0.current();
+        let guard = inner.rollback.clone();
+        if let Err(status) = guard.check_any_leader() {
+            return futures::stream::iter([Err(status)]).boxed();
+        }
+
         // A request that cannot be read ends the stream; the leader opens another.
         let disk = self.0.disk.clone();
         let decoded = requests.map(move |body| {
-            let request = wire::decode_append(body?).map_err(malformed)?;
+            let body = body?;
+            guard.receive(&body)?;
+            let request = wire::decode_append(body).map_err(malformed)?;
+            guard.check_leader(request.vote.leader_id.term)?;
             // A request without entries only advances the commit index and needs no disk space.
             match disk.full_reason().filter(|_| !request.entries.is_empty()) {
                 Some(reason) => Err(Status::failed_precondition(reason)),
@@ -140,14 +156,13 @@ impl RaftPeerService {
             std::future::ready(request.is_ok())
         });
         let decoded = decoded.filter_map(|request| std::future::ready(request.ok()));
-        let inner = self.0.current();
         let raft = inner.raft.clone();
-        let responses = raft.stream_append(decoded).map(move |response| {
+        let responses = raft.stream_append(decoded).enumerate().map(move |(position, response)| {
             let response = response.map_err(fatal)?;
             if response.is_ok() {
                 inner.contact.record();
             }
-            Ok(wire::encode_append_response(&response))
+            Ok(inner.rollback.attach_to_first(position, wire::encode_append_response(&response)))
         });
         responses.boxed()
     }
@@ -161,11 +176,13 @@ impl RaftPeerService {
         if let Some(reason) = self.0.disk.full_reason() {
             return Err(Status::failed_precondition(format!("member {} {reason}", inner.id)));
         }
+        inner.rollback.check_any_leader()?;
         // The snapshot may exceed the free space, and must not use up the space that the log needs.
         let disk = self.0.disk.clone();
         let chunks = chunks
             .map(move |chunk| disk.full_reason().map_or(chunk, |reason| Err(Status::failed_precondition(reason))));
         let (vote, snapshot) = inner.snapshots.receive(chunks.boxed()).await?;
+        inner.rollback.check_leader(vote.leader_id.term)?;
         let response = inner.raft.install_full_snapshot(vote, snapshot).await.map_err(fatal)?;
         inner.contact.record();
         Ok(wire::encode_snapshot_response(&response))

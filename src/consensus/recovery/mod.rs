@@ -186,6 +186,7 @@ fn start_new_epoch_on(
     // The vote is not committed: the member elects itself again when it starts.
     offline::reset_after(storage.as_ref(), data_dir, &owner, position, &RaftVote::new(at.term, member.id))?;
     storage.remove_directory(&data_dir.join("snapshots"))?;
+    crate::rollback::reset(storage.as_ref(), data_dir)?;
     Ok(state)
 }
 

@@ -105,6 +105,7 @@ struct SimDiskState {
     cells: BTreeMap<PathBuf, FileData>,
 }
 
+#[derive(Clone)]
 struct SimDatabaseContents {
     purpose: RaftDatabaseKind,
     durable: SimulatedRows,
@@ -285,6 +286,23 @@ impl SimulatedDisk {
             let left = keep(table.unsynced.len());
             table.discard_unsynced(left);
         }
+    }
+
+    /// Returns an independent disk with what this one has synced, like a VM snapshot. A member that starts on it later
+    /// has been rolled back.
+    pub fn image(&self) -> Self {
+        let disk = self.lock();
+        let copy = SimDiskState {
+            databases: disk.databases.clone(),
+            files: disk.files.clone(),
+            unsynced: disk.unsynced.clone(),
+            cells: disk.cells.clone(),
+            ..SimDiskState::default()
+        };
+
+        let image = Self { disk: Arc::new(Mutex::new(copy)), executor: self.executor, ..Self::default() };
+        image.crash();
+        image
     }
 
     /// Simulates killing the process and erases the disk.
@@ -606,7 +624,9 @@ impl InPlaceFile for SimFile {
         }
         // A probe changes nothing, so a scheduled power failure waits for a write that does.
         let is_probe = disk.cells.get(&self.path).is_some_and(|cell| cell.current.as_deref() == Some(bytes));
-        if durability == WriteDurability::Synced && !is_probe {
+        // The periodic write of the report would use up the power failures that are meant for truncations.
+        let is_report = self.path.ends_with(crate::rollback::report::FILE_NAME);
+        if durability == WriteDurability::Synced && !is_probe && !is_report {
             disk.check_power(DiskOperation::OverwriteInPlace)?;
         }
         let cell = disk.cells.entry(self.path.clone()).or_default();

@@ -9,6 +9,7 @@ mod healthy_cluster;
 mod invariants;
 mod openraft_suite;
 mod progress;
+mod rollback;
 mod slow_links;
 
 use cluster::{RaftTestCluster, TestDisk};

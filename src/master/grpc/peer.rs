@@ -261,6 +261,7 @@ impl Peer for PeerService {
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();
         let known = members.into_iter().find(|known| known.member.id == caller);
         response.acknowledged_index = known.and_then(|known| known.matched).unwrap_or_default();
+        response.repairs_rollback = true;
         Ok(Response::new(response))
     }
 

@@ -9,6 +9,8 @@
 //!                                addresses of unresponsive members and our own       superseded; duplicate
 //! ```
 //!
+//! Consensus itself detects and repairs an outdated copy. It is fenced here only under a leader of an older build.
+//!
 //! A superseded master records the new epoch on disk and stops. The machine's node keeps running
 //! (`Error::needs_replacement`).
 //!
@@ -120,6 +122,7 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
             // A leader of an earlier term may know of entries that a later leader truncated.
             Ok(reported)
                 if reported.role == "leader"
+                    && !reported.repairs_rollback
                     && reported.term >= own.term
                     && reported.acknowledged_index > own.last_log_index =>
             {

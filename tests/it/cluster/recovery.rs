@@ -203,7 +203,7 @@ async fn a_cloned_data_dir_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_copy_of_a_data_dir_is_rejected() {
+async fn an_old_copy_of_a_data_dir_catches_up() {
     let local = LocalTestCluster::up(3, 0);
     let leader = local.leader();
     let victim = local.masters().into_iter().find(|name| *name != leader).expect("a follower");
@@ -220,12 +220,8 @@ async fn an_old_copy_of_a_data_dir_is_rejected() {
     let data_dir = local.dir().join(&victim);
     std::fs::remove_dir_all(&data_dir).expect("remove");
     std::fs::rename(&copy, &data_dir).expect("rename");
-    let error = run_rejected(&data_dir, &[]);
-    assert!(error.contains("this is an old copy") && error.contains("hactl cluster replace --data-dir"), "{error}");
     write(&local, &leader, 15..20).await;
 
-    // The command that the error suggests repairs the master.
-    local.ok(&["cluster", "replace", "--no-start", "--data-dir", path(&data_dir)]);
     local.ok(&["local", "start", &victim]);
     local.serves(&victim).await;
     let expected = list_all_objects(&local.client(&leader).await).await;

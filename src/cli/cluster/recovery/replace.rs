@@ -32,7 +32,8 @@ const TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the check that the cluster knows this machine's node may take.
 const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The data directory entries that make up a member's database, including its quarantine marker.
-pub(crate) const DATABASE_ENTRIES: [&str; 6] = ["log", "log.synced", "state", "members", "snapshots", "quarantine"];
+pub(crate) const DATABASE_ENTRIES: [&str; 7] =
+    ["log", "log.acknowledged", "log.synced", "state", "members", "snapshots", "quarantine"];
 
 /// Replace a failed master with this machine
 #[derive(Debug, clap::Args)]
