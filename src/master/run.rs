@@ -252,6 +252,8 @@ fn spawn_membership_tasks(
     };
     tasks.graceful().once("become-voter", promoter.run(identity.file.clone(), tasks.stop_token()));
 
+    tasks.once("initial-revision", services.sessions.clone().record_baseline());
+
     let updater = address_change::Updater {
         config: config.clone(),
         consensus: store.consensus.clone(),

@@ -23,6 +23,7 @@ mod node_fit;
 mod ownership;
 mod pings;
 mod rate_limits;
+pub mod rollback;
 mod session;
 mod streams;
 #[cfg(test)]
@@ -124,6 +125,7 @@ struct ManagerState {
     pending_streams: streams::PendingStreams,
     pings: pings::PendingNodePings,
     claims: ownership::PendingNodeTakeovers,
+    baseline: Mutex<Option<rollback::Baseline>>,
     /// The round-trip time between the masters.
     master_round_trip: Mutex<Duration>,
     usages: usage::ReportCache,
@@ -171,6 +173,7 @@ impl SessionManager {
             pending_streams: streams::PendingStreams::default(),
             pings: pings::PendingNodePings::default(),
             claims: ownership::PendingNodeTakeovers::default(),
+            baseline: Mutex::default(),
             master_round_trip: Mutex::default(),
             usages: usage::ReportCache::default(),
             next_serial: AtomicU64::new(1),
@@ -299,6 +302,8 @@ impl SessionManager {
             }
         }
 
+        let is_ahead = self.detect_rollback(&state, &hello).await?;
+
         let deps = &self.0.deps;
         let welcome = pb::Welcome {
             epoch: deps.epoch,
@@ -338,6 +343,7 @@ impl SessionManager {
         task::spawn("node-session", session.run(state, hello, up.boxed(), assignments));
 
         let assignments = ReceiverStream::new(assignment_stream)
+            .filter(move |_| std::future::ready(!is_ahead))
             .map(|assignment| Ok(pb::MasterMessage { message: Some(Down::Assignment(assignment)) }));
         // All other messages take priority over assignments, which can be large.
         let first = |(): &mut ()| PollNext::Left;

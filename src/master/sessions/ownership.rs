@@ -5,7 +5,7 @@
 //!
 //! | The Hello's machine has | Typical cause | It gets the Node |
 //! |---|---|---|
-//! | the same id and address | restart, crash, reboot | at once, without a write |
+//! | the same id and address | restart, crash, reboot, old disk image | at once, without a write |
 //! | one of the two | new address, moved data dir, VM cloned with its memory | once the old session has missed a heartbeat |
 //! | neither | cloned VM, restored backup | once the Node has been Unknown for 2 minutes and all its fencing leases have expired |
 //!

@@ -229,6 +229,7 @@ impl Reporter {
         let mut problems = describe_problems(&members, &nodes, leader, &rejections, unix_now());
         problems.extend(clocks);
         problems.extend(crate::quarantine::problems(&state));
+        problems.extend(sessions::rollback::problem(&state, self.config.epoch));
         problems.extend(control::aggregation::availability::problems(&state));
         problems.extend(outages);
         problems.extend(address_problems);

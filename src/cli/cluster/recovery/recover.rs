@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
 use master::membership::epoch::{self, PeerProbe, StoppedMember};
+use master::sessions::rollback;
 use rpc::pki::{CertificateLifetimes, PeerSubject};
 
 use super::{next_steps, replace};
@@ -114,6 +115,8 @@ impl ClusterRecoverArgs {
         if interrupted {
             println!("\nA recovery of this member was interrupted; this completes it.");
             replace::reject_if_another_leads(data_dir, installation).await?;
+        } else if others.is_empty() && rollback::problem(&survey.state, installation.epoch).is_some() {
+            println!("\nThis master was rolled back. The nodes will stop the pods that it does not know.");
         } else {
             reject_if_quorum_is_reachable(&survey, &others)?;
         }
@@ -121,13 +124,15 @@ impl ClusterRecoverArgs {
         Ok(survey)
     }
 
-    /// Stops the master that runs on this machine, after checking that the cluster has no leader.
+    /// Stops the master that runs on this machine, after checking that the cluster has no leader or was rolled back.
     async fn stop(&self, data_dir: &Path, installation: &Installation, role: &InstalledMasterConfig) -> Result<()> {
         let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
         else {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
         };
-        if let Some(leader) = admin::leader_name(&status) {
+        let is_rolled_back =
+            status.members.len() == 1 && status.problems.iter().any(|line| line.starts_with(rollback::PROBLEM_PREFIX));
+        if !is_rolled_back && let Some(leader) = admin::leader_name(&status) {
             bail!(
                 "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was \
                  changed"
@@ -138,7 +143,11 @@ impl ClusterRecoverArgs {
             bail!("{NEEDS_YES}");
         }
         lock::reject_container_init(data_dir)?;
-        let progress = ProgressLine::start("no leader: stopping the local master");
+        let progress = ProgressLine::start(if is_rolled_back {
+            "stopping the local master"
+        } else {
+            "no leader: stopping the local master"
+        });
         systemd::stop(data_dir)?;
         lock::stop_daemon(data_dir).await?;
         progress.done("stopped");

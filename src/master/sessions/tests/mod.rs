@@ -4,6 +4,7 @@
 mod assignments;
 mod heartbeats;
 mod node_writes;
+mod old_store;
 mod volumes;
 
 use control::object::encryption::EncryptionError;
