@@ -30,6 +30,7 @@ pub fn run_command(command: LocalBoxFuture<'_, anyhow::Result<()>>) -> std::proc
     };
     let result = runtime.block_on(command);
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    daemon::process::log::flush();
     match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
@@ -55,7 +56,9 @@ fn set_panic_hook() {
         if closed {
             std::process::exit(0);
         }
-        default_hook(panic);
+        if !daemon::process::log::write_panic(panic) {
+            default_hook(panic);
+        }
         if std::thread::current().name() == Some(master::CONSENSUS_THREAD) {
             // Not `exit`, whose handlers would run while other threads still write to the databases.
             std::process::abort();

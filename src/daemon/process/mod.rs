@@ -1,6 +1,7 @@
 //! The set-up of a long-running hactl process: logging, signals, the crash log, the limit on open files, and memory.
 
 pub(crate) mod crash_log;
+pub mod log;
 pub mod memory;
 pub mod name_service;
 
@@ -45,6 +46,7 @@ pub fn cancel_on_signal(shutdown: CancellationToken) -> Result<()> {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
         shutdown.cancel();
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        log::flush();
         std::process::exit(130);
     });
     Ok(())
@@ -55,12 +57,10 @@ pub(crate) fn init_logging(settings: &Settings) -> Result<()> {
     let filter = &settings.log;
     let filter = tracing_subscriber::EnvFilter::try_new(filter)
         .with_context(|| format!("log = {filter:?} is not a valid filter; use for example `info,consensus=debug`"))?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(stderr_supports_color());
-    // A line that cannot be written (full disk, closed pipe) is lost. Reporting that to stderr would panic in the
-    // caller.
+    let queue = log::start().context("cannot start the log thread")?;
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue).with_ansi(stderr_supports_color());
+    // Internal errors would be written directly to stderr, which can block or panic in the caller.
     let builder = builder.log_internal_errors(false);
     let set = match settings.logging_format {
         LoggingFormat::Json => builder.json().try_init(),

@@ -356,6 +356,12 @@ pub const ALL: &[MetricDescription] = &[
         "Failed anonymous requests left out of the audit log by its rate limit",
     ),
     describe(
+        "hactl_log_lines_dropped_total",
+        Counter,
+        "",
+        "Log lines dropped because the journal or log file did not accept them in time",
+    ),
+    describe(
         "hactl_panics_total",
         Counter,
         "component",
