@@ -21,7 +21,7 @@ use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
-use crate::process::{cancel_on_signal, crash_log, init_logging, raise_open_file_limit};
+use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host, systemd};
@@ -77,6 +77,14 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         None => start_tasks(data_dir, &master_health),
     };
 
+    let master_ready = tokio::sync::watch::Sender::new(false);
+    let monitor = health::Monitor {
+        master: master_health.clone(),
+        node: link.problems.clone(),
+        ready: installation.master.is_some().then(|| master_ready.subscribe()),
+    };
+    let _health_thread = monitor.start()?;
+
     let restart = kubelet::RestartNotifier::default();
     let agent =
         LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart, &tasks);
@@ -91,6 +99,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.agent = Some(agent.clone());
         config.address = addresses.master.clone();
         config.health = master_health;
+        config.ready = master_ready;
         let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api: settings.listen_api });
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }

@@ -2,7 +2,7 @@
 //! processing when it crashed; see [`objects::quarantine`].
 //!
 //! **Invariant:** only the crashing thread writes to the log, and only for a signal that it has caused itself. A power
-//! cut, `kill` with any signal and the OOM killer therefore blame no object.
+//! cut, `kill` with any signal, systemd's watchdog and the OOM killer therefore blame no object.
 
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -16,6 +16,7 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use objects::quarantine::{self, Suspect};
 
 use crate::error::{Error, ErrorContextExt, Result};
+use crate::systemd::watchdog;
 
 /// The file in the data dir with the error that ended the last process. Unlike the log, masters do not exchange it.
 pub(crate) const LAST_FAILURE: &str = "last-failure";
@@ -24,6 +25,9 @@ const REPORT_TIME: Duration = Duration::from_secs(10 * 60);
 /// A hung disk must not prevent the restart.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The content of [`LAST_FAILURE`] after an abort by the watchdog.
+const WATCHDOG_CAUSE: &[u8] = b"it was frozen or made no progress, and systemd's watchdog ended it";
+
 /// A stack overflow raises SIGSEGV. A failed allocation and a panic that cannot unwind raise SIGABRT.
 const FATAL_SIGNALS: [Signal; 3] = [Signal::SIGSEGV, Signal::SIGILL, Signal::SIGABRT];
 
@@ -31,6 +35,7 @@ static HANDLER: OnceLock<Handler> = OnceLock::new();
 
 struct Handler {
     log_path: CString,
+    failure_path: CString,
     /// The actions that were replaced, among them the runtime's report of a stack overflow.
     previous: Vec<(Signal, SigAction)>,
 }
@@ -53,6 +58,8 @@ pub(crate) fn start(data_dir: &Path) -> Result<()> {
     }
 
     let log_path = CString::new(path.as_os_str().as_bytes()).context("the data dir has an invalid name")?;
+    let failure_path = data_dir.join(LAST_FAILURE);
+    let failure_path = CString::new(failure_path.as_os_str().as_bytes()).context("the data dir has an invalid name")?;
     // After a stack overflow, only the alternate stack has room for a handler.
     let action = SigAction::new(SigHandler::SigAction(on_fatal_signal), SaFlags::SA_ONSTACK, SigSet::empty());
     let mut previous = Vec::new();
@@ -61,7 +68,7 @@ pub(crate) fn start(data_dir: &Path) -> Result<()> {
         let replaced = unsafe { sigaction(signal, &action) }.context("cannot install the crash handler")?;
         previous.push((signal, replaced));
     }
-    HANDLER.get_or_init(|| Handler { log_path, previous });
+    HANDLER.get_or_init(|| Handler { log_path, failure_path, previous });
     Ok(())
 }
 
@@ -108,6 +115,8 @@ extern "C" fn on_fatal_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut
     let is_abort = info.si_code == libc::SI_TKILL && unsafe { info.si_pid() == libc::getpid() };
     if is_fault || is_abort {
         append(&handler.log_path, Suspect::current().line());
+    } else if signal == libc::SIGABRT && watchdog::is_due() {
+        append(&handler.failure_path, WATCHDOG_CAUSE);
     }
 
     // Restore all actions, or the abort that follows a stack overflow would count as a second crash.

@@ -1,6 +1,7 @@
 //! The set-up of a long-running hactl process: logging, signals, the crash log, the limit on open files, and memory.
 
 pub(crate) mod crash_log;
+pub(crate) mod health;
 pub mod log;
 pub mod memory;
 pub mod name_service;

@@ -1,6 +1,7 @@
 //! Installs, starts, stops and removes the systemd unit that runs `hactl run`.
 
 pub mod environment;
+pub(crate) mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
