@@ -192,8 +192,8 @@ groups:
     rules:
       - alert: HactlAPIErrors
         expr: |
-          sum(rate(apiserver_request_total{job="apiserver",code=~"5..",subresource!="proxy"}[5m]))
-            / sum(rate(apiserver_request_total{job="apiserver",subresource!="proxy"}[5m])) > 0.05
+          sum(rate(apiserver_request_total{job="apiserver",code=~"5..",subresource!~"proxy|/readyz"}[5m]))
+            / sum(rate(apiserver_request_total{job="apiserver",subresource!~"proxy|/readyz"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:

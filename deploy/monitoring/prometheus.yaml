@@ -11,7 +11,7 @@ rule_files: [alerts.yaml]
 #     - static_configs: [{targets: ["alertmanager.example.com:9093"]}]
 
 scrape_configs:
-  # The masters. The Service `kubernetes` lists all of them, including those that are down.
+  # The masters. The Service `kubernetes` lists those that are down as not ready, and they are scraped too.
   - job_name: apiserver
     scheme: https
     authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}

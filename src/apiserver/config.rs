@@ -83,6 +83,10 @@ pub trait HealthChecker: Send + Sync + 'static {
     fn no_leader_diagnosis(&self) -> String {
         String::new()
     }
+    /// Returns why this master is not ready, while it sends its clients to another one that is.
+    fn shedding_reason(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Signs and verifies ServiceAccount tokens with the keys in the cluster state. It does not interpret the claims.

@@ -9,6 +9,8 @@ use tokio_util::task::TaskTracker;
 pub struct ClientConnectionHandle {
     /// Cancelled to make the listener send GOAWAY, because the client should move to another master.
     pub goaway: CancellationToken,
+    /// Cancelled by the listener to end the watches, because this master cannot serve.
+    pub shed: CancellationToken,
     /// Tracks the upgraded sessions that still run on the connection.
     pub tasks: TaskTracker,
     /// Cancelled to end the upgraded sessions and close the connection.

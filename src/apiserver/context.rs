@@ -162,13 +162,16 @@ impl ApiServer {
     /// Checks that this master has confirmed a leader, so that its state is up to date.
     ///
     /// # Errors
-    /// 503 if it has not.
+    /// 503 if it has not, or if it sheds its clients.
     pub fn check_serving(&self) -> Result<()> {
         let leadership = self.config.replica.leadership();
-        if leadership.borrow().serving {
-            return Ok(());
+        if !leadership.borrow().serving {
+            return Err(StatusError::no_leader("this master has not confirmed a leader yet, or lost it"));
         }
-        Err(StatusError::no_leader("this master has not confirmed a leader yet, or lost it"))
+        match self.config.health.shedding_reason() {
+            Some(reason) => Err(StatusError::unavailable(format!("{reason}; another master is ready"))),
+            None => Ok(()),
+        }
     }
 }
 

@@ -85,6 +85,8 @@ pub struct Settings {
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
     pub masters: Vec<std::net::SocketAddr>,
+    /// Those of `masters` that cannot serve. They stay listed as not ready, so that Prometheus still finds them.
+    pub unready_masters: Vec<std::net::SocketAddr>,
     /// PEM certificates with which clients verify the API server. They are published in the ConfigMap
     /// `kube-root-ca.crt` of every namespace.
     pub root_ca_pem: String,
@@ -106,6 +108,7 @@ impl Default for Settings {
             builtin_storage_class: true,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
+            unready_masters: Vec::new(),
             root_ca_pem: String::new(),
             mount_tokens: false,
         }

@@ -97,8 +97,8 @@ pub struct Config {
     pub api_names: Vec<String>,
     /// Additional names for the API serving certificate from the `tls-san` setting. Joining masters inherit them.
     pub tls_sans: Vec<String>,
-    /// Publishes the result of `/readyz` to the component that holds the virtual IP. It is updated only if there is a
-    /// virtual IP.
+    /// Publishes the result of `/readyz`, without failures of less than a second. It is also false while the other
+    /// masters cannot reach this one's API.
     pub ready: tokio::sync::watch::Sender<bool>,
     /// Lets joining machines verify the first master of a cloud cluster (see `rpc::join::sign_founder_certificate`).
     /// Empty on all other masters.

@@ -86,7 +86,7 @@ pub(crate) async fn run_with(
 
     let http = handlers::kubernetes_api(&config, &store, &services, &operations, &extensions, &serving);
     let grpc = handlers::grpc_api(&config, &identity, &store, &services, &operations, &tasks);
-    let api = handlers::api_port(&config, &store, &extensions, http.clone(), grpc);
+    let api = handlers::api_port(&config, &store, &operations, &extensions, http.clone(), grpc);
     tasks.graceful().essential("api-port", listeners.api.serve(api, tasks.stop_token()));
 
     // The peer port runs on the Raft runtime, so that no other work delays a heartbeat.
@@ -94,7 +94,7 @@ pub(crate) async fn run_with(
     let peer_port = listeners.peer.serve(peer, peer_tasks.stop_token());
     peer_tasks.graceful().on(store.consensus.runtime()).essential("peer-port", peer_port);
 
-    let leader = spawn_controllers(&tasks, &config, &identity, &store, &services);
+    let leader = spawn_controllers(&tasks, &config, &identity, &store, &services, &operations);
     crate::health::spawn(&tasks, &store.consensus, &health, &leader.progress);
     spawn_leader_tasks(&tasks, leader, &operations);
     spawn_cloud_controller(&tasks, &identity, &store, &services);
@@ -105,6 +105,7 @@ pub(crate) async fn run_with(
     spawn_snapshots(&tasks, &config, &store, &operations, &health);
     spawn_manifests(&tasks, &config, &store, http, &health, &serving);
     spawn_monitoring(&tasks, &config, &store, &operations, &extensions);
+    spawn_shedding(&tasks, &store, &services, &operations);
 
     let ListenAddresses { api, peer } = listeners.addresses;
     tracing::info!(%api, %peer, member = config.member_id, cluster = config.cluster_id, "master started");
@@ -130,6 +131,7 @@ fn spawn_controllers(
     identity: &Identity,
     store: &Store,
     services: &Services,
+    operations: &Operations,
 ) -> LeaderContext {
     let settings = watch::Sender::new(services.settings.clone());
     let leader = LeaderContext {
@@ -154,8 +156,9 @@ fn spawn_controllers(
     tasks.restarting("member-list", move || refresher.clone().run());
 
     let addresses = store.addresses.clone();
+    let unready = operations.checks.shedding.unready.subscribe();
     tasks.restarting("resolve-masters", move || {
-        maintenance::resolve_periodically(addresses.watch_api(), settings.clone())
+        maintenance::resolve_periodically(addresses.watch_api(), unready.clone(), settings.clone())
     });
     leader
 }
@@ -343,7 +346,7 @@ fn spawn_manifests(
     tasks.restarting("manifests", move || syncer.clone().run());
 }
 
-/// Starts the tasks that publish this master's metrics, status and readiness.
+/// Starts the tasks that publish this master's metrics and status.
 fn spawn_monitoring(
     tasks: &Supervisor,
     config: &Config,
@@ -372,11 +375,19 @@ fn spawn_monitoring(
 
     let cluster_api = operations.cluster_api.clone();
     tasks.restarting("cluster-api", move || cluster_api.clone().run());
+}
 
-    if config.settings.network.virtual_ip.is_some() {
-        let checks = operations.checks.clone();
-        tasks.restarting("publish-readiness", move || checks.clone().publish());
-    }
+/// Starts the tasks that publish readiness, and that move clients away from masters that lack it.
+fn spawn_shedding(tasks: &Supervisor, store: &Store, services: &Services, operations: &Operations) {
+    let checks = operations.checks.clone();
+    tasks.restarting("publish-readiness", move || checks.clone().publish());
+
+    let monitor = server::shedding::Monitor {
+        checks: operations.checks.clone(),
+        members: store.members.clone(),
+        sessions: services.sessions.clone(),
+    };
+    tasks.restarting("probe-masters", move || monitor.clone().run());
 }
 
 async fn shut_down(store: &Store, tasks: Tasks, peer_tasks: Tasks, audit: Option<Arc<FileAuditLog>>) {

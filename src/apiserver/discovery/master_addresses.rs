@@ -22,7 +22,8 @@ pub(crate) fn header_value(state: &State) -> Option<HeaderValue> {
     let mut addresses = Vec::new();
     for subset in endpoints["subsets"].as_array()? {
         let port = u16::try_from(subset["ports"][0]["port"].as_u64()?).ok()?;
-        for address in subset["addresses"].as_array()? {
+        let lists = ["addresses", "notReadyAddresses"].into_iter().filter_map(|list| subset[list].as_array());
+        for address in lists.flatten() {
             addresses.push(SocketAddr::new(address["ip"].as_str()?.parse().ok()?, port).to_string());
         }
     }

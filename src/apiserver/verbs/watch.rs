@@ -98,8 +98,15 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
     let end = call.access.expiry().map_or(end, |token_expiry| token_expiry.min(end));
     let namespace = call.resource.namespace.as_str();
     let mut leadership = call.replica().leadership();
+    let shed = call.connection.shed.clone();
     let frames = WatchEventStream {
-        stopped_serving: Box::pin(async move { drop(leadership.wait_for(|now| !now.serving).await) }),
+        stopped_serving: Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = leadership.wait_for(|now| !now.serving) => {}
+                () = shed.cancelled() => {}
+            }
+        }),
         watcher: call.replica().watch(replica_filter(&call, &options.selectors), start),
         now: call.server.config.now.clone(),
         shutdown: call.server.config.shutdown.clone(),

@@ -27,6 +27,7 @@ use crate::membership::hash_check;
 use crate::pki::ca_rotation::Authorities;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation::{RotationProgressStream, Rotations};
+use crate::server::shedding;
 use crate::sessions::SessionManager;
 use crate::status::Reporter;
 use crate::storage::records;
@@ -39,6 +40,7 @@ pub struct PeerService {
     pub peers: PeerPool,
     pub heartbeats: NodeHeartbeats,
     pub sessions: SessionManager,
+    pub shedding: Arc<shedding::State>,
     pub authorizer: RequestAuthorizer,
     pub machines: Machines,
     pub reporter: Arc<Reporter>,
@@ -184,6 +186,15 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::SessionSilenceResponse>, Status> {
         self.require_member(&request)?;
         Ok(Response::new(self.sessions.session_silence(&request.get_ref().node)))
+    }
+
+    async fn report_unready(
+        &self,
+        request: Request<pb::ReportUnreadyRequest>,
+    ) -> Result<Response<pb::ReportUnreadyResponse>, Status> {
+        let observer = self.require_member(&request)?;
+        self.shedding.record(observer, request.into_inner().api_addresses.into_iter().collect());
+        Ok(Response::new(pb::ReportUnreadyResponse {}))
     }
 
     type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;

@@ -47,6 +47,7 @@ struct PlanOutcome {
 pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term: Term, term_ended: CancellationToken) {
     let mut applied = leader.replica.applied_rate_limited();
     let mut settings = leader.settings.clone();
+    let mut known_settings = settings.borrow().clone();
     let mut queue = ControllerWorkQueue::new(controllers);
     let mut batches = FuturesUnordered::new();
     let mut proposals = FuturesUnordered::new();
@@ -127,11 +128,24 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                 if changed.is_err() {
                     return;
                 }
-                position = None;
+                let previous = std::mem::replace(&mut known_settings, settings.borrow_and_update().clone());
+                match readiness_item(controllers, &previous, &known_settings) {
+                    Some(item) => queue.enqueue(item),
+                    None => position = None,
+                }
             }
             () = sleep_until(timer) => {}
         }
     }
+}
+
+/// Returns the one item to reconcile if, of the settings that change at run time, only the masters' readiness has. The
+/// failure of a master must not cause a resync of all objects.
+fn readiness_item(controllers: &[Controller], old: &control::Services, new: &control::Services) -> Option<WorkItem> {
+    let is_only_change =
+        old.unready_masters != new.unready_masters && old.masters == new.masters && old.root_ca_pem == new.root_ca_pem;
+    let bootstrap = controllers.iter().position(|controller| controller.name == "bootstrap")?;
+    is_only_change.then(|| (bootstrap, state::Key::namespace("default")))
 }
 
 /// Charges a plan to the work queue, or to `waiting_room` if it waits for a webhook. A plan for which there is no room

@@ -1,5 +1,6 @@
 //! Tracks the members' addresses, and the leader's settings that follow from them and from the CAs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::membership::members::Members;
 use crate::pki::trust::CertificateManager;
+use crate::server::shedding::Addresses;
 
 /// Interval at which the member list is refreshed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,10 +59,44 @@ impl Refresher {
     }
 }
 
-/// Keeps the endpoints of the `kubernetes` Service up to date when masters or their DNS records change. A name that
-/// fails to resolve keeps its last address. Runs until the future is dropped.
-pub async fn resolve_periodically(mut addresses: watch::Receiver<Vec<String>>, settings: watch::Sender<Arc<Services>>) {
-    let mut known = std::collections::BTreeMap::<String, SocketAddr>::new();
+/// Keeps the endpoints of the `kubernetes` Service up to date when masters, their readiness or their DNS records
+/// change. Runs until the future is dropped.
+pub async fn resolve_periodically(
+    addresses: watch::Receiver<Vec<String>>,
+    mut unready: watch::Receiver<Addresses>,
+    settings: watch::Sender<Arc<Services>>,
+) {
+    let (sender, mut resolved) = watch::channel(BTreeMap::<String, SocketAddr>::new());
+    // This runs beside the lookups, because the DNS server may have failed together with a master.
+    let follow_readiness = async {
+        loop {
+            let names = unready.borrow_and_update().clone();
+            let known = resolved.borrow_and_update().clone();
+            let masters = Vec::from_iter(names.iter().filter_map(|name| known.get(name).copied()));
+            if settings.borrow().unready_masters != masters {
+                settings.send_modify(|settings| Arc::make_mut(settings).unready_masters = masters);
+            }
+
+            tokio::select! {
+                Ok(()) = unready.changed() => {}
+                Ok(()) = resolved.changed() => {}
+                else => return,
+            }
+        }
+    };
+    tokio::select! {
+        () = follow_addresses(addresses, sender, settings.clone()) => {}
+        () = follow_readiness => {}
+    }
+}
+
+/// Resolves `addresses` into `resolved` and the settings. A name that fails to resolve keeps its last address.
+async fn follow_addresses(
+    mut addresses: watch::Receiver<Vec<String>>,
+    resolved: watch::Sender<BTreeMap<String, SocketAddr>>,
+    settings: watch::Sender<Arc<Services>>,
+) {
+    let mut known = BTreeMap::<String, SocketAddr>::new();
     loop {
         let current = addresses.borrow_and_update().clone();
         known.retain(|address, _| current.contains(address));
@@ -70,6 +106,7 @@ pub async fn resolve_periodically(mut addresses: watch::Receiver<Vec<String>>, s
                 known.insert(address.clone(), found);
             }
         }
+        resolved.send_replace(known.clone());
         let masters = Vec::from_iter(current.iter().filter_map(|address| known.get(address).copied()));
         settings.send_if_modified(|settings| {
             let differs = settings.masters != masters;

@@ -17,18 +17,7 @@ pub struct HealthChecks {
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
     pub peers: PeerPool,
-}
-
-const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
-
-impl HealthChecks {
-    /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
-    pub async fn publish(self) {
-        loop {
-            self.config.ready.send_replace(self.readiness().iter().all(|check| check.failure.is_none()));
-            tokio::time::sleep(READINESS_POLL_INTERVAL).await;
-        }
-    }
+    pub shedding: Arc<super::shedding::State>,
 }
 
 impl HealthChecker for HealthChecks {
@@ -41,7 +30,12 @@ impl HealthChecker for HealthChecks {
         super::no_leader::no_leader_message(&self.config, &leadership, &self.consensus, &self.peers)
     }
 
+    fn shedding_reason(&self) -> Option<String> {
+        let is_shedding = *self.shedding.is_shedding.borrow();
+        if is_shedding { self.unready_reason() } else { None }
+    }
+
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        Verdict::current(&self.consensus, &self.config.health).readiness
+        self.with_contact_check(Verdict::current(&self.consensus, &self.config.health).readiness)
     }
 }

@@ -39,6 +39,7 @@ use rpc::tls::{CertificateAuthenticator, ReloadableTlsConfig};
 use rpc::transport::{BoxedConnection, ByteStreamTransport, TransportListener};
 use rustls::ServerConfig;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
@@ -123,6 +124,9 @@ pub struct ListenerRequestHandlers {
     pub check_identity: IdentityCheckFn,
     /// Signals that a client's access was revoked, which closes its connections.
     pub watch_revocation: RevocationWatchFn,
+    /// When this becomes true, watches end and the open connections close after their other requests. Later connections
+    /// are served, for health, metrics and the status. `None` on the peer port.
+    pub is_shedding: Option<watch::Receiver<bool>>,
     /// The runtime for TLS handshakes, which anyone can cause, and for connections that announce bulk traffic. The
     /// port's own runtime only delivers their readiness events. With `None`, everything runs on the port's runtime.
     pub bulk: Option<Handle>,
@@ -455,6 +459,7 @@ async fn serve_connection(
     let api_connection = apiserver::ClientConnectionHandle::default();
     let _ends = api_connection.close.clone().drop_guard();
     let window_bytes = register(&registration, &identity);
+    let shed = shedding_starts(handlers.is_shedding.clone());
     let handler = Arc::new(ConnectionRequestHandler {
         identity,
         from,
@@ -496,8 +501,10 @@ async fn serve_connection(
         }
     };
     let mut dismissed = dismissed.boxed().fuse();
+    let mut shed = shed.map(|()| api_connection.shed.cancel()).boxed().fuse();
     let served = std::future::poll_fn(|cx| {
-        if dismissed.poll_unpin(cx).is_ready() {
+        let is_shed = shed.poll_unpin(cx).is_ready();
+        if dismissed.poll_unpin(cx).is_ready() || is_shed {
             connection.as_mut().graceful_shutdown();
         }
         connection.as_mut().poll(cx)
@@ -543,6 +550,19 @@ async fn serve_connection(
     }
     api_connection.close.cancel();
     api_connection.tasks.wait().await;
+}
+
+/// Completes when `is_shedding` next changes to true.
+async fn shedding_starts(is_shedding: Option<watch::Receiver<bool>>) {
+    if let Some(mut is_shedding) = is_shedding {
+        is_shedding.mark_unchanged();
+        while is_shedding.changed().await.is_ok() {
+            if *is_shedding.borrow_and_update() {
+                return;
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 /// Sleeps for the given duration, or forever if it is `None`.

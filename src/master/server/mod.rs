@@ -9,5 +9,6 @@ pub(crate) mod metrics;
 pub(crate) mod no_leader;
 pub(crate) mod response_budget;
 pub(crate) mod revocation;
+pub(crate) mod shedding;
 pub(crate) mod slow_clients;
 pub(crate) mod webhook_monitor;

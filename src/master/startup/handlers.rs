@@ -134,6 +134,7 @@ pub fn grpc_api(
 pub fn api_port(
     config: &Config,
     store: &Store,
+    operations: &Operations,
     extensions: &Extensions,
     http: Router,
     grpc: Routes,
@@ -145,7 +146,8 @@ pub fn api_port(
 
     let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone());
     let watch_revocation = revocation_watch(store.replica.clone(), check_identity.clone());
-    ListenerRequestHandlers { grpc, http: Some(http), check_identity, watch_revocation, bulk: None }
+    let is_shedding = Some(operations.checks.shedding.is_shedding.subscribe());
+    ListenerRequestHandlers { grpc, http: Some(http), check_identity, watch_revocation, is_shedding, bulk: None }
 }
 
 /// Returns the handlers of the peer port. Connections for bulk data run on the caller's runtime.
@@ -163,6 +165,7 @@ pub fn peer_port(
         peers: store.peers.clone(),
         heartbeats: services.heartbeats.clone(),
         sessions: services.sessions.clone(),
+        shedding: operations.checks.shedding.clone(),
         authorizer: RequestAuthorizer::default(),
         machines: operations.machines.clone(),
         reporter: operations.reporter.clone(),
@@ -180,6 +183,7 @@ pub fn peer_port(
         http: None,
         check_identity: Arc::new(|_| Ok(())),
         watch_revocation: revocation_watch(store.replica.clone(), check_node),
+        is_shedding: None,
         bulk: Some(Handle::current()),
     }
 }

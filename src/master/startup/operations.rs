@@ -65,6 +65,7 @@ impl Operations {
             consensus: consensus.clone(),
             replica: replica.clone(),
             peers: store.peers.clone(),
+            shedding: Arc::default(),
         };
         let local = LocalView {
             config: config.clone(),

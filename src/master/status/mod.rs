@@ -165,7 +165,7 @@ impl Reporter {
             match kind {
                 Problem::StateHash | Problem::Disk | Problem::Loop | Problem::Clock => {}
                 Problem::Task => problems.push(format!("reports that {}", condition.message)),
-                Problem::Snapshots | Problem::Manifests | Problem::AuthenticationConfig => {
+                Problem::Snapshots | Problem::Manifests | Problem::ApiPort | Problem::AuthenticationConfig => {
                     problems.push(condition.message.clone())
                 }
             }

@@ -66,6 +66,7 @@ fn handlers(bulk: Option<tokio::runtime::Handle>) -> ListenerRequestHandlers {
         http: Some(axum::Router::new().fallback(response)),
         check_identity: Arc::new(|_| Ok(())),
         watch_revocation: Arc::new(|_| Some(Box::pin(std::future::pending()))),
+        is_shedding: None,
         bulk,
     }
 }
@@ -90,6 +91,29 @@ fn bulk_never_passes_through_the_thread_of_the_port() {
         assert_eq!(served_by(&address, &peers.name, tls::for_bulk(&peers.client)).await, "bulk");
     });
     stop.cancel();
+}
+
+#[tokio::test]
+async fn shedding_closes_open_connections_and_accepts_new_ones() {
+    let peers = peers();
+    let port = peers.port(ListenerConnectionLimits::for_peer_port()).await;
+    let address = port.address().expect("bound").to_string();
+    let is_shedding = tokio::sync::watch::Sender::new(false);
+    let handlers = ListenerRequestHandlers { is_shedding: Some(is_shedding.subscribe()), ..handlers(None) };
+    tokio::spawn(port.serve(handlers, CancellationToken::new()));
+
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let stream = connect_tls(&transport, &address, &peers.name, peers.client.clone(), TIMEOUT).await;
+    let io = TokioIo::new(stream.expect("connected"));
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
+    let connection = tokio::spawn(connection);
+    let request = Request::get("https://hactl/").body(Body::empty()).expect("a request");
+    sender.send_request(request).await.expect("a response");
+
+    is_shedding.send_replace(true);
+    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "the connection stays open");
+    assert!(!served_by(&address, &peers.name, peers.client.clone()).await.is_empty());
 }
 
 #[tokio::test]

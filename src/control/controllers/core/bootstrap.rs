@@ -4,7 +4,7 @@
 //!
 //! Missing objects are recreated. Edits to the ConfigMap's data and to the masters' endpoints are reverted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -231,14 +231,15 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
-/// The masters' IP addresses by API port. Ports differ when several masters run on one machine.
-type AddressesByPort = BTreeMap<u16, BTreeSet<String>>;
+/// The masters' IP addresses and readiness by API port. Ports differ when several masters run on one machine.
+type AddressesByPort = BTreeMap<u16, BTreeMap<String, bool>>;
 
 /// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per port.
 fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) -> Result<(), DecodeError> {
     let mut by_port = AddressesByPort::new();
     for master in &cx.settings.masters {
-        by_port.entry(master.port()).or_default().insert(master.ip().to_string());
+        let is_ready = !cx.settings.unready_masters.contains(master);
+        by_port.entry(master.port()).or_default().insert(master.ip().to_string(), is_ready);
     }
     if by_port.is_empty() {
         return Ok(());
@@ -255,9 +256,9 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
         }
     }
     for (name, (port, addresses)) in desired {
-        let endpoints = addresses.into_iter().map(|address| Endpoint {
+        let endpoints = addresses.into_iter().map(|(address, is_ready)| Endpoint {
             addresses: vec![address],
-            conditions: Some(EndpointConditions { ready: Some(true), ..EndpointConditions::default() }),
+            conditions: Some(EndpointConditions { ready: Some(is_ready), ..EndpointConditions::default() }),
             ..Endpoint::default()
         });
         let mut slice = endpointslice::new_slice("IPv4", &[api_port(port)], endpoints.collect());
@@ -283,10 +284,15 @@ fn sync_endpoints_object(
     cx: &mut ReconcileContext,
     plan: &mut ReconcilePlan,
 ) -> Result<(), DecodeError> {
-    let subset = |(port, ips): (&u16, &BTreeSet<String>)| EndpointSubset {
-        addresses: Some(ips.iter().map(|ip| EndpointAddress { ip: ip.clone(), ..Default::default() }).collect()),
+    let addresses = |ips: &BTreeMap<String, bool>, wanted: bool| {
+        let ips = ips.iter().filter(|(_, is_ready)| **is_ready == wanted);
+        let addresses = Vec::from_iter(ips.map(|(ip, _)| EndpointAddress { ip: ip.clone(), ..Default::default() }));
+        (!addresses.is_empty()).then_some(addresses)
+    };
+    let subset = |(port, ips): (&u16, &BTreeMap<String, bool>)| EndpointSubset {
+        addresses: addresses(ips, true),
         ports: Some(vec![endpoint_port(api_port(*port))]),
-        not_ready_addresses: None,
+        not_ready_addresses: addresses(ips, false),
     };
     let subsets = Some(by_port.iter().map(subset).collect());
     let key = Key::new("", "endpoints", "default", SERVICE);
@@ -339,6 +345,23 @@ mod tests {
         assert_eq!(json::entry(&world.object(&map), "data", "ca.crt"), Some("PEM"));
         assert!(world.state.get(&Key::new("", "serviceaccounts", "default", "default")).is_some());
         assert_eq!(world.state.list(PRIORITIES.0, PRIORITIES.1, None).count(), SYSTEM_PRIORITIES.len());
+    }
+
+    #[test]
+    fn a_master_that_cannot_serve_stays_listed_as_not_ready() {
+        let mut world = ControllerTestHarness::new();
+        world.settings.masters = vec![([127, 0, 0, 1], 6443).into(), ([127, 0, 0, 1], 7443).into()];
+        world.settings.unready_masters = vec![([127, 0, 0, 1], 7443).into()];
+        world.advance(Duration::from_secs(20));
+
+        let endpoints = world.object(&Key::new("", "endpoints", "default", SERVICE));
+        assert_eq!(endpoints["subsets"][1]["notReadyAddresses"][0]["ip"], "127.0.0.1");
+        assert!(endpoints["subsets"][1]["addresses"].is_null());
+        for (name, is_ready) in [(SERVICE, true), ("kubernetes-7443", false)] {
+            let slice = world.object(&Key::new("discovery.k8s.io", "endpointslices", "default", name));
+            assert_eq!(slice["endpoints"][0]["conditions"]["ready"], is_ready);
+        }
+        world.assert_converged();
     }
 
     #[test]
