@@ -1,18 +1,24 @@
 //! Forwards API connections from pods to a live master. It only copies bytes, so TLS stays end to end between pod and
 //! master.
+//!
+//! A master that cannot serve is tried last, and its open connections are closed. The Service `kubernetes` says which
+//! one that is. A node probes the masters itself only while it lacks the feed, so that they have no work for each node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
+use rpc::pki::PkiError;
+use rpc::readiness::Prober;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use crate::channels::publish;
 use crate::feed::network_state::NetworkState;
 use crate::sockets;
 
@@ -25,6 +31,11 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// error.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// `hactl run` confirms the feed every second. After this long it may be frozen, together with this machine's master.
+const FEED_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The masters that clients should leave.
+pub type AvoidedMasters = BTreeSet<SocketAddr>;
 
 /// Servers that recently failed to accept a connection, each with the time of the failure.
 #[derive(Default)]
@@ -45,21 +56,63 @@ impl RecentlyFailedServers {
     }
 }
 
-pub(crate) async fn serve_api(view: watch::Receiver<NetworkState>, connections: TaskTracker, listener: TcpListener) {
+/// Keeps `avoided` current. `confirmed` changes whenever `view` is known to be current. Returns only if TLS cannot be
+/// set up.
+pub(crate) async fn track_masters(
+    view: watch::Receiver<NetworkState>,
+    mut confirmed: watch::Receiver<()>,
+    avoided: watch::Sender<AvoidedMasters>,
+) -> Result<(), PkiError> {
+    loop {
+        let unready = view.borrow().unready_masters();
+        publish(&avoided, unready);
+        if let Ok(Ok(())) = tokio::time::timeout(FEED_TIMEOUT, confirmed.changed()).await {
+            continue;
+        }
+
+        let mut prober = Prober::new()?;
+        while !matches!(confirmed.has_changed(), Ok(true)) {
+            let mut masters = view.borrow().masters();
+            // There is no alternative to the only master.
+            if masters.len() == 1 {
+                masters.clear();
+            }
+            let addresses = Vec::from_iter(masters.iter().map(ToString::to_string));
+            let results = prober.round(&addresses, None).await;
+
+            masters.retain(|master| {
+                let health = results.get(&master.to_string());
+                health.is_some_and(|health| {
+                    health.is_avoided() || (health.is_failing() && avoided.borrow().contains(master))
+                })
+            });
+            publish(&avoided, masters.into_iter().collect());
+        }
+    }
+}
+
+pub(crate) async fn serve_api(
+    view: watch::Receiver<NetworkState>,
+    avoided: watch::Receiver<AvoidedMasters>,
+    connections: TaskTracker,
+    listener: TcpListener,
+) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
         let views = view.clone();
+        let avoided = avoided.clone();
         let recently_failed = recently_failed.clone();
         connections.track_future(async move {
             let deadline = Instant::now() + MASTER_TIMEOUT;
             while Instant::now() < deadline {
                 let mut masters = views.borrow().masters();
                 recently_failed.order(&mut masters, |master| *master);
+                masters.sort_by_cached_key(|master| avoided.borrow().contains(master));
                 let connected = connect_any(&masters, rpc::dial::ATTEMPT_DELAY).await;
                 let passed_over = connected.as_ref().map_or(masters.len(), |(index, _)| *index);
                 masters.iter().take(passed_over).for_each(|master| recently_failed.add(*master));
-                if let Some((_, master)) = connected {
-                    return relay(client, master).await;
+                if let Some((index, master)) = connected {
+                    return relay_to_master(client, master, masters[index], avoided).await;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -83,5 +136,73 @@ pub async fn relay(mut client: TcpStream, server: TcpStream) {
     // Neither side's errors matter here: either way both connections end.
     if let Ok(mut server) = client.set_nodelay(true).and(sockets::KeepaliveTcpStream::new(server, KEEPALIVE_INTERVAL)) {
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    }
+}
+
+/// Like [`relay`], but also ends when the master at `address` joins `avoided`. If it is avoided already, no other
+/// master has accepted the connection, so that stays open.
+pub async fn relay_to_master(
+    client: TcpStream,
+    master: TcpStream,
+    address: SocketAddr,
+    mut avoided: watch::Receiver<AvoidedMasters>,
+) {
+    let becomes_avoided = async {
+        for wanted in [false, true] {
+            let is_closed = avoided.wait_for(|avoided| avoided.contains(&address) == wanted).await.is_err();
+            // A replaced dataplane keeps its connections.
+            if is_closed {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    tokio::select! {
+        () = relay(client, master) => {}
+        () = becomes_avoided => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rpc::pb::{self, feed_item::Item};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    fn view_with(master: SocketAddr, ready: bool) -> NetworkState {
+        let port = pb::Port { name: "https".into(), port: master.port().into(), ..Default::default() };
+        let endpoint = pb::Endpoint { address: master.ip().to_string(), ready, ..Default::default() };
+        let slice = pb::Slice { ports: vec![port], endpoints: vec![endpoint] };
+        let mut view = NetworkState::default();
+        view.set("slice/default/kubernetes/1", Some(Item::Slice(slice)));
+        view
+    }
+
+    #[tokio::test]
+    async fn an_unready_master_loses_its_connections_but_remains_the_last_resort() {
+        let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let master_address = master.local_addr().expect("bound");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let address = listener.local_addr().expect("bound");
+
+        let view = watch::Sender::new(view_with(master_address, true));
+        let confirmed = watch::Sender::new(());
+        let avoided = watch::Sender::new(AvoidedMasters::new());
+        tokio::spawn(serve_api(view.subscribe(), avoided.subscribe(), TaskTracker::new(), listener));
+        tokio::spawn(track_masters(view.subscribe(), confirmed.subscribe(), avoided));
+
+        let connect = async || {
+            let mut client = TcpStream::connect(address).await.expect("connected");
+            let (mut server, _) = master.accept().await.expect("accepted");
+            server.write_u8(7).await.expect("sent");
+            assert_eq!(client.read_u8().await.expect("forwarded"), 7);
+            (client, server)
+        };
+        let (mut client, _server) = connect().await;
+
+        view.send_replace(view_with(master_address, false));
+        confirmed.send_replace(());
+        tokio::time::timeout(Duration::from_secs(60), client.read_u8()).await.expect("in time").expect_err("closed");
+        connect().await;
     }
 }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use rpc::pb;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
@@ -148,10 +148,14 @@ pub async fn serve(
 }
 
 /// Keeps `feed_is_current` true for a grace period after each confirmation from the supervisor.
-async fn expire_feed_is_current(feed_is_current: watch::Sender<bool>, confirmations: Arc<Notify>) {
+async fn expire_feed_is_current(feed_is_current: watch::Sender<bool>, mut confirmations: watch::Receiver<()>) {
     loop {
-        let confirmed = tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.notified()).await;
-        publish(&feed_is_current, confirmed.is_ok());
+        let is_confirmed = tokio::select! {
+            biased;
+            Ok(()) = confirmations.changed() => true,
+            () = tokio::time::sleep(FEED_CURRENT_GRACE_PERIOD) => false,
+        };
+        publish(&feed_is_current, is_confirmed);
     }
 }
 
@@ -170,7 +174,7 @@ struct DataplaneControlServer {
     port_servers: NodePortServers,
     log: Arc<DataplaneLogBuffer>,
     queued_problems: mpsc::Receiver<pb::Problem>,
-    feed_confirmations: Arc<Notify>,
+    feed_confirmations: watch::Sender<()>,
 }
 
 impl DataplaneControlServer {
@@ -206,13 +210,17 @@ impl DataplaneControlServer {
             port_servers,
             log,
             queued_problems,
-            feed_confirmations: Arc::default(),
+            feed_confirmations: watch::Sender::new(()),
         }
     }
 
     /// Starts the servers. `drain` tracks them too, so that a connection accepted at the last moment is waited for.
     fn start_servers(&self, tasks: &Tasks, sockets: AsyncDataplaneListeners, drain: &Drain) {
-        let api = forward::serve_api(self.view.subscribe(), drain.connections.clone(), sockets.api);
+        let (sender, avoided) = watch::channel(forward::AvoidedMasters::new());
+        let tracker = forward::track_masters(self.view.subscribe(), self.feed_confirmations.subscribe(), sender);
+        tasks.essential("dataplane-masters", tracker);
+
+        let api = forward::serve_api(self.view.subscribe(), avoided, drain.connections.clone(), sockets.api);
         tasks.essential("dataplane-api", drain.connections.track_future(api));
 
         let channels = ingress::Channels {
@@ -247,7 +255,7 @@ impl DataplaneControlServer {
         let prefix = rpc::link::interface_prefix(&self.node.cluster_id);
         tasks.essential("dataplane-floating", floating::services::run(channels, self.node.node_name.clone(), prefix));
 
-        let expiry = expire_feed_is_current(feed_is_current, self.feed_confirmations.clone());
+        let expiry = expire_feed_is_current(feed_is_current, self.feed_confirmations.subscribe());
         tasks.essential("dataplane-feed-expiry", expiry);
     }
 
@@ -318,7 +326,7 @@ impl DataplaneControlServer {
             self.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
             self.port_servers.reconcile();
             if update.feed_is_current {
-                self.feed_confirmations.notify_one();
+                self.feed_confirmations.send_replace(());
             }
             let requests = if update.collect_requests { self.requests.take() } else { Default::default() };
             let report = DataplaneActivityReport {

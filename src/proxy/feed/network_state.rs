@@ -178,6 +178,13 @@ impl NetworkState {
         self.targets("default/kubernetes", &https).into_iter().map(|(address, _)| address).collect()
     }
 
+    /// Returns those of [`Self::masters`] that are not ready.
+    pub fn unready_masters(&self) -> BTreeSet<SocketAddr> {
+        let https = pb::Port { name: "https".into(), ..Default::default() };
+        let targets = self.targets("default/kubernetes", &https).into_iter();
+        targets.filter(|(_, endpoint)| !endpoint.ready).map(|(address, _)| address).collect()
+    }
+
     /// Returns true if two nodes run on the same machine, as those of `hactl local` do.
     pub fn share_machine(&self, one: &str, other: &str) -> bool {
         let both = self.node(one).zip(self.node(other));
