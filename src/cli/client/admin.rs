@@ -19,14 +19,28 @@ pub async fn masters_client(access: &KubeconfigFlags) -> Result<rpc::client::Fai
     Ok(rpc::client::FailoverClient::with_transport(access.transport()?, addresses, tls))
 }
 
-/// Connects to any master.
+/// Connects to a master that is ready, or else to any.
 pub async fn connect(access: &KubeconfigFlags) -> Result<ClusterClient<Channel>> {
-    let (_, channel) = masters_client(access).await?.connect().await.map_err(|error| {
-        let default_hint = "is `hactl run` running on the masters? (`systemctl status hactl`, `hactl local status`)";
-        let remedy = wrong_cluster_hint(&error.to_string()).unwrap_or(default_hint);
-        anyhow::Error::new(error).context(remedy)
-    })?;
+    let masters = masters_client(access).await?;
+    let (_, channel) = rpc::readiness::connect_to_ready(&masters).await.map_err(connect_error)?;
     Ok(ClusterClient::new(channel))
+}
+
+/// Returns the `host:port` of a master to use instead of the kubeconfig's server, if that one cannot serve.
+///
+/// Returns `None` without a client certificate, and on any error: the caller's own request then reports it.
+pub async fn substitute_master(access: &KubeconfigFlags) -> Option<String> {
+    let masters = masters_client(access).await.ok()?;
+    let addresses = masters.addresses();
+    let [configured, _, ..] = addresses.as_slice() else { return None };
+    let (address, _) = rpc::readiness::connect_to_ready(&masters).await.ok()?;
+    (address != *configured).then_some(address)
+}
+
+fn connect_error(error: rpc::client::MastersUnreachable) -> anyhow::Error {
+    let default_hint = "is `hactl run` running on the masters? (`systemctl status hactl`, `hactl local status`)";
+    let remedy = wrong_cluster_hint(&error.to_string()).unwrap_or(default_hint);
+    anyhow::Error::new(error).context(remedy)
 }
 
 /// Returns the `host:port` of a master that accepts connections.
@@ -62,7 +76,8 @@ pub fn with_timeout<T>(message: T) -> tonic::Request<T> {
 /// # Errors
 /// Fails if no master responds or the credentials are rejected.
 pub async fn fetch_status(access: &KubeconfigFlags) -> Result<pb::ClusterStatusResponse> {
-    let mut client = connect(access).await?;
+    let (_, channel) = masters_client(access).await?.connect().await.map_err(connect_error)?;
+    let mut client = ClusterClient::new(channel);
     Ok(client.status(with_timeout(pb::ClusterStatusRequest {})).await.map_err(rpc_error)?.into_inner())
 }
 

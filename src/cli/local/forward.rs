@@ -2,11 +2,10 @@
 //! one server per cluster.
 //!
 //! It only copies bytes, so TLS stays end to end. A new connection goes to the master that served the last one, or to
-//! the next master if that one refuses the connection. Masters that report not ready, for example with a full disk, are
-//! tried last. If a connection to a master breaks, the client's connection is closed, and the client reconnects to a
-//! running master.
+//! the next master if that one refuses the connection. Masters that are not ready or do not respond are tried last. If
+//! a connection to a master breaks or the master is frozen, the client's connection is closed, and the client
+//! reconnects to a running master.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,28 +16,31 @@ use anyhow::{Context, Result};
 use base::health::Registry;
 use base::task::{self, Tasks};
 use parking_lot::RwLock;
+use proxy::forward::AvoidedMasters;
+use rpc::pki::PkiError;
+use rpc::readiness::Prober;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::layout::LocalClusterLayout;
 use super::ports::ReservedPortSockets;
-use crate::cli::client::credentials::client_for_master;
 
 /// Delay before the next master is tried in parallel. On loopback a running master accepts immediately; only a
 /// suspended process makes a connect wait.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a readiness probe. A master that does not respond in time counts as ready, and a connection attempt
-/// decides.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A master counts as frozen after this many probes without a response. One that responds sheds its clients itself.
+const MAX_SILENT_ROUNDS: u32 = 7;
 /// Maximum number of rounds over all masters before a client's connection is dropped.
 const MAX_ROUNDS: usize = 20;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 struct Backends {
     ports: RwLock<Vec<u16>>,
-    /// API ports of the masters that reported not ready.
+    /// API ports of the masters that failed their last probe.
     unready: RwLock<Vec<u16>>,
+    frozen: watch::Sender<AvoidedMasters>,
     /// Index of the master that served the last connection.
     last: AtomicUsize,
 }
@@ -54,7 +56,7 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
 
     let tasks = Tasks::new(&shutdown, &Registry::<()>::default());
     let probed = masters.clone();
-    tasks.restarting("probe-readiness", move || probe_readiness(layout.clone(), probed.clone()));
+    tasks.restarting("probe-readiness", move || probe_readiness(probed.clone()));
 
     let mut reservations = ReservedPortSockets::default();
     let mut reload = tokio::time::interval(RELOAD_INTERVAL);
@@ -90,7 +92,12 @@ fn refresh(dir: &Path, masters: &Backends, reservations: &mut ReservedPortSocket
 
 impl Backends {
     fn new(ports: Vec<u16>) -> Self {
-        Self { ports: RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
+        Self {
+            ports: RwLock::new(ports),
+            unready: Default::default(),
+            frozen: Default::default(),
+            last: AtomicUsize::new(0),
+        }
     }
 
     /// Returns the index and port of each master, in the order in which to try them.
@@ -105,42 +112,31 @@ impl Backends {
     }
 }
 
-/// Polls `/readyz` of every master over persistent connections, and records those that are not ready.
-async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<Backends>) {
-    let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
+/// Polls `/readyz` of every master, and records those that fail. Returns only if TLS cannot be set up.
+async fn probe_readiness(masters: Arc<Backends>) -> Result<(), PkiError> {
+    let mut prober = Prober::new()?;
     loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
-        let ports = masters.ports.read().clone();
-        let probes = ports.into_iter().map(|port| {
-            let kubeconfig = layout.kubeconfig();
-            let known = clients.remove(&port);
-            async move {
-                let probes = tokio::time::timeout(PROBE_TIMEOUT, is_ready(&kubeconfig, port, known));
-                probes.await.ok().flatten().map(|(client, ready)| (port, client, ready))
-            }
-        });
-        let results = futures::future::join_all(probes).await.into_iter().flatten();
+        let mut ports = masters.ports.read().clone();
+        // There is no alternative to the only master.
+        if ports.len() == 1 {
+            ports.clear();
+        }
+        let addresses = Vec::from_iter(ports.into_iter().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
+        let names = Vec::from_iter(addresses.iter().map(ToString::to_string));
+        let results = prober.round(&names, None).await;
+
         let mut unready = Vec::new();
-        for (port, client, ready) in results {
-            clients.insert(port, client);
-            unready.extend((!ready).then_some(port));
+        let mut frozen = AvoidedMasters::new();
+        let is_any_ready = results.values().any(|health| health.is_ready());
+        for address in addresses {
+            let Some(health) = results.get(&address.to_string()) else { continue };
+            // If no master is ready, one that responds can at least say why.
+            let is_unready = if is_any_ready { health.is_failing() } else { health.status.is_none() };
+            unready.extend(is_unready.then_some(address.port()));
+            frozen.extend((health.silent_rounds >= MAX_SILENT_ROUNDS).then_some(address));
         }
         *masters.unready.write() = unready;
-    }
-}
-
-/// Probes the master at `port`, and returns the client and whether the master is ready. Returns `None` if there is no
-/// response, for example because the credentials expired.
-async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> Option<(kube::Client, bool)> {
-    let client = match known {
-        Some(client) => client,
-        None => client_for_master(kubeconfig, &format!("https://127.0.0.1:{port}"), PROBE_TIMEOUT).await.ok()?,
-    };
-    let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
-    match client.request_text(request).await {
-        Ok(_) => Some((client, true)),
-        Err(kube::Error::Api(status)) => Some((client, status.code < 500)),
-        Err(_) => None,
+        masters.frozen.send_if_modified(|current| std::mem::replace(current, frozen) != *current);
     }
 }
 
@@ -149,7 +145,9 @@ async fn serve(client: TcpStream, masters: Arc<Backends>) {
         tracing::warn!("no master accepts connections");
         return;
     };
-    proxy::forward::relay(client, master).await;
+    // Only a connection that has broken has no peer.
+    let Ok(address) = master.peer_addr() else { return };
+    proxy::forward::relay_to_master(client, master, address, masters.frozen.subscribe()).await;
 }
 
 async fn connect(masters: &Backends) -> Option<TcpStream> {

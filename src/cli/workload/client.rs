@@ -5,8 +5,8 @@ use http::Request;
 use serde_json::Value;
 
 use super::retry::with_retries;
-use crate::cli::client::api;
 use crate::cli::client::credentials::{self, KubeconfigFlags};
+use crate::cli::client::{admin, api};
 
 /// Flags that select the cluster and the namespace for a workload command.
 #[derive(Debug, clap::Args)]
@@ -19,9 +19,17 @@ pub struct ConfigFlags {
 }
 
 impl ConfigFlags {
-    /// Creates an API client for the selected cluster.
+    /// Creates an API client for the selected cluster. Without `--context`, it avoids a master that cannot serve.
     pub async fn client(&self) -> Result<kube::Client> {
         let mut config = self.access.config().await?;
+        if self.access.context.is_none()
+            && config.proxy_url.is_none()
+            && let Some(address) = admin::substitute_master(&self.access).await
+        {
+            config.cluster_url = format!("https://{address}").parse()?;
+            config.tls_server_name = Some(rpc::tls::API_NAME.to_owned());
+        }
+
         // Retries are done by `with_retries`, which also shows progress.
         config.default_retry = false;
         api::client(config)
