@@ -55,6 +55,7 @@ pub mod storage;
 #[cfg(test)]
 #[path = "../../tests/support/webhooks.rs"]
 mod test_webhooks;
+pub mod timers;
 pub mod what_if;
 
 // The test support files that other crates share refer to this crate by its name.
@@ -186,6 +187,8 @@ impl SeedGenerator {
 pub struct ReconcileContext {
     /// The current time, fixed for the whole reconciliation.
     pub now: Timestamp,
+    /// The last large step of the clock in this term.
+    pub clock_step: timers::ClockStep,
     /// State of the pseudo-random generator for UIDs and name suffixes.
     pub seed: u64,
     /// The cluster-wide settings for controllers and admission.
@@ -201,7 +204,15 @@ pub struct ReconcileContext {
 impl ReconcileContext {
     /// Creates a reconcile context for a state from the current time, a random seed and the cluster settings.
     pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<Services>) -> Self {
-        Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None, index_cache: None }
+        Self {
+            now,
+            clock_step: timers::ClockStep::default(),
+            seed,
+            kinds: settings.kind_registry.kinds(state),
+            settings,
+            rejection: None,
+            index_cache: None,
+        }
     }
 
     /// Returns the reason why admission has just rejected this key's creation of an object of `resource`, if it has. A
@@ -290,6 +301,16 @@ impl ReconcilePlan {
             self.requeue_after(Duration::from_millis(left_ms.unsigned_abs()));
         }
         left_ms <= 0
+    }
+
+    /// Like [`Self::is_due`], for the end of a delay that began at the stored time `since_ms`. See [`timers`].
+    pub(crate) fn is_delay_over(&mut self, since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
+        self.is_due(timers::delay_end_ms(since_ms, delay_ms, cx.now_ms()), cx)
+    }
+
+    /// Like [`Self::is_due`], for a deadline `limit_ms` after the stored time `since_ms`. See [`timers`].
+    pub(crate) fn is_past_deadline(&mut self, since_ms: i64, limit_ms: i64, cx: &ReconcileContext) -> bool {
+        self.is_due(cx.clock_step.deadline_start_ms(since_ms).saturating_add(limit_ms), cx)
     }
 
     /// Requeues the key after this delay, unless an earlier requeue is set. The delay is capped at one day.

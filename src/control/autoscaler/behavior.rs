@@ -67,7 +67,7 @@ impl HpaScaleHistory {
     pub fn new(replicas: i64, changed_ms: Option<i64>, now_ms: i64) -> Self {
         Self {
             recommendations: [(replicas, now_ms)].into(),
-            scale_events: Vec::from_iter(changed_ms.map(|at_ms| (at_ms, None))),
+            scale_events: Vec::from_iter(changed_ms.map(|at_ms| (at_ms.min(now_ms), None))),
         }
     }
 

@@ -25,6 +25,7 @@ use crate::network;
 use crate::network::traffic::{self, PodTrafficRate};
 use crate::object::header::PodHeader;
 use crate::object::record;
+use crate::timers;
 
 /// Time after a pod becomes ready, in milliseconds, during which its CPU samples may still reflect start-up.
 const WARM_UP_MS: i64 = 15_000;
@@ -241,8 +242,9 @@ impl TargetMetrics<'_> {
             };
             let target_value = whole * percent.unwrap_or(100.0) / 100.0;
             let header = PodHeader::new(pod);
-            let is_cold = pod.header.creation_ms + CPU_INITIALIZATION_MS > self.now_ms
-                && (!header.is_ready() || header.ready_since_ms().unwrap_or(0) + WARM_UP_MS > self.now_ms);
+            let is_within = |since_ms, delay_ms| timers::delay_end_ms(since_ms, delay_ms, self.now_ms) > self.now_ms;
+            let is_cold = is_within(pod.header.creation_ms, CPU_INITIALIZATION_MS)
+                && (!header.is_ready() || is_within(header.ready_since_ms().unwrap_or(0), WARM_UP_MS));
             let usage = remote.map_or(self.samples.usage.get(&pod.header.uid), |remote| remote.usage.get(&key.name));
             let containers = usage.into_iter().flatten();
             samples.push(PodMetric {

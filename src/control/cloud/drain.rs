@@ -24,7 +24,7 @@ use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{ReconcileContext, WriteBatch, eviction, storage};
+use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -63,7 +63,15 @@ pub(super) fn evictable_pods<'a>(state: &'a State, node: &'a str) -> impl Iterat
 /// milliseconds.
 pub(super) fn has_serving_pods(state: &State, node: &str, now_ms: i64) -> bool {
     state.get(&Key::node(node)).is_some_and(|node| NodeHeader::new(node).pods_unreachable_since_ms().is_none())
-        && evictable_pods(state, node).any(|(_, pod)| pod.header.deletion_ms == 0 || pod.header.deletion_ms > now_ms)
+        && evictable_pods(state, node).any(|(_, pod)| pod.header.deletion_ms == 0 || is_in_grace_period(pod, now_ms))
+}
+
+/// Returns whether a deleted pod still has time to stop.
+fn is_in_grace_period(pod: &Record, now_ms: i64) -> bool {
+    let end_ms = pod.header.deletion_ms;
+    let Ok(pod) = record::decode::<PartialObjectMetadata>(pod) else { return end_ms > now_ms };
+    let grace_ms = pod.metadata.deletion_grace_period_seconds.unwrap_or(0).saturating_mul(1000);
+    timers::delay_end_ms(end_ms.saturating_sub(grace_ms), grace_ms, now_ms) > now_ms
 }
 
 /// Returns whether a record's JSON contains `word`. Used as a cheap filter before parsing.
@@ -306,7 +314,7 @@ impl ScaleDownPlanner<'_> {
             (None, _) => node.start_drain("an up-to-date machine has replaced it", cx),
             (Some(_), _) if !is_draining(node.current) => node.cancel_drain(cx),
             (Some(age_ms), _) if node.evictable_pods().next().is_none() => {
-                node.terminate(cx).filter(|_| age_ms >= MIN_DRAIN_MS)
+                node.terminate(cx).filter(|_| !(-timers::MAX_SKEW_MS..MIN_DRAIN_MS).contains(&age_ms))
             }
             (Some(age_ms), _) if age_ms > MAX_DRAIN_MS && is_current => node.cancel_drain(cx),
             (Some(_), _) => return node.evict(cx),
@@ -357,7 +365,7 @@ impl ScaleDownPlanner<'_> {
                 continue;
             }
             *spare -= 1;
-            writes.extend(match node.age_ms(IDLE_SINCE, cx) {
+            writes.extend(match node.age_ms(IDLE_SINCE, cx).filter(|age_ms| *age_ms >= -timers::MAX_SKEW_MS) {
                 None => node.edit(cx, |node| set_annotation(&mut node.metadata, IDLE_SINCE, cx.time())),
                 Some(idle_ms) if idle_ms < i64::from(group.idle_seconds) * 1000 => None,
                 Some(_) if node.evictable_pods().next().is_some() && std::mem::replace(&mut evicts, true) => None,

@@ -26,7 +26,7 @@ use super::{
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, query, record};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{ReconcileContext, WriteBatch};
+use crate::{ReconcileContext, WriteBatch, timers};
 
 /// Time for which a pool that failed to provide a machine is skipped, in milliseconds.
 const POOL_BACKOFF_MS: i64 = 5 * 60_000;
@@ -157,7 +157,10 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
             pool_state.effect.phase == CloudResourcePhase::Done && observed.listed_ms > pool_state.effect.phase_ms;
         pool_state.pool.to_terminate.retain(|id| !is_settled || listed.contains(id));
         pool_state.pool.size = pool_state.pool.size.max(pool_state.instances.len() as u32);
-        pool_state.effect.backoff.take_if(|(until_ms, _)| *until_ms + POOL_PENALTY_MS <= cx.now_ms());
+        pool_state.effect.backoff.take_if(|(until_ms, _)| {
+            let since_ms = *until_ms - POOL_BACKOFF_MS;
+            timers::delay_end_ms(since_ms, POOL_BACKOFF_MS + POOL_PENALTY_MS, cx.now_ms()) <= cx.now_ms()
+        });
         for instance in pool_state.instances.clone() {
             let silence = observed
                 .unresponsive_nodes
@@ -210,6 +213,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
 
 fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {
     let actual = instances.len() as u32;
+    effect.shortage_since_ms.take_if(|since_ms| timers::is_future(*since_ms, cx.now_ms()));
     effect.shortage_since_ms = (actual < pool.size).then(|| effect.shortage_since_ms.unwrap_or(cx.now_ms()));
     let Some(since_ms) = effect.shortage_since_ms else { return };
     let is_rejected = effect

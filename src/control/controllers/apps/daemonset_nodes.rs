@@ -13,11 +13,12 @@ use state::{Key, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::history::REVISION_HASH_LABEL;
-use super::workload::{KeyedRecord, MIN_RECREATE_DELAY_MS, recreate_at_ms};
+use super::workload::{KeyedRecord, MIN_RECREATE_DELAY_MS};
 use crate::index_cache::{IndexChange, PodIndex};
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::record;
+use crate::timers;
 
 const MAX_RECREATE_DELAY_MS: i64 = 120_000;
 
@@ -88,19 +89,21 @@ struct NodeAssessment {
 }
 
 impl NodeAssessment {
-    /// Returns whether the time `at_ms` has been reached. If not, the assessment expires at that time.
-    fn is_due(&mut self, at_ms: i64, now_ms: i64) -> bool {
+    /// Returns whether a delay that began at `since_ms` is over. The assessment expires when that changes.
+    fn is_delay_over(&mut self, since_ms: i64, delay_ms: i64, now_ms: i64) -> bool {
+        let end_ms = timers::delay_end_ms(since_ms, delay_ms, now_ms);
+        let at_ms = if timers::is_future(since_ms, now_ms) { since_ms - timers::MAX_SKEW_MS } else { end_ms };
         if at_ms > now_ms {
             self.expiry_ms = Some(self.expiry_ms.map_or(at_ms, |expiry_ms| expiry_ms.min(at_ms)));
         }
-        at_ms <= now_ms
+        end_ms <= now_ms
     }
 
     fn has_been_ready(&mut self, pod: &Record, min_ready_ms: i64, now_ms: i64) -> bool {
         let pod = PodHeader::new(pod);
         pod.is_ready()
             && !pod.is_finished()
-            && (min_ready_ms == 0 || self.is_due(pod.ready_since_ms().unwrap_or(0) + min_ready_ms, now_ms))
+            && (min_ready_ms == 0 || self.is_delay_over(pod.ready_since_ms().unwrap_or(0), min_ready_ms, now_ms))
     }
 
     fn add_if(&mut self, class: NodeClass, condition: bool) {
@@ -187,7 +190,7 @@ impl DaemonSetNode {
             let wait_ms =
                 ((pod.header.creation_ms - inputs.creation_ms) / 2).clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
             let is_obsolete = if PodHeader::new(pod).is_finished() {
-                pod.header.deletion_ms == 0 && result.is_due(recreate_at_ms(pod, wait_ms, now_ms), now_ms)
+                pod.header.deletion_ms == 0 && result.is_delay_over(pod.header.creation_ms, wait_ms, now_ms)
             } else {
                 is_deletable(pod)
             };
@@ -237,8 +240,6 @@ pub struct DaemonSetNodeIndex {
     changed: BTreeSet<Arc<str>>,
     /// The times at which assessments expire, in Unix milliseconds.
     timers: BTreeSet<(i64, Arc<str>)>,
-    /// The time of the last [`Self::advance`], in Unix milliseconds.
-    advanced_ms: i64,
     /// The pods whose node is unknown, because they cannot be decoded.
     damaged: BTreeSet<Key>,
 }
@@ -257,9 +258,7 @@ impl DaemonSetNodeIndex {
         if let Some(pod) = self.damaged.first().and_then(|key| state.get(key)) {
             node_of(pod)?;
         }
-        let clock_went_back = now_ms < self.advanced_ms;
-        self.advanced_ms = now_ms;
-        let expired = self.timers.iter().take_while(|(at_ms, _)| clock_went_back || *at_ms <= now_ms);
+        let expired = self.timers.iter().take_while(|(at_ms, _)| *at_ms <= now_ms);
         self.changed.extend(expired.map(|(_, name)| name.clone()));
         for name in std::mem::take(&mut self.changed) {
             let node = self.nodes.entry(name.clone()).or_default();

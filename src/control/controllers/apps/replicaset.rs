@@ -130,11 +130,12 @@ fn claim_and_count_pods<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'_,
     let template_labels = LabelSelector::from_map(labels.into_iter().flatten());
     let inputs = ReplicaSetPodInputs { rule: set.claim_rule(), template_labels, min_ready_ms: set.min_ready_ms() };
 
-    set.indexes().read::<ReplicaSetPodIndex, _>(inputs, |index, _| {
+    set.indexes().read::<ReplicaSetPodIndex, _>(inputs, |index, inputs| {
         if let Some(at_ms) = index.advance(set.cx.now_ms()) {
             set.plan.is_due(at_ms, set.cx);
         }
-        set.claim_indexed(&index.claimed).map(|()| index.counts)
+        let counts = index.counts(inputs.min_ready_ms, set.cx.now_ms());
+        set.claim_indexed(&index.claimed).map(|()| counts)
     })
 }
 

@@ -14,6 +14,7 @@ use crate::index_cache::{IndexChange, PodIndex};
 use crate::node::fencing_lease;
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
+use crate::timers;
 
 /// The numbers of a ReplicaSet's pods in each state.
 #[derive(Clone, Copy, Default)]
@@ -49,7 +50,7 @@ pub struct ReplicaSetPodIndex {
     /// The pods to adopt and to release.
     pub claimed: ClaimedPods,
     /// The numbers of pods, as of the last call of [`Self::advance`].
-    pub counts: PodCounts,
+    counts: PodCounts,
     /// The number of ready pods that become available at each time after `now_ms`.
     becoming_available: BTreeMap<i64, usize>,
     now_ms: Option<i64>,
@@ -66,6 +67,14 @@ impl ReplicaSetPodIndex {
             self.counts.available += next.remove();
         }
         None
+    }
+
+    /// Returns the numbers of pods after [`Self::advance`]. A pod that became ready in the future is available.
+    pub fn counts(&self, min_ready_ms: i64, now_ms: i64) -> PodCounts {
+        let latest_first = self.becoming_available.iter().rev();
+        let future = latest_first.take_while(|(at_ms, _)| timers::is_future(**at_ms - min_ready_ms, now_ms));
+        let available = self.counts.available + future.map(|(_, pods)| *pods).sum::<usize>();
+        PodCounts { available, ..self.counts }
     }
 }
 

@@ -236,8 +236,12 @@ impl StatefulSetReconciler<'_, '_> {
                     continue;
                 }
                 Some((key, pod)) => {
-                    let at_ms = workload::recreate_at_ms(pod, MIN_RECREATE_DELAY_MS, self.workload.cx.now_ms());
-                    let ended = PodHeader::new(pod).is_finished() && self.workload.plan.is_due(at_ms, self.workload.cx);
+                    let ended = PodHeader::new(pod).is_finished()
+                        && self.workload.plan.is_delay_over(
+                            pod.header.creation_ms,
+                            MIN_RECREATE_DELAY_MS,
+                            self.workload.cx,
+                        );
                     // A pod of the current revision is replaced only if no pod has ever run that revision successfully.
                     let fails = PodHeader::new(pod).is_pending() || PodHeader::new(pod).is_crash_looping();
                     let is_proven = has_revision(pod, self.current) && (self.pods.len() > 1 || !fails);

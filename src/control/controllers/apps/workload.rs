@@ -490,14 +490,8 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let wait_ms = self.min_ready_ms();
         pod.is_ready()
             && !pod.is_finished()
-            && (wait_ms == 0 || self.plan.is_due(pod.ready_since_ms().unwrap_or(0) + wait_ms, self.cx))
+            && (wait_ms == 0 || self.plan.is_delay_over(pod.ready_since_ms().unwrap_or(0), wait_ms, self.cx))
     }
-}
-
-/// Returns when a finished pod may be recreated, in Unix milliseconds: `delay_ms` after its creation. A creation time
-/// in the future comes from a clock that was wrong, and delays nothing.
-pub fn recreate_at_ms(pod: &Record, delay_ms: i64, now_ms: i64) -> i64 {
-    if pod.header.creation_ms > now_ms { now_ms } else { pod.header.creation_ms + delay_ms }
 }
 
 /// Returns the pod template in the JSON of a workload, or in the data of a ControllerRevision.

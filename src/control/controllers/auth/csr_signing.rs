@@ -83,6 +83,7 @@ fn remaining_ttl(status: &CertificateSigningRequestStatus, created_ms: i64, cx: 
         None if items(&status.conditions).is_empty() => (created_ms, PENDING_TTL),
         None => return None,
     };
+    let since_ms = cx.clock_step.deadline_start_ms(since_ms);
     let age = Duration::from_millis(u64::try_from(cx.now_ms() - since_ms).unwrap_or(0));
     Some(ttl.saturating_sub(age))
 }

@@ -1,7 +1,8 @@
 //! The CronJob controller, which creates a Job at each scheduled time. Of several missed runs only the last is started,
 //! and only within `startingDeadlineSeconds`. Counterpart of `pkg/controller/cronjob`.
 //!
-//! **Invariant:** one command creates the Job and updates `status.lastScheduleTime`, so no scheduled time runs twice.
+//! **Invariant:** one command creates the Job and updates `status.lastScheduleTime`, so no scheduled time runs twice
+//! unless the clock is set back across it.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, Workloa
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, budget};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, budget, timers};
 
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 
@@ -63,6 +64,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             cron_job.warn("UnexpectedJob", &message);
         }
     }
+    let now_ms = cron_job.cx.now_ms();
     let status = &mut cron_job.status;
     let mut were_active = status.active.take().unwrap_or_default();
     if !active.is_empty() {
@@ -70,7 +72,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     for (_, job) in with_outcome(Some(JobOutcome::Complete)) {
         let completed = record::decode::<Job>(job)?.status.and_then(|status| status.completion_time);
-        status.last_successful_time = status.last_successful_time.take().max(completed);
+        let times = status.last_successful_time.take().into_iter().chain(completed);
+        status.last_successful_time = times.max_by_key(|at| (!timers::is_future(at.0.as_millisecond(), now_ms), at.0));
     }
     let limits = [cron_job.spec().successful_jobs_history_limit, cron_job.spec().failed_jobs_history_limit];
     for (outcome, limit) in [JobOutcome::Complete, JobOutcome::Failed].into_iter().zip(limits) {
@@ -123,10 +126,14 @@ fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
     let spec = Some(cron_job.spec()).filter(|spec| spec.suspend != Some(true))?;
     let since = cron_job.status.last_schedule_time.as_ref().or(cron_job.object.metadata.creation_timestamp.as_ref())?.0;
     let deadline_s = spec.starting_deadline_seconds;
+    // A time in the future does not tell which runs were missed, so only a run that has just become due is started.
+    let now_ms = cron_job.cx.now_ms();
+    let is_future = timers::is_future(since.as_millisecond(), now_ms);
+    let origin = if is_future { Timestamp::UNIX_EPOCH } else { since };
     // A schedule or time zone that cannot be parsed has no next time, which is reported below.
     let [last, next] =
         match (CronSchedule::parse(&spec.schedule), schedule::zone(spec.time_zone.as_deref().unwrap_or(""))) {
-            (Ok(schedule), Some(zone)) => schedule.last_and_next(since, cron_job.cx.now, zone),
+            (Ok(schedule), Some(zone)) => schedule.last_and_next(origin, cron_job.cx.now, zone),
             _ => [None; 2],
         };
     match next {
@@ -138,7 +145,7 @@ fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
             cron_job.warn("InvalidSchedule", &message);
         }
     }
-    let last = last?;
+    let last = last.filter(|last| !is_future || now_ms - last.as_millisecond() <= timers::MAX_SKEW_MS)?;
     let pending_s = (last.as_second() - since.as_second()).min(deadline_s.unwrap_or(i64::MAX));
     if next.is_some_and(|next| pending_s / (next.as_second() - last.as_second()).max(1) > MAX_MISSED_RUNS) {
         let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";

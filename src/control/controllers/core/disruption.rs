@@ -278,8 +278,8 @@ fn prune_disrupted_pods(
 ) {
     let Some(mut disrupted) = status.disrupted_pods.take() else { return };
     disrupted.retain(|name, since| {
-        let expiry_ms = since.0.as_millisecond() + DELETION_TIMEOUT.as_millis() as i64;
-        is_staying(name.as_str()) && !plan.is_due(expiry_ms, cx)
+        let timeout_ms = DELETION_TIMEOUT.as_millis() as i64;
+        is_staying(name.as_str()) && !plan.is_delay_over(since.0.as_millisecond(), timeout_ms, cx)
     });
     status.disrupted_pods = Some(disrupted).filter(|disrupted| !disrupted.is_empty());
 }

@@ -8,7 +8,7 @@ use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::{record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 
 /// Maximum interval between checks for expired Events; a tenth of the TTL is used if that is shorter. Events may
 /// outlive their TTL by this much.
@@ -33,11 +33,24 @@ fn singleton_key() -> Key {
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let now_ms = cx.now_ms();
     let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
+    let is_old = |at_ms: i64| cx.clock_step.deadline_start_ms(at_ms) < cutoff_ms;
+
+    // An Event from the future is at least as old as every Event that was created after its last change.
+    let events = || state.list("", "events", None);
+    let cutoff_revision =
+        events().filter(|(_, event)| is_old(event.header.creation_ms)).map(|(_, event)| event.created).max();
+    let has_expired = |event: &Record| {
+        if timers::is_future(event.header.creation_ms, now_ms) {
+            return Some(event.revision) < cutoff_revision;
+        }
+        is_old(event.header.creation_ms) && is_old(last_occurrence_ms(event, now_ms))
+    };
+
     // One intent for each namespace: a tenant who keeps updating an expired Event fails only its own.
     let mut expired = BTreeMap::<&str, WriteBatch>::new();
-    for (key, event) in state.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
+    for (key, event) in events() {
         let intent = expired.entry(&key.namespace).or_default();
-        if intent.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {
+        if intent.len() < MAX_DELETIONS && has_expired(event) {
             *intent = std::mem::take(intent).and(write::remove_key(key.clone()).if_unchanged(key, event));
         }
     }

@@ -28,7 +28,7 @@ pub const CONTROLLER: Controller = Controller {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
-    if !plan.is_due(current.header.creation_ms + CHECK_DELAY_MS, cx) {
+    if !plan.is_delay_over(current.header.creation_ms, CHECK_DELAY_MS, cx) {
         return Ok(plan);
     }
     let policy = record::read::<NetworkPolicy>(current)?;

@@ -10,6 +10,7 @@ mod indexes;
 #[cfg(test)]
 mod reports;
 mod workloads;
+mod wrong_clocks;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use crate::controllers::apps::{template_hash, workload};
 use crate::object::conditions::{self, Condition};
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::{query, record, write};
-use crate::{ReconcileContext, WriteBatch};
+use crate::{ReconcileContext, WriteBatch, timers};
 
 /// ReplicaSet annotation with the revision under which it was rolled back automatically.
 pub const UNDONE: &str = "hactl.io/undone";
@@ -55,6 +55,8 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
     }
     let deadline_ms = i64::from(deployment.spec().progress_deadline_seconds.unwrap_or(0)) * 1000;
     let updated_ms = typed::time_ms(&progress.last_update_time);
+    // Otherwise a finished rollout could be rolled back until that time arrives.
+    let updated_ms = updated_ms.filter(|updated_ms| !timers::is_future(*updated_ms, deployment.cx.now_ms()));
     if updated_ms.is_none_or(|updated_ms| updated_ms + deadline_ms < deployment.cx.now_ms()) || new.ready >= new.actual
     {
         return Ok(None);

@@ -15,6 +15,7 @@ use crate::controllers::apps::workload::{CREATE_RETRY_DELAY, CreateError};
 use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::WorkloadHeader;
 use crate::object::json;
+use crate::timers;
 
 /// The condition type that reports the progress of a Deployment's rollout.
 const PROGRESSING: &str = "Progressing";
@@ -198,12 +199,19 @@ fn copy_condition<'a>(
     set_condition(deployment, &found.spec(), is_reworded);
 }
 
-/// Returns the milliseconds until the progress deadline, or `None` if no deadline is running.
-fn left_ms(deployment: &DeploymentSync<'_>, deadline_s: i64) -> Option<i64> {
+/// Returns the milliseconds until the progress deadline, or `None` if no deadline is running. Restarts a
+/// deadline whose start is wrong.
+fn left_ms(deployment: &mut DeploymentSync<'_>, deadline_s: i64) -> Option<i64> {
     if matches!(progress_reason(deployment), NEW_SET_AVAILABLE | TIMED_OUT) {
         return None;
     }
-    Some(typed::time_ms(&progress(deployment)?.last_update_time)? + deadline_s * 1000 - deployment.cx.now_ms())
+
+    let progress = deployment.status.conditions.iter_mut().flatten().find(|one| one.type_ == PROGRESSING)?;
+    let earliest_ms = typed::time_ms(&progress.last_transition_time).unwrap_or(deployment.current.header.creation_ms);
+    timers::restart_if_wrong(&mut progress.last_update_time, earliest_ms, deployment.cx.now);
+
+    let start_ms = deployment.cx.clock_step.deadline_start_ms(typed::time_ms(&progress.last_update_time)?);
+    Some(start_ms + deadline_s * 1000 - deployment.cx.now_ms())
 }
 
 /// The status counts of a Deployment that show whether its rollout has progressed.

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::Value;
@@ -28,7 +29,7 @@ use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 use indexes::CompletionIndexSet;
 use policy::{JobTerminationDecision, PodFailureAction};
 
@@ -131,11 +132,20 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 /// Deletes a finished Job after `ttlSecondsAfterFinished`, but not before the workloads that start after it have
 /// started.
 fn expire(mut job: WorkloadReconciler<'_, Job>, outcome: JobOutcome) -> Result<ReconcilePlan, DecodeError> {
-    let ended_ms = conditions::find(&job.status.conditions, outcome.condition_type())
-        .and_then(|condition| typed::time_ms(&condition.last_transition_time));
-    if let Some((ended_ms, seconds)) = ended_ms.zip(job.spec().ttl_seconds_after_finished)
-        && job.plan.is_due(ended_ms + i64::from(seconds) * 1000, job.cx)
-    {
+    let Some(seconds) = job.spec().ttl_seconds_after_finished else { return Ok(job.plan) };
+    let ended = job.status.conditions.iter_mut().flatten().find(|one| one.type_ == outcome.condition_type());
+    let Some(ended) = ended.filter(|ended| ended.last_transition_time.is_some()) else { return Ok(job.plan) };
+
+    // The TTL restarts in `lastProbeTime`. The end of the Job is kept, because it may be this clock that is wrong.
+    let now_ms = job.cx.now_ms();
+    let plausible_ms = |time: &Option<Time>| typed::time_ms(time).filter(|at_ms| !timers::is_future(*at_ms, now_ms));
+    let Some(ended_ms) = plausible_ms(&ended.last_transition_time).or(plausible_ms(&ended.last_probe_time)) else {
+        ended.last_probe_time = Some(typed::time(job.cx.now));
+        job.plan.requeue_after(Duration::from_secs(1));
+        return Ok(job.finish());
+    };
+
+    if job.plan.is_past_deadline(ended_ms, i64::from(seconds) * 1000, job.cx) {
         if outcome == JobOutcome::Complete && start_order::is_awaited(job.state, job.key)? {
             job.plan.requeue_after(workload::CREATE_RETRY_DELAY);
         } else {
@@ -227,6 +237,9 @@ impl<'a> JobReconciler<'a> {
         if may_run {
             self.workload.status.start_time.get_or_insert(typed::time(self.workload.cx.now));
         }
+
+        let created_ms = self.workload.current.header.creation_ms;
+        timers::restart_if_wrong(&mut self.workload.status.start_time, created_ms, self.workload.cx.now);
         Ok(may_run)
     }
 
@@ -397,7 +410,8 @@ impl<'a> JobReconciler<'a> {
         let failures = Vec::from_iter(ended().filter(|pod| Some(pod.revision) > success));
         match failures.iter().max_by_key(|pod| pod.revision) {
             Some(last) if self.workload.spec().backoff_limit_per_index.is_none() => {
-                Ok(self.workload.plan.is_due(policy::retry_at_ms(last, failures.len())?, self.workload.cx))
+                let retry_at_ms = policy::retry_at_ms(last, failures.len(), self.workload.cx.now_ms())?;
+                Ok(self.workload.plan.is_due(retry_at_ms, self.workload.cx))
             }
             _ => Ok(true),
         }
@@ -407,7 +421,8 @@ impl<'a> JobReconciler<'a> {
     fn next_indexes(&mut self, count: usize, mut busy: BTreeSet<usize>) -> Result<Vec<Option<usize>>, DecodeError> {
         let Some(end) = self.index_count else { return Ok(vec![None; count]) };
         for (index, (failures, pod)) in &self.retries {
-            if !self.workload.plan.is_due(policy::retry_at_ms(pod, *failures)?, self.workload.cx) {
+            let retry_at_ms = policy::retry_at_ms(pod, *failures, self.workload.cx.now_ms())?;
+            if !self.workload.plan.is_due(retry_at_ms, self.workload.cx) {
                 busy.insert(*index);
             }
         }

@@ -10,6 +10,7 @@ use super::indexes::CompletionIndexSet;
 use crate::object::conditions::{self, Condition};
 use crate::object::header::PodHeader;
 use crate::object::record;
+use crate::timers;
 
 /// Initial delay before a Job replaces a failed pod, in milliseconds. It doubles with each consecutive failure.
 const INITIAL_BACKOFF_MS: i64 = 10_000;
@@ -86,14 +87,14 @@ pub fn match_failure_policy(job: &JobSpec, pod: &Pod) -> PodFailureAction {
 ///
 /// # Errors
 /// Fails if the pod's record is damaged.
-pub fn retry_at_ms(pod: &Record, failures: usize) -> Result<i64, DecodeError> {
+pub fn retry_at_ms(pod: &Record, failures: usize, now_ms: i64) -> Result<i64, DecodeError> {
     if pod.header.deletion_ms != 0 {
         return Ok(0);
     }
     let object = record::decode::<Pod>(pod)?;
     let ended_ms = terminated_containers(&object).filter_map(|(_, state)| typed::time_ms(&state.finished_at)).max();
     let backoff_ms = MAX_BACKOFF_MS.min(INITIAL_BACKOFF_MS << failures.saturating_sub(1).min(10));
-    Ok(ended_ms.unwrap_or(pod.header.creation_ms) + backoff_ms)
+    Ok(timers::delay_end_ms(ended_ms.unwrap_or(pod.header.creation_ms), backoff_ms, now_ms))
 }
 
 impl JobReconciler<'_> {
@@ -101,7 +102,7 @@ impl JobReconciler<'_> {
     pub fn termination(&mut self) -> Option<JobTerminationDecision> {
         let start_ms = typed::time_ms(&self.workload.status.start_time);
         let is_late = start_ms.zip(self.workload.spec().active_deadline_seconds).is_some_and(|(start_ms, seconds)| {
-            self.workload.plan.is_due(start_ms.saturating_add(seconds.saturating_mul(1000)), self.workload.cx)
+            self.workload.plan.is_past_deadline(start_ms, seconds.saturating_mul(1000), self.workload.cx)
         });
         let spec = self.workload.spec();
         let status = &self.workload.status;
