@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "this crate implements their replacements")]
 
 pub mod backoff;
+pub mod clock_step;
 pub mod command;
 pub mod error;
 pub mod fs;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
+use base::clock_step;
 use control::WriteBatch;
 use control::autoscaler::remote::{
     InstalledMetricsServers, RemoteMetricRequest, RemoteMetricResult, RemoteMetricSamples,
@@ -40,6 +41,7 @@ const MAX_TIME_PER_NAMESPACE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct HpaControllerRunner {
     autoscaler: HpaController,
+    clock: clock_step::Detector,
     backoff: PanicBackoff,
     /// Time spent evaluating autoscalers in this round, by namespace.
     spent: BTreeMap<String, Duration>,
@@ -61,6 +63,10 @@ impl HpaControllerRunner {
         }
         let state = leader.replica.local_state();
         let mut context = leader.context();
+        if self.clock.check(context.now_ms()).is_some() {
+            // The stabilization windows start again, as under a new leader.
+            self.autoscaler = HpaController::default();
+        }
         let intent = block_in_place(|| {
             let _scope = quarantine::suspect_at(&state, key).enter();
             let reconcile = || self.autoscaler.reconcile_with_remote(&state, key, samples, remote, &mut context);

@@ -18,6 +18,7 @@ use state::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::clock_steps::{self, ClockSteps};
 use super::panic_isolation::{block_in_place, offload, panic_event};
 use super::queue::{ControllerWorkQueue, WorkItem};
 use super::worker::{self, ReconcileResult};
@@ -54,6 +55,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     let mut warnings = FuturesUnordered::new();
     // The revision up to which events are queued; `None` while a resync is due.
     let mut position = None;
+    let mut clock = ClockSteps::default();
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
     let waiting_room = FairShare::new(MAX_WAITING_KIB);
@@ -61,9 +63,10 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
 
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
-        if position.is_none() {
+        let has_stepped = clock.check((leader.now)().as_millisecond());
+        if position.is_none() || has_stepped {
             let state = leader.replica.local_state();
-            position = Some(state.revision());
+            position = position.or(Some(state.revision()));
             let _pending = leader.progress.begin();
             offload(move || worker::resync(controllers, &state)).await.into_iter().for_each(|item| queue.enqueue(item));
         }
@@ -75,9 +78,10 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
             let index_cache = index_cache.clone();
             let rejected = batch.items.iter().filter_map(|item| Some((item.clone(), rejections.get(item)?.clone())));
             let rejected = rejected.collect();
+            let step = clock.last;
             batches.push(offload(move || {
                 let _pending = leader.progress.begin();
-                worker::run(controllers, &leader, &index_cache, batch, rejected)
+                worker::run(controllers, &leader, &index_cache, step, batch, rejected)
             }));
         }
         metrics::gauge!("hactl_controller_queue").set(queue.ready_count() as f64);
@@ -135,6 +139,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                 }
             }
             () = sleep_until(timer) => {}
+            () = tokio::time::sleep(clock_steps::CHECK_INTERVAL) => {}
         }
     }
 }

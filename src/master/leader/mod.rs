@@ -20,6 +20,7 @@
 //! loop.
 
 mod autoscaling;
+mod clock_steps;
 pub(crate) mod cloud_controller;
 mod compaction;
 mod controllers;

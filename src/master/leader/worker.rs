@@ -11,6 +11,7 @@ use control::admission::{self, AdmittedPlan, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::index_cache::PodIndexCache;
 use control::object::{quarantine, query};
+use control::timers::ClockStep;
 use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -68,6 +69,7 @@ pub fn run(
     controllers: &[Controller],
     leader: &LeaderContext,
     index_cache: &Arc<PodIndexCache>,
+    clock_step: ClockStep,
     batch: ReconcileBatch,
     mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection>,
 ) -> ReconcileBatchResult {
@@ -88,7 +90,7 @@ pub fn run(
         // This reconcile sees the events that were just mapped.
         result.to_enqueue.remove(&item);
         let rejection = rejections.remove(&item);
-        let reconciled = reconcile(controllers[item.0], leader, index_cache, item, rejection);
+        let reconciled = reconcile(controllers[item.0], leader, index_cache, clock_step, item, rejection);
         commands += reconciled.commands;
         bytes += reconciled.bytes;
         result.reconciled.push(reconciled);
@@ -144,6 +146,7 @@ fn reconcile(
     controller: Controller,
     leader: &LeaderContext,
     index_cache: &Arc<PodIndexCache>,
+    clock_step: ClockStep,
     item: WorkItem,
     rejection: Option<WriteAdmissionRejection>,
 ) -> ReconcileResult {
@@ -155,6 +158,7 @@ fn reconcile(
     let suspect = quarantine::suspect_at(&state, &key);
     let _scope = suspect.enter();
     context.rejection = rejection;
+    context.clock_step = clock_step;
     context.index_cache = Some(index_cache.clone());
     let plan = catch_panic("controller", format_args!("{name} {key}"), || {
         controller.reconcile_within_budget(&state, &key, &mut context)
