@@ -86,7 +86,8 @@ impl EventRecorder {
         let key = format!("{object}\0{kind}\0{reason}\0{message}");
         let mut state = self.state.lock();
         let (left, since) = state.budgets.get(&budget_key).copied().unwrap_or((BURST, now));
-        let refill = u32::try_from(now.duration_since(since).as_secs() / REFILL_SECONDS).unwrap_or(0);
+        // A clock that was set back refills the budget too, or it would stay empty.
+        let refill = u32::try_from(now.duration_since(since).as_secs().abs() / REFILL_SECONDS).unwrap_or(0);
         let left = left.saturating_add(refill).min(BURST);
         if left == 0 {
             return;

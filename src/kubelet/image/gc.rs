@@ -143,12 +143,11 @@ impl ImageGarbageCollector {
         let now = Timestamp::now().as_second();
         self.store.update_checkpoint(|checkpoint, _| {
             checkpoint.images.0.retain(|id, _| !gone.contains(id));
-            checkpoint
-                .images
-                .0
-                .iter_mut()
-                .filter(|(id, _)| used.contains(*id))
-                .for_each(|(_, record)| record.used = now);
+            // A time in the future would keep the image on a full disk until then.
+            for (id, record) in &mut checkpoint.images.0 {
+                record.used = if used.contains(id) { now } else { record.used.min(now) };
+                record.since = record.since.min(now);
+            }
         });
         Ok(())
     }

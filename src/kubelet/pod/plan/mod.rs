@@ -112,8 +112,8 @@ pub struct PodWorkerState {
 }
 
 impl PodWorkerState {
-    /// Clamps all recorded times to `now`, so that setting the clock back does not prolong back-offs and grace periods.
-    pub fn clamp_timestamps(&mut self, now: Timestamp) {
+    /// Applies `correct` to all times from which back-offs and grace periods count.
+    pub fn correct_timestamps(&mut self, correct: impl Fn(Timestamp) -> Timestamp) {
         let failures = self.failures.values_mut().map(|failure| &mut failure.at);
         let endings =
             self.terminations.values_mut().flat_map(|ending| ending.signalled.iter_mut().chain([&mut ending.since]));
@@ -121,7 +121,8 @@ impl PodWorkerState {
             ImagePullState::Failed { at, .. } => Some(at),
             _ => None,
         });
-        failures.chain(endings).chain(pulls).for_each(|at| *at = now.min(*at));
+        let failed = self.failed_by_node.iter_mut().map(|(at, _)| at);
+        failures.chain(endings).chain(pulls).chain(failed).for_each(|at| *at = correct(*at));
     }
 
     /// Returns whether a running container has completed its postStart hook or has none.

@@ -15,6 +15,7 @@ mod redact;
 mod report;
 mod restore;
 mod supervise;
+mod timers;
 mod token_renewal;
 
 use std::collections::BTreeMap;
@@ -98,6 +99,7 @@ pub struct PodWorker {
     guarded: bool,
     /// Exit times of containers by ID, limited to the time at which each exit was observed.
     exit_times: BTreeMap<String, Timestamp>,
+    timers: timers::Timers,
     /// The generation of the desired state at the last refresh.
     generation: u64,
     /// Whether the container history has been completed from the pod's status.
@@ -136,6 +138,7 @@ impl PodWorker {
             released: false,
             guarded: false,
             exit_times: BTreeMap::new(),
+            timers: timers::Timers::default(),
             generation: 0,
             recovered: false,
             created: tokio::time::Instant::now(),
@@ -254,6 +257,7 @@ impl PodWorker {
             }
         };
         let now = Timestamp::now();
+        let clock = self.timers.read(now);
         if let Some(pod) = desired.pod.as_ref().filter(|_| !self.recovered && !containers.is_empty()) {
             // The previous kubelet process may have left subPath mounts behind.
             self.unmount_sub_paths(pod).await;
@@ -261,7 +265,7 @@ impl PodWorker {
         self.redact_start_errors(&mut containers).await;
         self.merge_history(desired.pod.as_deref(), &mut containers, now).await;
         self.prune_state(&containers);
-        self.clamp_timestamps(&mut containers, now);
+        self.correct_timestamps(&mut containers, clock);
         if let Some(pod) = &desired.pod {
             self.sync_probes(pod, &containers, desired.desired_state, now);
             if desired.desired_state == PodGoal::Run
@@ -272,12 +276,13 @@ impl PodWorker {
             self.sync_fencing_lease(pod, &containers).await;
         }
         let desired = &DesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
+        let start_time = self.start_time(desired.pod.as_deref());
         let plan = plan::compute_pod_actions(&PlanInputs {
             pod: desired.pod.as_deref(),
-            desired_state: desired.desired_state,
+            desired_state: self.timers.goal(desired.desired_state, clock),
             containers: &containers,
             worker_state: &self.state,
-            start_time: self.start_time(desired.pod.as_deref()).unwrap_or(now),
+            start_time: self.timers.start_time(start_time, clock),
             now,
         });
         self.state.finished |= plan.finished;
@@ -394,7 +399,7 @@ impl PodWorker {
             return Some(Duration::ZERO);
         }
         let until = plan.requeue_at.map(|at| {
-            let wait = at.duration_since(Timestamp::now());
+            let wait = at.duration_since(self.timers.steady_now());
             Duration::try_from(wait).unwrap_or(Duration::ZERO) + Duration::from_millis(5)
         });
         if retry { Some(until.map_or(RETRY_DELAY, |until| until.min(RETRY_DELAY))) } else { until }

@@ -188,7 +188,7 @@ impl PodWorker {
         let due = match &self.last_sent_status {
             Some((sent, _)) if *sent != status => true,
             // The masters have a different status, because a write was lost or an older state was restored.
-            Some((_, at)) => now.duration_since(*at).as_secs() >= RESEND_SECONDS && !has_status(pod, &status),
+            Some((_, at)) => now.duration_since(*at).as_secs().abs() >= RESEND_SECONDS && !has_status(pod, &status),
             None => !has_status(pod, &status),
         };
         if !due {

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
+use super::timers::Reading;
 use crate::pod::checkpoint::PodCheckpoint;
 use crate::pod::plan::{self, LifecycleHookState, PodWorkerState};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
@@ -58,13 +59,13 @@ impl PodWorker {
         }
     }
 
-    /// Clamps the worker's timestamps and the containers' exit times to `now`, in case the clock was set back.
-    pub(super) fn clamp_timestamps(&mut self, containers: &mut [RuntimeContainer], now: Timestamp) {
-        self.state.clamp_timestamps(now);
+    /// Corrects the worker's timestamps after a step of the clock, and the containers' exit times if it was set back.
+    pub(super) fn correct_timestamps(&mut self, containers: &mut [RuntimeContainer], clock: Reading) {
+        self.state.correct_timestamps(|at| clock.correct(at));
         for container in containers {
             let Some(finished) = &mut container.finished else { continue };
             let end = self.exit_times.entry(container.id.clone()).or_insert(*finished);
-            *end = now.min(*end);
+            *end = clock.correct(*end).min(*end);
             *finished = *end;
         }
     }
