@@ -6,6 +6,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use base::task;
 use control::object::{quarantine::list, query};
@@ -14,6 +15,8 @@ use state::{Key, State};
 
 /// Maximum number of quarantined objects that the status names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 20;
+/// Timeout for reading the crash log for another master.
+const CRASH_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
 
 /// Reads the latest lines of the crash log in a data directory. The result is empty if there is no log. Blocks.
@@ -36,7 +39,9 @@ pub(crate) async fn crash_log_for_peer(data_dir: &Path) -> String {
 
     let data_dir = data_dir.to_owned();
     let read = task::blocking(move || read_crash_log(&data_dir));
-    let read = task::catch_panic("status", "crash log", read).await;
+    // The status must not wait for a disk that hangs. The next exchange sends the log.
+    let read = tokio::time::timeout(CRASH_LOG_TIMEOUT, task::catch_panic("status", "crash log", read)).await;
+    let read = read.unwrap_or_else(|elapsed| Ok(Err(elapsed.into())));
     read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to read the crash log");
         String::new()

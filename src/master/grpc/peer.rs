@@ -276,6 +276,17 @@ impl Peer for PeerService {
         Ok(Response::new(response))
     }
 
+    async fn check_api_port(
+        &self,
+        request: Request<pb::CheckApiPortRequest>,
+    ) -> Result<Response<pb::CheckApiPortResponse>, Status> {
+        let caller = self.require_member(&request)?;
+        let member = self.reporter.members.current().into_iter().find(|member| member.id == caller);
+        let member = member.ok_or_else(|| Status::not_found("the caller's address is not known yet"))?;
+        let open = self.reporter.is_open(&member.api_address).await;
+        Ok(Response::new(pb::CheckApiPortResponse { open }))
+    }
+
     async fn install_data_keys(
         &self,
         request: Request<pb::InstallDataKeysRequest>,

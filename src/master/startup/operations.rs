@@ -57,6 +57,7 @@ impl Operations {
             trust: trust.clone(),
             keys: keys.clone(),
             webhooks: services.webhooks.clone(),
+            write_probe: Default::default(),
             oidc: extensions.oidc.clone(),
             health: health.clone(),
         });

@@ -35,6 +35,8 @@ use crate::membership::members::Members;
 
 /// Minimum pause between two collections of the status.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
+/// A collection that is older than this, in addition to its pause, no longer shows that nothing is wrong.
+const MAX_STATUS_AGE: Duration = Duration::from_secs(15);
 /// Minimum pause between two summaries of the nodes.
 const NODES_PAUSE: Duration = Duration::from_secs(2);
 /// A collection reads every Node, so the pause after it is at least this long for each.
@@ -84,6 +86,7 @@ struct CollectedStatus {
     status: pb::ClusterStatusResponse,
     nodes: usize,
     ready_nodes: usize,
+    expires: Option<Instant>,
 }
 
 impl CollectedStatus {
@@ -93,7 +96,14 @@ impl CollectedStatus {
             (own.nodes, own.node_round_trips_us) = (Vec::new(), Vec::new());
         }
         let ready_nodes = nodes.iter().filter(|node| node.ready == NodeReadiness::Ready.as_str()).count();
-        Self { status, nodes: nodes.len(), ready_nodes }
+        let expires = Some(Instant::now() + MAX_STATUS_AGE + pause_for(nodes.len()));
+        Self { status, nodes: nodes.len(), ready_nodes, expires }
+    }
+
+    /// Returns whether this collection shows that writes work, given the ID of the current leader or 0.
+    fn confirms_writes(&self, leader: u64) -> bool {
+        let is_recent = self.expires.is_some_and(|expires| Instant::now() < expires);
+        is_recent && self.status.write_committed && self.status.leader == leader
     }
 }
 
@@ -349,6 +359,10 @@ impl LocalView {
             status.members = self.members.current().into_iter().map(unqueried).collect();
         }
         leader.apply_to(&mut status);
+        status.write_committed = collected.is_some_and(|collected| collected.confirms_writes(status.leader));
+        if !status.write_committed && status.problems.is_empty() {
+            status.problems.push("no recent write is confirmed: the masters are being checked".to_owned());
+        }
         let mut document = super::json::to_json(&status);
         objects::meta::remove(&mut document, &["nodes"]);
         document["servedBy"] = self.config.name.as_str().into();
@@ -437,5 +451,18 @@ mod tests {
         drop(viewer);
         assert!(collection.wait_for_viewer().now_or_never().is_none());
         assert_eq!(*collection.subscribe().borrow(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_collection_confirms_writes_only_for_its_leader_and_not_for_long() {
+        let collect = |write_committed| {
+            CollectedStatus::new(pb::ClusterStatusResponse { leader: 1, write_committed, ..Default::default() })
+        };
+        assert!(!collect(false).confirms_writes(1));
+
+        let collected = collect(true);
+        assert_eq!([0, 1, 2].map(|leader| collected.confirms_writes(leader)), [false, true, false]);
+        tokio::time::advance(MAX_STATUS_AGE).await;
+        assert!(!collected.confirms_writes(1));
     }
 }

@@ -41,9 +41,14 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
             })
         })
         .collect();
+    let workloads = status
+        .workloads
+        .as_ref()
+        .map(|all| json!({"total": all.total, "notReady": all.not_ready, "examples": all.examples}));
     let mut infos = status.members.iter().filter_map(|member| member.member.as_ref());
     let leader = infos.find(|info| status.leader != 0 && info.id == status.leader);
     json!({
+        "writeCommitted": status.write_committed, "workloads": workloads,
         "quorum": quorum_to_json(&status.members),
         "automaticSnapshots": status.automatic_snapshots.as_ref().map(|last| json!({
             "enabled": last.enabled, "saved": last.saved, "location": last.location, "master": last.master,
@@ -94,6 +99,8 @@ fn disk_to_json(disk: &pb::DiskStatus) -> serde_json::Value {
 
 /// Returns the round-trip time from the leader to a member, in microseconds, if it is known.
 pub fn member_round_trip(status: &pb::ClusterStatusResponse, id: u64) -> Option<u64> {
+    // The leader keeps its last measurement of a master that no longer responds.
+    member_statuses(status).find(|own| own.id == id)?;
     let leader = member_statuses(status).find(|own| own.id == status.leader)?;
     leader.timing.as_ref()?.round_trips.iter().find(|round_trip| round_trip.member == id).map(|found| found.micros)
 }

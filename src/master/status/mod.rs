@@ -7,6 +7,9 @@ mod history;
 pub mod json;
 mod node_problems;
 mod node_summary;
+mod ports;
+mod workloads;
+mod write_probe;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +40,8 @@ use crate::sessions::{self, SessionManager};
 /// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
 /// its term.
 const ISOLATED_LEADER_ROLE: &str = "leader, cut off";
+/// Time for which the status of the cluster waits for this member's own.
+const OWN_STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Free disk space below which a problem is reported, in bytes.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
@@ -62,6 +67,7 @@ pub struct Reporter {
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
+    pub write_probe: write_probe::WriteProbe,
     pub oidc: Option<Arc<Authenticator>>,
     pub health: Registry<Problem>,
 }
@@ -177,12 +183,14 @@ impl Reporter {
     }
 
     /// Returns the status of the cluster, querying all members concurrently.
+    ///
+    /// Its list of problems is empty only if a write was just committed. Every wait for a disk or a peer has a timeout.
     pub async fn cluster_status(&self) -> pb::ClusterStatusResponse {
         let known = self.consensus.members();
         let sent_ms = Timestamp::now().as_millisecond();
         let queries = self.members.current().into_iter().map(|member| async {
             let status = match member.id == self.members.own_id() {
-                true => Ok(self.local_status().await),
+                true => Ok(self.own_status().await),
                 false => self.members.try_status(&member, 0).await,
             };
             let voter = known.iter().any(|known| known.member.id == member.id && known.voter);
@@ -205,7 +213,7 @@ impl Reporter {
             if let Some(status) =
                 members.iter_mut().filter_map(|member| member.status.as_mut()).find(|own| own.id == me)
             {
-                *status = self.local_status().await;
+                *status = self.own_status().await;
             }
         }
         let newest =
@@ -219,6 +227,10 @@ impl Reporter {
         if leader.is_none() && rejections.is_empty() {
             rejections = self.closed_ports(&members).await;
         }
+        // The lack of a leader is a problem already, and a write would only wait for one.
+        let write = async { if leader.is_some() { self.write_problem().await } else { None } };
+        let (write_problem, port_problems) = tokio::join!(write, self.port_problems(&members));
+        let write_committed = leader.is_some() && write_problem.is_none();
         let address_problems = self.address_problems(members.len()).await;
         let state = self.replica.local_state();
         let summarized = state.clone();
@@ -233,10 +245,19 @@ impl Reporter {
         problems.extend(control::aggregation::availability::problems(&state));
         problems.extend(outages);
         problems.extend(address_problems);
+        problems.extend(port_problems);
+        problems.extend(write_problem);
+
+        let counted = state.clone();
+        let count = task::blocking(move || workloads::count(&counted));
+        let workloads = task::catch_panic("status", "workloads", count).await;
+        problems.extend(workloads.as_ref().err().map(|error| format!("failed to check the workloads: {error}")));
         let mut response = pb::ClusterStatusResponse {
             cluster_id: self.config.cluster_id.clone(),
             epoch: self.config.epoch,
             leader: leader.unwrap_or_default(),
+            write_committed,
+            workloads: workloads.ok(),
             members,
             nodes,
             problems,
@@ -248,6 +269,30 @@ impl Reporter {
         }
         crate::upgrade::report::add_to_cluster_status(&mut response, &self.replica.local_state());
         response
+    }
+
+    /// Returns [`Self::local_status`], or what is known without the disk if that takes too long.
+    async fn own_status(&self) -> pb::MemberStatusResponse {
+        if let Ok(status) = tokio::time::timeout(OWN_STATUS_TIMEOUT, self.local_status()).await {
+            return status;
+        }
+
+        let leads = self.replica.leadership().borrow().leading.is_some();
+        let role = if leads { "leader" } else { "unknown" };
+        pb::MemberStatusResponse {
+            id: self.members.own_id(),
+            name: self.config.name.clone(),
+            role: role.to_owned(),
+            version: self.config.version.clone(),
+            problems: vec![format!("cannot read its own status within {OWN_STATUS_TIMEOUT:?}: check its disk")],
+            ..Default::default()
+        }
+    }
+
+    /// Commits a test write, and describes its failure.
+    async fn write_problem(&self) -> Option<String> {
+        let cause = self.write_probe.failure(&self.replica).await?;
+        Some(format!("writes through master {} fail: {cause}", self.config.name))
     }
 
     /// Returns the problems with node addresses in a cluster with the given number of masters.
@@ -439,9 +484,9 @@ fn describe_problems(
         }
     }
     let store = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref()).max_by_key(|d| d.store_bytes);
-    if let Some(disk) = store.filter(|disk| disk.store_quota_bytes > 0 && disk.store_bytes > disk.store_quota_bytes) {
+    if let Some(disk) = store.filter(|disk| is_store_full(disk.store_bytes, disk.store_quota_bytes)) {
         problems.push(format!(
-            "the store is full: its objects take {} MiB of {} (setting store-quota); no object can be created until \
+            "the store is full: its objects take {} MiB of {} (setting store-quota); new objects are rejected until \
              some are deleted",
             disk.store_bytes >> 20,
             disk.store_quota_bytes >> 20
@@ -474,6 +519,12 @@ fn describe_problems(
     problems
 }
 
+/// Returns whether the store has no room for an object of 1 MiB, or of a sixteenth of a small quota. Creates are
+/// rejected before they exceed the quota, so a full store is usually just below it. A quota of 0 is no limit.
+fn is_store_full(bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes.saturating_sub(bytes) < (quota_bytes / 16).min(1 << 20)
+}
+
 /// Explains why there is no leader and which commands to run.
 fn describe_no_leader(members: &[pb::MemberStatus], voters: usize) -> String {
     let responding = members.iter().filter(|member| member.voter && member.reachable).count();
@@ -501,6 +552,20 @@ fn free_disk_bytes(path: &std::path::Path) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_store_just_below_its_quota_is_full() {
+        const GIB: u64 = 1 << 30;
+        for (bytes, quota, is_full) in [
+            (GIB, 0, false),
+            (0, 4096, false),
+            (GIB / 100 * 99, GIB, false),
+            (GIB - 100, GIB, true),
+            (GIB + 1, GIB, true),
+        ] {
+            assert_eq!(is_store_full(bytes, quota), is_full, "{bytes} of {quota}");
+        }
+    }
 
     #[test]
     fn a_ready_node_under_pressure_is_reported() {

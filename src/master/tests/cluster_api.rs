@@ -72,13 +72,21 @@ async fn the_status_stream_follows_the_leader_and_outlives_the_quorum() {
         epoch: 0,
     };
     let joined = join(&options).await.expect("joins");
-    let two = start(on_loopback(Config::new(data.path(), joined.cluster_id, 2)), data).await;
+    // Nothing listens at the advertised API address.
+    let config = on_loopback(Config::new(data.path(), joined.cluster_id, 2));
+    let two = start(Config { advertise_api: "127.0.0.1:1".into(), ..config }, data).await;
 
     let mut statuses = DocumentStream::open(&one, "status").await;
     let quorum = json!({"voters": 2, "reachable": 2, "required": 2, "failuresTolerated": 0});
     let first = statuses.until(|status| status["quorum"] == quorum && status["leader"].is_string()).await;
     assert_eq!((&first["servedBy"], first.get("nodes")), (&json!(one.config.name), None));
     assert_eq!(first["nodeCounts"], json!({"total": 1, "ready": 0}));
+
+    for master in [&one, &two] {
+        let names_port = |status: &Value| status["problems"].to_string().contains("at 127.0.0.1:1: open TCP port 1 ");
+        let mut statuses = DocumentStream::open(master, "status").await;
+        statuses.until(|status| status["writeCommitted"] == true && names_port(status)).await;
+    }
 
     // On a loaded machine a transfer can time out, and the first master can win the election again.
     let transfer = async {

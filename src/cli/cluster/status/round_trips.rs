@@ -14,9 +14,7 @@ pub fn format(micros: u64) -> String {
 /// Returns a line with the leader's round-trip times, and one with the election timeout if it was raised. Empty for a
 /// single master.
 pub fn summary(status: &pb::ClusterStatusResponse) -> String {
-    // The leader keeps its last measurement of a master that no longer responds.
-    let responding = status.members.iter().filter(|member| member.status.is_some());
-    let members = responding.filter_map(|member| member.member.as_ref());
+    let members = status.members.iter().filter_map(|member| member.member.as_ref());
     let each: Vec<String> = members
         .filter_map(|info| Some(format!("{} {}", info.name, format(member_round_trip(status, info.id)?))))
         .collect();
@@ -66,6 +64,7 @@ mod tests {
         assert_eq!(summary(&pb::ClusterStatusResponse::default()), "");
 
         status.members[2].status = None;
+        assert!(master::status_json::to_json(&status)["members"][2]["roundTripUs"].is_null());
         assert!(summary(&status).starts_with("Round trips to the other masters: b 0.4 ms.\n"));
     }
 }

@@ -1,0 +1,80 @@
+//! Finds the masters that run but cannot be reached on one of their two ports.
+//!
+//! A master that responds on neither port is reported elsewhere, as one that does not respond.
+
+use futures::future::join_all;
+use rpc::pb;
+use rpc::peer::TrafficClass;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::{Reporter, has_reachable_quorum};
+use crate::membership::port_probe;
+
+impl Reporter {
+    /// Describes the closed ports between this master and each other one. It takes at most two status timeouts.
+    /// Without a quorum, `closed_ports` does the checking.
+    pub(super) async fn port_problems(&self, members: &[pb::MemberStatus]) -> Vec<String> {
+        if !has_reachable_quorum(members) {
+            return Vec::new();
+        }
+
+        let mut checks = Vec::new();
+        for member in members {
+            if let Some(info) = member.member.as_ref().filter(|info| info.id != self.members.own_id()) {
+                checks.push(self.check_ports(info, member.reachable));
+            }
+        }
+        join_all(checks).await.concat()
+    }
+
+    /// Returns whether `address` (`host:port`) accepts a TCP connection within the status timeout.
+    pub async fn is_open(&self, address: &str) -> bool {
+        matches!(timeout(self.members.status_timeout(), port_probe::connect(address)).await, Ok(Ok(())))
+    }
+
+    async fn check_ports(&self, other: &pb::MemberInfo, responds: bool) -> Vec<String> {
+        if !responds {
+            return Vec::from_iter(self.check_peer_port(other).await);
+        }
+
+        let (is_open, own) = tokio::join!(self.is_open(&other.api_address), self.check_own_api_port(other));
+        let theirs = (!is_open).then(|| api_port_closed(other, &self.config.name));
+        theirs.into_iter().chain(own).collect()
+    }
+
+    async fn check_peer_port(&self, other: &pb::MemberInfo) -> Option<String> {
+        // The kernel of a frozen machine accepts connections, so only a TLS handshake shows that the master runs.
+        let runs = async {
+            let issuer = self.trust.bundles().client.clone();
+            timeout(self.members.status_timeout(), port_probe::serves_api(&issuer, &other.api_address)).await
+        };
+        let (is_open, runs) = tokio::join!(self.is_open(&other.peer_address), runs);
+        let is_blocked = !is_open && matches!(runs, Ok(true));
+        is_blocked.then(|| format!("master {} runs: {}", other.name, port_probe::peer_port_closed(&other.peer_address)))
+    }
+
+    async fn check_own_api_port(&self, other: &pb::MemberInfo) -> Option<String> {
+        let mut client = self.members.client(other, TrafficClass::General);
+        let check = client.check_api_port(pb::CheckApiPortRequest {});
+        match timeout(2 * self.members.status_timeout(), check).await {
+            Ok(Ok(response)) if response.get_ref().open => None,
+            Ok(Ok(_)) => Some(api_port_closed(&self.config.member(), &other.name)),
+            // The other master is of an earlier version, or one of the two is still joining.
+            Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::NotFound) => None,
+            Ok(Err(_)) | Err(_) => Some(format!(
+                "master {} failed to check the API port of master {}: try again",
+                other.name, self.config.name
+            )),
+        }
+    }
+}
+
+fn api_port_closed(master: &pb::MemberInfo, from: &str) -> String {
+    let pb::MemberInfo { name, api_address, .. } = master;
+    format!(
+        "master {name} runs, but master {from} cannot reach its API at {api_address}: open TCP port {} to users, \
+         nodes and masters",
+        port_probe::port(api_address)
+    )
+}
