@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::layout::{DirFlag, LocalClusterLayout};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::cluster::status::verdict;
 use crate::cli::output::{colored_table, failure, pluralize};
 
 /// Show the processes of the cluster
@@ -26,6 +27,9 @@ pub struct StatusArgs {
 pub struct LocalClusterStatus {
     pub masters: Vec<LocalMasterStatus>,
     pub nodes: Vec<LocalNodeStatus>,
+    /// The status of the cluster, if a master responds.
+    #[serde(skip)]
+    pub cluster: Option<rpc::pb::ClusterStatusResponse>,
 }
 
 /// The process ID, API URL and leadership of a master in a local cluster.
@@ -71,7 +75,7 @@ pub async fn collect(layout: &LocalClusterLayout) -> LocalClusterStatus {
         .iter()
         .map(|node| LocalNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
         .collect();
-    let mut status = LocalClusterStatus { masters, nodes };
+    let mut status = LocalClusterStatus { masters, nodes, cluster: None };
     if status.masters.iter().any(|master| master.pid.is_some()) && layout.kubeconfig().exists() {
         // If no master responds, no leader is reported.
         if let Ok(response) = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
@@ -79,6 +83,7 @@ pub async fn collect(layout: &LocalClusterLayout) -> LocalClusterStatus {
             for master in &mut status.masters {
                 master.leader = master.pid.is_some() && leader.as_deref() == Some(&master.name);
             }
+            status.cluster = Some(response);
         }
     }
     status
@@ -109,6 +114,8 @@ impl StatusArgs {
                 if living == 1 { "runs" } else { "run" },
                 if needed == 1 { "is" } else { "are" }
             );
+        } else if let Some(cluster) = &status.cluster {
+            print!("\n{}", verdict(cluster));
         }
         println!("\nkubeconfig: {}", layout.kubeconfig().display());
         Ok(())
@@ -141,6 +148,7 @@ mod tests {
                 leader: true,
             }],
             nodes: vec![LocalNodeStatus { name: "node-1".into(), pid: None }],
+            cluster: None,
         };
         let expected = concat!(
             r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"#,

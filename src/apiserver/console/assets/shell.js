@@ -117,7 +117,7 @@ function StatusStream() {
     if (before && now && !status.stale && (old.stale || before.servedBy !== now.servedBy)) reconnectWatches();
     // The first line of a stream may know only the leader. If that is the same, the last full line says more.
     const keep = now?.complete === false && before?.leader === now.leader && before.term === now.term;
-    clusterStatus.set(keep ? { ...status, data: before } : status);
+    clusterStatus.set(keep ? { ...status, data: { ...before, writeCommitted: false } } : status);
   }, [status]);
   useEffect(() => () => clusterStatus.set({ data: null, loading: true, error: null, stale: false }), []);
   return null;

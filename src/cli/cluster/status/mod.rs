@@ -141,11 +141,21 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     for notice in &status.notices {
         text.push_str(&format!("Note: {}.\n", printable(notice)));
     }
+    text.push_str(&verdict(status));
+    text
+}
+
+/// Formats the workloads that lack Ready pods, the leader, and the problems or that there are none.
+pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
+    let mut text = String::new();
+    text.extend(status.workloads.as_ref().and_then(describe_workloads));
     match admin::leader_name(status) {
         Some(name) => text.push_str(&format!("{name} is the leader.")),
         None => text.push_str(&failure("There is no leader.")),
     }
-    if status.problems.is_empty() {
+    if status.problems.is_empty() && !status.write_committed {
+        text.push_str(" No problem is reported, but the master is of an earlier version that tests no write.\n");
+    } else if status.problems.is_empty() {
         text.push_str(&format!(" {}\n", success("Nothing is wrong.")));
     } else {
         text.push_str(&format!(" {}\n", failure("Problems:")));
@@ -154,6 +164,14 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
         }
     }
     text
+}
+
+/// Returns the line that counts the workloads that lack Ready pods, if there are any.
+fn describe_workloads(workloads: &pb::WorkloadCounts) -> Option<String> {
+    let pb::WorkloadCounts { total, not_ready, examples } = workloads;
+    let names = printable(&examples.join(", "));
+    let more = if *not_ready as usize > examples.len() { " and more" } else { "" };
+    (*not_ready > 0).then(|| format!("Workloads that lack Ready pods: {not_ready} of {total} ({names}{more}).\n"))
 }
 
 /// Colours a cell of the table of masters or of nodes. Column 1 is the role or the readiness.
@@ -271,5 +289,18 @@ mod tests {
         let three = [true, true, false].map(|reachable| member(3, "c", "follower", reachable)).to_vec();
         assert_eq!(describe_tolerance(&three), "The quorum would not survive the loss of another master.\n");
         assert!(has_majority(&pb::ClusterStatusResponse { members: three, ..Default::default() }));
+    }
+
+    #[test]
+    fn the_verdict_needs_a_write_and_has_the_workloads_beside_it() {
+        let workloads = Some(pb::WorkloadCounts { total: 5, not_ready: 2, examples: vec!["deployments/a/web".into()] });
+        for write_committed in [false, true] {
+            let status =
+                pb::ClusterStatusResponse { write_committed, workloads: workloads.clone(), ..Default::default() };
+            let text = verdict(&status);
+            assert!(text.starts_with("Workloads that lack Ready pods: 2 of 5 (deployments/a/web and more)."), "{text}");
+            assert_eq!(text.contains("Nothing is wrong"), write_committed, "{text}");
+            assert_eq!(to_json(&status)["workloads"]["notReady"], 2);
+        }
     }
 }

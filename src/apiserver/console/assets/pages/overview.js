@@ -36,8 +36,8 @@ export function OverviewPage() {
     ${
       placeholder(result) ??
       html`
-        <${Headline} status=${status} />
-        ${status.complete !== false && html`<${Problems} status=${status} />`}
+        <${Headline} status=${status} stale=${result.stale} />
+        ${status.complete !== false && html`<${Problems} status=${status} stale=${result.stale} />`}
         <${Masters} status=${status} />
         <${History} leader=${status.leader} />
       `
@@ -46,8 +46,8 @@ export function OverviewPage() {
 }
 
 /** Returns the tone, the headline and its explanation. */
-function verdict({ quorum, leader }) {
-  if (!quorum) return ["neutral", "Checking the masters…", "Waiting for their responses."];
+function verdict({ quorum, leader, problems }, stale) {
+  if (!quorum || stale) return ["neutral", "Checking the masters…", "Waiting for their responses."];
   const { voters, reachable, required, failuresTolerated } = quorum;
   const count = `${reachable} of ${plural(voters, "voting master")} ${reachable === 1 ? "responds" : "respond"}`;
   const detail = `${count}; a quorum needs ${required}.`;
@@ -57,12 +57,12 @@ function verdict({ quorum, leader }) {
     return ["warn", "The cluster survives no master failure", "There is one voting master. Three survive one."];
   }
   if (failuresTolerated === 0) return ["warn", "The cluster survives no further master failure", detail];
-  const tone = reachable < voters ? "warn" : "ok";
+  const tone = reachable < voters || problems.length > 0 ? "warn" : "ok";
   return [tone, `The cluster survives ${plural(failuresTolerated, "more master failure")}`, detail];
 }
 
-function Headline({ status }) {
-  const [tone, title, detail] = verdict(status);
+function Headline({ status, stale }) {
+  const [tone, title, detail] = verdict(status, stale);
   const tolerated = status.quorum?.failuresTolerated;
   const nodes = status.complete === false ? null : status.nodeCounts;
   const notReady = nodes && nodes.total - nodes.ready;
@@ -114,7 +114,7 @@ function withCommands(text) {
     .map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 }
 
-function Problems({ status: { problems, notices, upgrade } }) {
+function Problems({ status: { problems, notices, upgrade, workloads, writeCommitted }, stale }) {
   const rows = [
     ...problems.map((text) => ({ tone: "bad", label: "Problem", text })),
     ...notices.map((text) => ({ tone: "info", label: "Note", text })),
@@ -127,8 +127,17 @@ function Problems({ status: { problems, notices, upgrade } }) {
   ) {
     rows.push({ tone: "info", label: "Upgrade", text: upgrade.summary });
   }
-  if (problems.length === 0)
+  if (workloads?.notReady > 0) {
+    const { notReady, total, examples } = workloads;
+    const names = examples.join(", ") + (notReady > examples.length ? " and more" : "");
+    const text = `Workloads that lack Ready pods: ${number(notReady)} of ${number(total)} (${names})`;
+    rows.push({ tone: "warn", label: "Workloads", text });
+  }
+  if (stale || (problems.length === 0 && !writeCommitted)) {
+    rows.unshift({ tone: "warn", label: "Status", text: "The current status of the cluster is not confirmed" });
+  } else if (problems.length === 0) {
     rows.unshift({ tone: "ok", label: "Status", text: "Nothing is wrong with the masters or the nodes" });
+  }
   return html`
     <${Card} title=${problems.length > 0 && plural(problems.length, "problem")} flush data-testid="problems">
       <ul class="messages">
