@@ -462,3 +462,42 @@ tests:
       - expr: count(ALERTS{alertname="HactlManifestsFailing",alertstate="firing"})
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
+
+  - name: HactlWritesFailing
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_write_failed{job="apiserver",instance="a"}'
+        values: 0+0x59 1+0x59
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlWritesFailing",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlWritesFailing",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]
+
+  - name: HactlMachineStalled
+    interval: 1m
+    input_series:
+      - series: 'hactl_health_conditions{job="kubelet",instance="a",role="node",reason="DiskStalled"}'
+        values: 0+0x59 1+0x59
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlMachineStalled",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlMachineStalled",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]
+
+  - name: HactlStatusProblems
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a"}'
+        values: 0+0x59 1+0x59
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlStatusProblems",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="HactlStatusProblems",alertstate="firing"})
+        eval_time: 110m
+        exp_samples: [{labels: "{}", value: 1}]

@@ -16,6 +16,16 @@ groups:
           description: Nothing can be changed, and failed pods are not replaced. Running pods are not affected.
           runbook_url: docs/troubleshooting.md#hactlnoleader
 
+      - alert: HactlWritesFailing
+        expr: |
+          max(hactl_status_write_failed{job="apiserver"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The leader commits no writes.
+          description: Nothing can be changed. `hactl cluster status` shows the cause.
+          runbook_url: docs/troubleshooting.md#hactlwritesfailing
+
       - alert: HactlMasterDown
         expr: |
           max(hactl_raft_voters{job="apiserver"} - hactl_raft_voters_reachable{job="apiserver"}
@@ -190,6 +200,27 @@ groups:
 
   - name: hactl-operations
     rules:
+      - alert: HactlMachineStalled
+        expr: |
+          hactl_health_conditions{job="apiserver",role="master",reason=~".*Stalled|DiskFailed"} > 0
+            or hactl_health_conditions{job="kubelet",role="node",reason=~".*Stalled|DiskFailed"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A machine responds but completes no work.
+          description: The {{ $labels.role }} {{ $labels.instance }} reports {{ $labels.reason }}.
+          runbook_url: docs/troubleshooting.md#hactlmachinestalled
+
+      - alert: HactlStatusProblems
+        expr: |
+          max(hactl_status_problems{job="apiserver"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The status of the cluster reports problems.
+          description: 'Problems: {{ $value }}. `hactl cluster status` lists them.'
+          runbook_url: docs/troubleshooting.md#hactlstatusproblems
+
       - alert: HactlAPIErrors
         expr: |
           sum(rate(apiserver_request_total{job="apiserver",code=~"5..",subresource!~"proxy|/readyz"}[5m]))

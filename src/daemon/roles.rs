@@ -84,6 +84,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         ready: installation.master.is_some().then(|| master_ready.subscribe()),
     };
     let _health_thread = monitor.start()?;
+    tasks.once("master-health-metrics", master_health.clone().export_gauge("master"));
+    tasks.once("node-health-metrics", link.problems.clone().export_gauge("node"));
 
     let restart = kubelet::RestartNotifier::default();
     let agent =

@@ -365,6 +365,9 @@ fn spawn_monitoring(
     };
     tasks.restarting("cluster-metrics", move || exporter.clone().run());
 
+    let reporter = operations.reporter.clone();
+    tasks.restarting("status-metrics", move || gauges::export_status(reporter.clone()));
+
     let replica = store.replica.clone();
     tasks.restarting("upgrade-metrics", move || upgrade::report::export_gauge(replica.clone()));
 

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** the registry touches neither disk nor network, so it works when they do not.
 
+mod gauge;
 mod progress;
 mod watcher;
 

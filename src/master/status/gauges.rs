@@ -15,8 +15,12 @@ use rpc::node_problems::NodeProblemType;
 use serde_json::Value;
 use state::State;
 
+use super::Reporter;
+
 /// Interval at which the gauges are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which the leader collects the status of the cluster, which costs one write.
+const STATUS_INTERVAL: Duration = Duration::from_secs(30);
 /// A member counts as reachable if it has responded to the leader within this time.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -41,6 +45,19 @@ impl Exporter {
             }
             tokio::time::sleep(UPDATE_INTERVAL).await;
         }
+    }
+}
+
+/// Keeps the gauges of the cluster's status up to date. Runs until the future is dropped.
+pub async fn export_status(reporter: Arc<Reporter>) {
+    loop {
+        let is_leader = reporter.replica.leadership().borrow().leading.is_some();
+        let status = if is_leader { reporter.cluster_status().await } else { Default::default() };
+        metrics::gauge!("hactl_status_problems").set(status.problems.len() as f64);
+        metrics::gauge!("hactl_status_write_failed").set(u32::from(is_leader && !status.write_committed));
+        drop(status);
+
+        tokio::time::sleep(STATUS_INTERVAL).await;
     }
 }
 

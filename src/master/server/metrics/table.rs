@@ -259,6 +259,24 @@ pub const ALL: &[MetricDescription] = &[
         "Nodes by their Ready condition (`true`, `false`, `unknown`), on the leader; 0 on other masters",
     ),
     describe(
+        "hactl_status_problems",
+        Gauge,
+        "",
+        "Problems in `hactl cluster status`, on the leader; 0 on other masters",
+    ),
+    describe(
+        "hactl_status_write_failed",
+        Gauge,
+        "",
+        "1 if the leader's last test write was not committed; 0 on other masters",
+    ),
+    describe(
+        "hactl_health_conditions",
+        Gauge,
+        "role, reason",
+        "Health conditions that this machine's `master` or `node` has raised",
+    ),
+    describe(
         "hactl_node_problems",
         Gauge,
         "condition",
