@@ -5,6 +5,9 @@ use std::fmt;
 /// Clocks that differ by more than this are reported.
 const MAX_OFFSET_MS: u64 = 5_000;
 
+/// The start of 2026 in Unix seconds. A clock that shows an earlier time is certainly wrong.
+pub const EARLIEST_PLAUSIBLE_TIME: i64 = 1_767_225_600;
+
 /// The text that explains the consequences of clock skew and how to fix it, for use in messages.
 pub const ADVICE: &str = "certificates, tokens and timestamps depend on the time. Synchronize the clocks of all machines \
                           (`timedatectl set-ntp true`, and open UDP port 123 to the time servers)";

@@ -568,3 +568,13 @@ fn only_a_kubeconfig_that_hactl_wrote_is_renewed() {
         assert!(kubeconfig::renewed(foreign, &after, &other.client).is_err(), "{foreign}");
     }
 }
+
+#[test]
+fn cas_that_were_created_with_the_clock_ahead_are_valid() {
+    let now = crate::pki::unix_now();
+    for ahead in [8 * 3600, 20 * 365 * 24 * 3600] {
+        let issuers = CertificateAuthorities::create(CLUSTER, &CertificateLifetimes::default(), now + ahead);
+        let validity = crate::pki::expiry(&issuers.expect("issuers").bundles().client, "client").expect("parses");
+        assert!(validity.is_valid_at(now), "{ahead}");
+    }
+}

@@ -68,7 +68,9 @@ pub struct CreateClusterResult {
 pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Error> {
     let now = unix_now();
     let cluster_id = uuid::Uuid::new_v4().to_string();
-    let issuers = CertificateAuthorities::create(&cluster_id, &options.lifetimes, now)?;
+    // The CAs must outlast the correction of a clock that is decades behind.
+    let ca_time = now.max(rpc::clock::EARLIEST_PLAUSIBLE_TIME);
+    let issuers = CertificateAuthorities::create(&cluster_id, &options.lifetimes, ca_time)?;
     let dir = PkiDir::new(&options.data_dir);
     let peer = local_certificates::issue_peer(
         &issuers,

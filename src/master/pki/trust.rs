@@ -263,7 +263,7 @@ impl CertificateManager {
         )
     }
 
-    /// Returns a warning if a signing CA has expired or has less than a tenth of its lifetime left.
+    /// Returns a warning if a signing CA is not valid now or has less than a tenth of its lifetime left.
     pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
         let own = self.signing_cas.load().signing_certificates();
         let ends: Vec<_> =
@@ -274,7 +274,16 @@ impl CertificateManager {
                  then the same command with --finish replace them",
             );
         }
-        let soon = ends.iter().any(|end| (end.not_after - now) * 10 < end.not_after - end.issued());
+        if ends.iter().any(|end| now < end.not_before) {
+            return Some(
+                "has CAs that are not valid yet by its clock: if the clock is right, `hactl cluster certs rotate-issuers` \
+                 and then the same command with --finish replace them",
+            );
+        }
+
+        // A CA that is valid from the Unix epoch does not show its lifetime.
+        let ttl = i64::try_from(self.config.lifetimes.issuer.as_secs()).unwrap_or(i64::MAX);
+        let soon = ends.iter().any(|end| (end.not_after - now) * 10 < ttl.min(end.not_after - end.issued()));
         soon.then_some("has CAs that expire soon: run `hactl cluster certs rotate-issuers`")
     }
 

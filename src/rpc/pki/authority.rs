@@ -350,6 +350,8 @@ impl CertificateAuthority {
         // Each generation has a distinct name, so that a client of another generation reports an unknown CA and not a
         // bad signature.
         let mut params = params(&format!("hactl {} {cluster_id} {now}", role.name()), None, life, now)?;
+        // Clients check this date, and a CA that was created while the clock was ahead cannot be replaced unnoticed.
+        params.not_before = date_time_ymd(1970, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = false;
@@ -394,9 +396,11 @@ fn serial() -> Result<[u8; 16], PkiError> {
 }
 
 fn params(name: &str, organization: Option<&str>, life: Duration, now: i64) -> Result<CertificateParams, PkiError> {
-    let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(u64::try_from(now).unwrap_or(0));
+    let epoch = date_time_ymd(1970, 1, 1);
+    let now = epoch + Duration::from_secs(u64::try_from(now).unwrap_or(0));
     let mut params = CertificateParams::default();
-    params.not_before = now - life.min(Duration::from_secs(inspect::BACK_DATED_S.unsigned_abs()));
+    // A machine without a hardware clock starts at the epoch, and rustls cannot parse an earlier date.
+    params.not_before = epoch.max(now - life.min(Duration::from_secs(inspect::BACK_DATED_S.unsigned_abs())));
     params.not_after = now + life;
     params.serial_number = Some(SerialNumber::from_slice(&serial()?));
     params.distinguished_name = DistinguishedName::new();
