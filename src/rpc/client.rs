@@ -82,6 +82,13 @@ impl FailoverClient {
         Self { ping_interval, ..self.clone() }
     }
 
+    /// Returns an independent client that accepts any server. Its responses are fit only for diagnosis, and its
+    /// requests must hold no secret.
+    pub fn unverified(&self) -> Self {
+        let tls = crate::tls::without_verification(&self.tls.load());
+        Self { tls: tls.into(), ..self.independent(self.keep_alive) }
+    }
+
     /// Replaces the TLS configuration for future connections.
     pub fn set_tls(&self, tls: Arc<ClientConfig>) {
         self.tls.replace(tls);
@@ -165,7 +172,10 @@ impl FailoverClient {
             bulk: false,
             cancel: CancellationToken::new(),
         };
-        target.connect().await
+        target.connect().await.map_err(|error| match crate::clock::is_validity_error(&error.to_string()) {
+            true => std::io::Error::other(format!("{error}: the clock of that master or of this machine is wrong")),
+            false => error,
+        })
     }
 }
 

@@ -578,3 +578,19 @@ fn cas_that_were_created_with_the_clock_ahead_are_valid() {
         assert!(validity.is_valid_at(now), "{ahead}");
     }
 }
+
+#[tokio::test]
+async fn the_clock_client_ignores_dates_but_not_the_issuer() {
+    let mut pki = TestPki::new();
+    for offset in [-400 * 24 * 3600, 400 * 24 * 3600] {
+        pki.now = crate::pki::unix_now() + offset;
+        let certificate = tls::ReloadableCertificate::new(&pki.api(), "test").expect("pair");
+        let server = tls::api_server(&certificate, &pki.bundles, GRACE).expect("server");
+        let connect = |client| handshake(server.clone(), client, tls::API_NAME, &pki.bundles);
+
+        let error = connect(tls::api_client(&pki.bundles.client, None).expect("client")).await.expect_err("rejected");
+        assert!(crate::clock::is_validity_error(&error), "{error}");
+        assert!(connect(tls::clock_client(&pki.bundles.client).expect("client")).await.is_ok());
+        assert!(connect(tls::clock_client(&TestPki::new().bundles.client).expect("client")).await.is_err());
+    }
+}

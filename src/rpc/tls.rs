@@ -337,6 +337,29 @@ pub fn api_client(
     client(("client", client_issuer_pem), certificate)
 }
 
+/// Returns a TLS client configuration for the masters' API port that verifies everything but the dates of the server's
+/// certificate. It must be used only to read a master's clock.
+///
+/// # Errors
+/// Fails if the CA certificate is malformed.
+pub fn clock_client(client_issuer_pem: &str) -> Result<Arc<ClientConfig>, PkiError> {
+    let issuers = roots(&[("client", client_issuer_pem)])?;
+    let chains = rustls::client::WebPkiServerVerifier::builder_with_provider(issuers, provider()).build();
+    let chains = chains.map_err(|cause| PkiError::malformed("the client issuer", cause))?;
+    let verifier = CaBundleVerifier { trusted: Vec::new(), chains, ignores_dates: true };
+
+    let mut config = Arc::unwrap_or_clone(api_client(client_issuer_pem, None)?);
+    config.dangerous().set_certificate_verifier(Arc::new(verifier));
+    Ok(Arc::new(config))
+}
+
+/// Returns a copy of `config` that presents the same certificate but accepts any server.
+pub(crate) fn without_verification(config: &ClientConfig) -> Arc<ClientConfig> {
+    let mut config = config.clone();
+    config.dangerous().set_certificate_verifier(Arc::new(InsecureVerifier(provider())));
+    Arc::new(config)
+}
+
 /// Returns a TLS client configuration that encrypts but accepts any server. It is used to fetch the CA certificates
 /// that a join token pins, before anything secret is sent.
 ///
@@ -442,7 +465,11 @@ pub fn backend_client(
         store.add_parsable_certificates(trusted.iter().cloned());
         let chains = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider()).build();
         let chains = chains.map_err(|cause| PkiError::malformed("the caBundle", cause))?;
-        config.dangerous().set_certificate_verifier(Arc::new(CaBundleVerifier { trusted, chains }));
+        config.dangerous().set_certificate_verifier(Arc::new(CaBundleVerifier {
+            trusted,
+            chains,
+            ignores_dates: false,
+        }));
     }
     if let Some(credential) = credential {
         config.client_auth_cert_resolver = Arc::new(ReloadableCertificate::new(credential, "front-proxy")?);
@@ -455,6 +482,8 @@ pub fn backend_client(
 struct CaBundleVerifier {
     trusted: Vec<CertificateDer<'static>>,
     chains: Arc<rustls::client::WebPkiServerVerifier>,
+    /// Whether a certificate is verified as of the start of its validity, and not of the current time.
+    ignores_dates: bool,
 }
 
 impl ServerCertVerifier for CaBundleVerifier {
@@ -466,6 +495,9 @@ impl ServerCertVerifier for CaBundleVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let start = self.ignores_dates.then(|| u64::try_from(inspect::validity(leaf)?.not_before).ok()).flatten();
+        let now = start.map_or(now, |start| UnixTime::since_unix_epoch(Duration::from_secs(start)));
+
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let is_trusted = self.trusted.iter().any(|trusted| trusted[..] == leaf[..]);
         if is_trusted && inspect::validity(leaf).is_some_and(|validity| validity.is_valid_at(seconds)) {

@@ -316,8 +316,7 @@ pub(super) fn now_ms() -> i64 {
 
 /// Adds the likely cause to an error about the validity period of the master's certificate.
 fn explain(error: &str) -> String {
-    let words = ["not valid yet", "NotValidYet", "certificate expired", "certificate: Expired"];
-    if !words.iter().any(|word| error.contains(word)) {
+    if !rpc::clock::is_validity_error(error) {
         return error.to_owned();
     }
     format!(
