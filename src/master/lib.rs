@@ -22,6 +22,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
 mod aggregation;
+mod clock;
 mod config;
 mod error;
 mod fair_share;

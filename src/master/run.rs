@@ -206,9 +206,15 @@ fn spawn_credential_tasks(
 ) {
     let trust = identity.trust.clone();
     let stop = tasks.stop_token();
-    tasks
-        .graceful()
-        .restarting("master-certificates", move || trust.clone().run(Arc::new(Timestamp::now), stop.clone()));
+    tasks.graceful().restarting("master-certificates", move || trust.clone().run(stop.clone()));
+
+    let monitor = crate::clock::monitor::Monitor {
+        consensus: store.consensus.clone(),
+        members: store.members.clone(),
+        trust: identity.trust.clone(),
+        health: operations.reporter.health.clone(),
+    };
+    tasks.restarting("clock-monitor", move || monitor.clone().run());
 
     if let Some(oidc) = extensions.oidc.clone() {
         tasks.restarting("oidc", move || oidc.clone().run());

@@ -45,7 +45,7 @@ impl fmt::Display for ClockOffset {
             _ => (86_400_000, "d"),
         };
         let direction = if self.0 < 0 { "behind" } else { "ahead of" };
-        write!(f, "about {} {unit} {direction}", (milliseconds + unit_ms / 2) / unit_ms)
+        write!(f, "about {} {unit} {direction}", milliseconds.saturating_add(unit_ms / 2) / unit_ms)
     }
 }
 

@@ -50,6 +50,8 @@ pub enum TrafficClass {
     /// Relayed streams of nodes, such as exec and logs. They are as fast as their reader, so the other end serves them
     /// separately from all other traffic.
     Relay,
+    /// Readings of the wall clock, which any delay makes less precise.
+    Clock,
 }
 
 /// The identity of the local Raft member, as its certificate states it.

@@ -138,6 +138,7 @@ impl Cluster for ClusterService {
         if !request.master && !request.node {
             return Err(invalid_argument("specify the token's roles: master, node or both"));
         }
+        self.trust.clocks.check_signing()?;
         let ttl = if request.ttl_seconds == 0 { DEFAULT_TOKEN_TTL_SECONDS } else { request.ttl_seconds };
         if ttl > MAX_TOKEN_TTL_SECONDS {
             return Err(invalid_argument("a token's TTL must be at most one year"));
@@ -267,6 +268,7 @@ impl Cluster for ClusterService {
                 "user {name} is in several groups, so hactl did not issue that certificate: renew it with its issuer"
             )));
         };
+        self.trust.clocks.check_signing()?;
         let issuers = self.trust.signing_cas();
         let ttl = self.config.lifetimes.user;
         let csr = &request.get_ref().csr_pem;

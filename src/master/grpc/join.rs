@@ -48,6 +48,7 @@ pub struct Registrar {
 impl Registrar {
     /// Validates a join request, registers the machine and issues its certificates.
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
+        self.trust.clocks.check_signing()?;
         let state = linearizable_read(&self.replica).await?;
         let token = self.check_token(&state, request)?;
         if token.instance_identity {

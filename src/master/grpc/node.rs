@@ -58,6 +58,7 @@ impl NodeSession for NodeGrpcService {
     ) -> Result<Response<pb::RenewResponse>, Status> {
         let late = matches!(caller(&request), AuthenticatedCertIdentity::ExpiredNode { .. });
         let (name, uid) = require_node_allow_expired(&request, &self.config.cluster_id)?;
+        self.trust.clocks.check_signing()?;
         // Only this linearizable check keeps a deleted node from obtaining a valid certificate.
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;

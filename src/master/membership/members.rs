@@ -85,7 +85,7 @@ impl Members {
         hash_at_revision: u64,
     ) -> Result<pb::MemberStatusResponse, Option<String>> {
         let crash_log = crate::quarantine::crash_log_for_peer(&self.config.data_dir).await;
-        let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log });
+        let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log, ..Default::default() });
         let limit = self.status_timeout();
         request.set_timeout(limit);
         let mut client = self.client(member, TrafficClass::General);

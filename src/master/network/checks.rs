@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use prost::Message as _;
+use rpc::clock::ClockOffset;
 use rpc::pb;
 use tokio::net::TcpStream;
 
+use crate::clock::Clocks;
 use crate::grpc::stream_relay::GrpcStreamRelay;
 use crate::membership::members::Members;
 use crate::sessions::{SessionManager, StreamRelay as _};
@@ -18,6 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Asks other nodes and masters on behalf of a node.
 pub struct Checker {
+    pub clocks: Clocks,
     pub members: Members,
     pub sessions: SessionManager,
     pub relay: Arc<GrpcStreamRelay>,
@@ -26,6 +28,8 @@ pub struct Checker {
 impl Checker {
     /// Handles a `Network.Check` request from the node `caller`.
     pub async fn check(&self, caller: &str, request: pb::CheckRequest) -> pb::CheckResponse {
+        self.clocks.record_node(caller, ClockOffset(request.clock_offset_ms));
+
         let mut response = pb::CheckResponse::default();
         if !request.peer.is_empty() {
             response.peer = tokio::time::timeout(TIMEOUT, self.probe_report(caller, request.peer)).await.ok().flatten();
@@ -33,7 +37,7 @@ impl Checker {
         if request.live_masters {
             response.live_masters = self.live_masters().await;
         }
-        response.time_ms = Timestamp::now().as_millisecond();
+        response.time_ms = self.clocks.now().as_millisecond();
         response
     }
 

@@ -137,6 +137,7 @@ impl Authorities {
         // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
         if stage.generations.next.is_none() && stage.generations.previous.is_none() {
             self.check_all_up_to_date(&stage).await?;
+            self.trust.clocks.check_signing()?;
             let cluster_id = &self.config.cluster_id;
             let created = CertificateAuthorities::create(cluster_id, &self.config.lifetimes, unix_now())
                 .map_err(|e| internal(&e))?;
@@ -299,7 +300,7 @@ impl Authorities {
             return Ok(());
         }
         let trust = self.trust.clone();
-        let now = unix_now();
+        let now = trust.clocks.now().as_second();
         let generations = requested.generations;
         let installed = task::blocking(move || trust.install(&generations, now));
         let installed = task::catch_panic("certificates", "install", installed).await;
@@ -334,7 +335,7 @@ impl Authorities {
     /// Fails if the certificates cannot be written.
     pub async fn renew_locally(&self) -> Result<Vec<String>, Status> {
         let trust = self.trust.clone();
-        let now = unix_now();
+        let now = trust.clocks.now().as_second();
         let renewed = task::blocking(move || trust.renew_all(now));
         let renewed = task::catch_panic("certificates", "renew", renewed).await;
         renewed.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| internal(&error))?;

@@ -24,6 +24,8 @@ impl ClientCertificateSigner for CertificateManager {
             digital_signature: order.digital_signature,
             key_encipherment: order.key_encipherment,
         };
+        // A leader with a wrong clock is about to step down, and an error would fail the request permanently.
+        let now = if self.clocks.check_signing().is_ok() { now } else { self.clocks.now() };
         let signed = self.signing_cas().issue_requested(order.request, uses, ttl, now.as_second());
         Ok(signed?)
     }

@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 use state::{Command, CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
 use tonic::Status;
 
+use crate::clock::Clocks;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation_state::ProgressReporter;
 use crate::pki::signature_cache::VerifiedSignatureCache;
@@ -151,8 +152,8 @@ pub struct ServiceAccountSigner {
     pub replica: Replica,
     /// The encryption keys that decrypt the private signing keys.
     pub keys: Arc<EncryptionKeyring>,
-    /// The wall clock.
-    pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+    /// The time, and whether this master may sign.
+    pub clocks: Clocks,
     /// The tokens whose signatures have been verified.
     pub verified: VerifiedSignatureCache,
 }
@@ -160,6 +161,8 @@ pub struct ServiceAccountSigner {
 #[async_trait::async_trait]
 impl apiserver::TokenSigner for ServiceAccountSigner {
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
+        self.clocks.check_signing()?;
+
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {
             let entry = list_signing_keys(&state).pop().ok_or(KeyError::NotCreated)?;
@@ -168,7 +171,7 @@ impl apiserver::TokenSigner for ServiceAccountSigner {
                 return Ok(key?.sign(claims)?);
             }
             let later = KeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
-            self.replica.propose(entry.update_command(&later, (self.now)())).await?;
+            self.replica.propose(entry.update_command(&later, self.clocks.now())).await?;
             state = self.replica.read().await?;
         }
         Err(KeyError::Conflict.into())

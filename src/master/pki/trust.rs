@@ -14,6 +14,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use base::task;
 use parking_lot::{Mutex, MutexGuard};
+use rpc::clock::{self, Reading};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{
@@ -26,8 +27,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
+use crate::clock::{Clocks, monitor};
 
-/// Maximum interval between checks for certificate expiry, which guards against changes of the system clock.
+/// Maximum interval between checks for certificate expiry. A jump of the clock causes one too.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -63,6 +65,8 @@ pub struct CertificateManager {
     pub peer_client: ReloadableTlsConfig<ClientConfig>,
     /// Maps a verified client certificate chain to its identity.
     pub identifier: CertificateAuthenticator,
+    /// The time for which certificates are issued, and whether this master may sign for others.
+    pub clocks: Clocks,
     node_trust: watch::Sender<pb::Trust>,
     /// Serializes changes to the CAs and certificates.
     update_lock: Mutex<()>,
@@ -100,6 +104,7 @@ impl CertificateManager {
             node_trust: watch::Sender::new(trust_message(&signing_cas, 0)?),
             signing_cas: ArcSwap::new(signing_cas),
             serving_cas: ArcSwap::new(serving_cas),
+            clocks: Clocks::default(),
             update_lock: Mutex::default(),
             peer,
             api,
@@ -204,6 +209,12 @@ impl CertificateManager {
 
     fn renew_due(&self, now: i64) -> Result<(), PkiError> {
         let _one_at_a_time = self.lock();
+        // After the clock was set back, no new certificate would satisfy an earlier request to renew.
+        let current = self.clocks.now().as_second();
+        if self.node_trust.borrow().renew_before > current {
+            self.node_trust.send_modify(|node_trust| node_trust.renew_before = current);
+        }
+
         self.renew_where(now, |about, issuers| is_due(about, issuers, now))?;
         self.renew_kubeconfig(&self.signing_cas(), now)
     }
@@ -311,17 +322,23 @@ impl CertificateManager {
         list_certificates(&self.dir, &self.bundles(), &self.config.name, &MASTER_CERTIFICATES)
     }
 
+    /// Waits for `duration`, or until shortly after the clock has jumped since it was `checked`.
+    async fn wait(&self, checked: Reading, duration: Duration) {
+        let now_ms = || self.clocks.now().as_millisecond();
+        if checked.differs_from(now_ms()) || clock::sleep_or_jump(duration, now_ms).await {
+            // The other masters may contradict the new time.
+            tokio::time::sleep(2 * monitor::INTERVAL).await;
+        }
+    }
+
     /// Renews this master's certificates and the administrator's kubeconfig when they are due, until `shutdown`.
-    pub async fn run(
-        self: Arc<Self>,
-        now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
-        shutdown: CancellationToken,
-    ) {
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut node_trust = self.watch_node_trust();
         let mut address = self.config.address.subscribe();
         loop {
+            let checked = Reading::new(self.clocks.now().as_millisecond());
             let trust = self.clone();
-            let at = now().as_second();
+            let at = self.clocks.now().as_second();
             let renewed = task::blocking(move || trust.renew_due(at));
             let renewed = task::catch_panic("certificates", "renew", renewed).await;
             if let Ok(Err(error)) = renewed {
@@ -329,10 +346,10 @@ impl CertificateManager {
             }
             self.export_metrics();
             let due = self.expiries().iter().map(|end| end.renew_at()).min().unwrap_or_default();
-            let remaining = Duration::from_secs(u64::try_from(due - now().as_second()).unwrap_or(0));
+            let remaining = Duration::from_secs(u64::try_from(due - self.clocks.now().as_second()).unwrap_or(0));
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(remaining.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)) => {}
+                () = self.wait(checked, remaining.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)) => {}
                 // The CAs have changed, so the kubeconfig must be updated.
                 Ok(()) = node_trust.changed() => {}
                 Ok(()) = address.changed() => {}

@@ -44,6 +44,7 @@ pub fn kubernetes_api(
     extensions: &Extensions,
     serving: &CancellationToken,
 ) -> Router {
+    let clocks = services.signer.clocks.clone();
     apiserver::service(apiserver::Config {
         replica: store.replica.clone(),
         settings: services.settings.clone(),
@@ -57,7 +58,7 @@ pub fn kubernetes_api(
         health: Arc::new(operations.checks.clone()),
         metrics: extensions.prometheus.clone(),
         limits: config.api_limits,
-        now: Arc::new(Timestamp::now),
+        now: Arc::new(move || clocks.now()),
         seed: rand::random(),
         version: config.version.clone(),
         commit: config.commit.clone(),
@@ -110,6 +111,7 @@ pub fn grpc_api(
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
 
     let checker = checks::Checker {
+        clocks: identity.trust.clocks.clone(),
         members: store.members.clone(),
         sessions: services.sessions.clone(),
         relay: services.relay.clone(),

@@ -90,6 +90,7 @@ impl Services {
 
         let heartbeats = NodeHeartbeats::default();
         let seeds = Arc::new(SeedGenerator::new(rand::random()));
+        let clocks = trust.clocks.clone();
         let sessions = SessionManager::new(SessionDependencies {
             replica: replica.clone(),
             heartbeats: heartbeats.clone(),
@@ -97,7 +98,7 @@ impl Services {
             epoch: config.epoch,
             masters: addresses.watch_api(),
             trust: trust.watch_node_trust(),
-            now: Arc::new(Timestamp::now),
+            now: Arc::new(move || clocks.now()),
             seeds: seeds.clone(),
             settings: settings.clone(),
             encryptor: keys.clone(),
@@ -130,7 +131,7 @@ impl Services {
         let signer = Arc::new(ServiceAccountSigner {
             replica: replica.clone(),
             keys: keys.clone(),
-            now: Arc::new(Timestamp::now),
+            clocks: trust.clocks.clone(),
             verified: Default::default(),
         });
         Self { settings, webhooks, seeds, heartbeats, sessions, usages, relay, streams, backends, signer }

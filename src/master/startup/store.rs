@@ -7,7 +7,6 @@ use std::time::Duration;
 use base::task;
 use consensus::RaftMemberHandle;
 use control::registry::KindRegistry;
-use jiff::Timestamp;
 use replica::Replica;
 use rpc::peer::PeerPool;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +48,7 @@ impl Store {
         let consensus = tokio::select! {
             started = consensus::start(consensus_config(config), transport) => Arc::new(started?),
             reason = fence::wait_until_superseded(&peers, config) => return Err(Error::Fenced(reason)),
-            () = identity.trust.clone().run(Arc::new(Timestamp::now), shutdown.clone()) => return Ok(None),
+            () = identity.trust.clone().run(shutdown.clone()) => return Ok(None),
         };
 
         if identity.file.started && consensus.members().is_empty() {

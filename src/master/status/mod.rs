@@ -20,7 +20,6 @@ use consensus::RaftMemberHandle;
 use control::object::header::NodeHeader;
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::clock::{self, ClockOffset};
 use rpc::pb;
 use rpc::pki::unix_now;
 use state::State;
@@ -75,7 +74,7 @@ pub struct Reporter {
 impl Reporter {
     /// Returns the status of this member. While its disk hangs, the certificates and the disk usage are missing.
     pub async fn local_status(&self) -> pb::MemberStatusResponse {
-        let now = unix_now();
+        let now = self.trust.clocks.now().as_second();
         // Read the certificates on a blocking thread, because this may run on the Raft thread.
         let trust = self.trust.clone();
         let own =
@@ -187,7 +186,6 @@ impl Reporter {
     /// Its list of problems is empty only if a write was just committed. Every wait for a disk or a peer has a timeout.
     pub async fn cluster_status(&self) -> pb::ClusterStatusResponse {
         let known = self.consensus.members();
-        let sent_ms = Timestamp::now().as_millisecond();
         let queries = self.members.current().into_iter().map(|member| async {
             let status = match member.id == self.members.own_id() {
                 true => Ok(self.own_status().await),
@@ -205,7 +203,12 @@ impl Reporter {
         let (mut members, rejections): (Vec<pb::MemberStatus>, Vec<Option<String>>) =
             futures::future::join_all(queries).await.into_iter().unzip();
         let mut rejections: Vec<String> = rejections.into_iter().flatten().collect();
-        let clocks = skewed_clocks(&self.config.name, &members, sent_ms, Timestamp::now().as_millisecond());
+        let mut clocks = self.trust.clocks.skewed_masters(&self.config.name, &members);
+        if !has_reachable_quorum(&members) && self.trust.clocks.has_quorum() && rejections.is_empty() {
+            // The masters run but may reject each other's certificates, which is no reason for disaster recovery.
+            rejections = self.trust.clocks.skewed_masters(&self.config.name, &[]);
+            clocks.clear();
+        }
         if !has_reachable_quorum(&members) {
             // A leader that was just partitioned still believes that it leads until its lease expires.
             tokio::time::sleep(self.consensus.timing().election_timeout.min(2 * STATUS_TIMEOUT) / 2).await;
@@ -240,6 +243,7 @@ impl Reporter {
             .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
         let mut problems = describe_problems(&members, &nodes, leader, &rejections, unix_now());
         problems.extend(clocks);
+        problems.extend(self.trust.clocks.skewed_nodes(&nodes));
         problems.extend(crate::quarantine::problems(&state));
         problems.extend(sessions::rollback::problem(&state, self.config.epoch));
         problems.extend(control::aggregation::availability::problems(&state));
@@ -363,19 +367,6 @@ fn slow_disk_problem(status: &consensus::RaftStatus, limit: Duration) -> Option<
          dir to a dedicated or faster disk",
         syncs.count, syncs.p50, syncs.max
     ))
-}
-
-/// Describes the masters whose clocks differ from this master's. They were queried between `sent_ms` and `received_ms`.
-fn skewed_clocks(own_name: &str, members: &[pb::MemberStatus], sent_ms: i64, received_ms: i64) -> Vec<String> {
-    let statuses = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.time_ms != 0);
-    let describe = |status: &pb::MemberStatusResponse| {
-        let offset = ClockOffset::of_local(sent_ms, status.time_ms, received_ms);
-        let other = &status.name;
-        offset
-            .is_excessive()
-            .then(|| format!("the clock of master {own_name} is {offset} that of master {other}: {}", clock::ADVICE))
-    };
-    statuses.filter_map(describe).collect()
 }
 
 /// Describes the nodes that are short of a resource, report a problem or are not Ready. Blocks.
@@ -577,18 +568,6 @@ mod tests {
         let report = pressure_problem("n1", &node("True")).expect("a problem");
         assert_eq!(report, "node n1 is short of disk: it accepts no new pods until some is freed");
         assert_eq!(pressure_problem("n1", &node("False")), None);
-    }
-
-    #[test]
-    fn masters_with_different_clocks_are_named() {
-        let member = |name: &str, time_ms| pb::MemberStatus {
-            status: Some(pb::MemberStatusResponse { name: name.into(), time_ms, ..Default::default() }),
-            ..Default::default()
-        };
-        let members = [member("a", 1_000_000), member("slow", 1_009_000), member("old", 0), member("b", 1_070_000)];
-        let lines = skewed_clocks("a", &members, 1_000_000, 1_010_000);
-        assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].starts_with("the clock of master a is about 60 s behind that of master b"), "{lines:?}");
     }
 
     #[test]

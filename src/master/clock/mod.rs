@@ -1,0 +1,169 @@
+//! What a master knows about the wall clocks of the cluster, and whether its own is wrong.
+//!
+//! A clock is wrong if the clocks of a majority of the voters agree with each other and it differs from each of them.
+//! A master with a wrong clock refuses to sign for others, and uses the majority's time for its own certificates and
+//! for the API. `monitor` takes the readings.
+//!
+//! **Invariant:** without such a majority no clock counts as wrong, so clocks never disqualify all masters.
+
+pub mod monitor;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::RwLock;
+use rpc::clock::{self, ClockOffset, Reading};
+use rpc::pb;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Time for which a node's report of its clock is shown. The node repeats it every 20 s.
+const NODE_REPORT_TTL: Duration = Duration::from_secs(45);
+/// Maximum number of nodes whose reports are kept.
+const MAX_NODE_REPORTS: usize = 32;
+/// The start of the message about a wrong clock, which follows the master's name.
+const WRONG_CLOCK: &str = "has a clock that is";
+
+/// The refusal of a master with a wrong clock to sign a certificate or token.
+#[derive(Debug, thiserror::Error)]
+#[error("this master does not sign, because its clock differs from those of the other masters: use another master")]
+pub struct WrongClock;
+
+impl From<WrongClock> for Status {
+    fn from(error: WrongClock) -> Self {
+        Status::unavailable(error.to_string())
+    }
+}
+
+/// The clock of one master.
+#[derive(Debug)]
+struct Sample {
+    name: String,
+    is_voter: bool,
+    /// The milliseconds by which it is ahead of the local clock.
+    offset_ms: i64,
+}
+
+/// The clocks of the masters that could be read, including the local one.
+#[derive(Debug, Default)]
+struct Survey {
+    samples: Vec<Sample>,
+    /// The number of all voters, whether or not they responded.
+    voters: usize,
+}
+
+impl Survey {
+    /// Returns by how much the clock at `offset_ms` is ahead of the majority's, or `None` if it is not wrong.
+    fn error(&self, offset_ms: i64) -> Option<ClockOffset> {
+        let voters = self.samples.iter().filter(|sample| sample.is_voter);
+        let mut offsets = Vec::from_iter(voters.map(|sample| sample.offset_ms));
+        offsets.sort_unstable();
+
+        let differ = |a: i64, b: i64| ClockOffset(a.saturating_sub(b)).is_excessive();
+        let quorum = self.voters / 2 + 1;
+        let mut majorities = offsets.windows(quorum).filter(|group| !differ(group[0], group[quorum - 1])).peekable();
+        let median = majorities.peek()?[quorum / 2];
+        let is_wrong = majorities.flatten().all(|other| differ(*other, offset_ms));
+        is_wrong.then_some(ClockOffset(offset_ms.saturating_sub(median)))
+    }
+}
+
+fn describe(error: ClockOffset) -> String {
+    format!("{WRONG_CLOCK} {error} those of the other masters, so it neither leads nor signs: {}", clock::ADVICE)
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    survey: Survey,
+    /// The majority's clock, while the local one is wrong.
+    correction: Option<Reading>,
+    /// The offsets that nodes have reported, and when, by node name.
+    nodes: BTreeMap<String, (ClockOffset, Instant)>,
+}
+
+/// The latest comparison of the cluster's clocks. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Clocks(Arc<RwLock<Known>>);
+
+impl Clocks {
+    /// Returns the local time, or the majority's while the local clock is wrong.
+    pub fn now(&self) -> Timestamp {
+        let correction = self.0.read().correction;
+        correction.and_then(|reading| Timestamp::from_millisecond(reading.now_ms()).ok()).unwrap_or_else(Timestamp::now)
+    }
+
+    /// Checks that this master may sign certificates and tokens for others.
+    ///
+    /// # Errors
+    /// Fails while its clock is wrong.
+    pub fn check_signing(&self) -> Result<(), WrongClock> {
+        if self.0.read().correction.is_some() { Err(WrongClock) } else { Ok(()) }
+    }
+
+    /// Returns true if the clocks of a majority of the voters can be read, which proves that they run.
+    pub fn has_quorum(&self) -> bool {
+        let known = self.0.read();
+        known.survey.samples.iter().filter(|sample| sample.is_voter).count() > known.survey.voters / 2
+    }
+
+    /// Stores a survey that is relative to the local time `local_ms`. Returns the local clock's error, if it is wrong.
+    fn update(&self, survey: Survey, local_ms: i64) -> Option<ClockOffset> {
+        let error = survey.error(0);
+        let mut known = self.0.write();
+        known.survey = survey;
+        known.correction = error.map(|error| Reading::new(local_ms.saturating_sub(error.0)));
+        known.nodes.retain(|_, (_, reported)| reported.elapsed() < NODE_REPORT_TTL);
+        error
+    }
+
+    /// Records by how much a node has found its clock to be ahead of the masters'. Ignores a small offset.
+    pub fn record_node(&self, name: &str, offset: ClockOffset) {
+        if !offset.is_excessive() {
+            return;
+        }
+        let mut known = self.0.write();
+        if known.nodes.len() < MAX_NODE_REPORTS || known.nodes.contains_key(name) {
+            known.nodes.insert(name.to_owned(), (offset, Instant::now()));
+        }
+    }
+
+    /// Returns status lines for the masters with a wrong clock that do not say so themselves in `members`. If no
+    /// majority decides, the lines name the masters whose clocks differ from that of `own_name`.
+    pub fn skewed_masters(&self, own_name: &str, members: &[pb::MemberStatus]) -> Vec<String> {
+        let says_so = |name: &str| {
+            let own = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.name == name);
+            let mut problems = own.flat_map(|status| status.problems.iter().chain(&status.task_problems));
+            problems.any(|problem| problem.contains(WRONG_CLOCK))
+        };
+
+        let known = self.0.read();
+        let mut lines = Vec::new();
+        for Sample { name, offset_ms, .. } in &known.survey.samples {
+            let own_offset = ClockOffset(offset_ms.saturating_neg());
+            match known.survey.error(*offset_ms) {
+                Some(error) if !says_so(name) => lines.push(format!("master {name} {}", describe(error))),
+                None if known.correction.is_none() && own_offset.is_excessive() => lines.push(format!(
+                    "the clock of master {own_name} is {own_offset} that of master {name}: {}",
+                    clock::ADVICE
+                )),
+                _ => {}
+            }
+        }
+        lines
+    }
+
+    /// Returns status lines for the nodes with a wrong clock that have no session. The others have a Node condition.
+    pub fn skewed_nodes(&self, nodes: &[pb::NodeSummary]) -> Vec<String> {
+        let reports = self.0.read().nodes.clone();
+        let unknown = control::object::header::NodeReadiness::Unknown.as_str();
+        let line = |node: &pb::NodeSummary| {
+            let (offset, _) = reports.get(&node.name)?;
+            Some(format!("node {}: its clock is {offset} the masters' clocks: {}", node.name, clock::ADVICE))
+        };
+        nodes.iter().filter(|node| node.ready == unknown).filter_map(line).collect()
+    }
+}
