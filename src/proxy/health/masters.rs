@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::future::join_all;
 use rpc::client::FailoverClient;
-use rpc::clock::{self, ClockOffset};
+use rpc::clock::{self, ClockOffset, now_ms};
 use rpc::node_problems::NodeProblemType;
-use rpc::pb::{self, network_client::NetworkClient};
+use rpc::pb::{self, cluster_client::ClusterClient, network_client::NetworkClient};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -35,39 +35,59 @@ async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> 
         .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
 }
 
-async fn connect_to_any(channels: &Channels) -> Result<Channel, Status> {
-    let connected = masters(channels)?.connect().await;
-    connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
-}
-
 /// Sends a request to any master.
 ///
 /// # Errors
 /// When no master responds, or it is of a build without these checks.
 pub async fn check(channels: &Channels, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
     within_timeout(async {
-        let mut client = NetworkClient::new(connect_to_any(channels).await?);
+        let masters = masters(channels)?;
+        let mut client = NetworkClient::new(connect(&masters, None).await?);
         client.check(request).await.map(tonic::Response::into_inner)
     })
     .await
 }
 
-fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+async fn connect(masters: &FailoverClient, address: Option<&str>) -> Result<Channel, Status> {
+    let connected = match address {
+        Some(address) => masters.connect_to(address).await.map_err(|error| error.to_string()),
+        None => masters.connect().await.map(|(_, channel)| channel).map_err(|error| error.to_string()),
+    };
+    connected.map_err(Status::unavailable)
 }
 
-/// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
-async fn measure_offset(channels: &Channels, address: Option<&str>) -> Option<ClockOffset> {
+/// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master. Tells the
+/// master the `known` offset.
+async fn measure_offset(channels: &Channels, address: Option<&str>, known: Option<ClockOffset>) -> Option<ClockOffset> {
     let measured = within_timeout(async {
-        let channel = match address {
-            Some(address) => masters(channels)?.connect_to(address).await?,
-            None => connect_to_any(channels).await?,
+        let masters = masters(channels)?;
+        let channel = match connect(&masters, address).await {
+            // With a large offset no master can be verified. The result only ever becomes a message.
+            Err(status) if clock::is_validity_error(status.message()) => {
+                connect(&masters.unverified(), address).await?
+            }
+            connected => connected?,
         };
+
+        let request = pb::CheckRequest { clock_offset_ms: known.map_or(0, |offset| offset.0), ..Default::default() };
         let sent_ms = now_ms();
-        let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await?.into_inner();
-        Ok::<_, Status>(ClockOffset::of_local(sent_ms, response.time_ms, now_ms()))
+        let time_ms = match NetworkClient::new(channel.clone()).check(request).await {
+            // By the master's clock, this node's certificate may not be valid.
+            Err(status) if status.code() == tonic::Code::PermissionDenied => {
+                ClusterClient::new(channel).issuers(pb::IssuersRequest::default()).await?.into_inner().unix_ms
+            }
+            response => response?.into_inner().time_ms,
+        };
+        Ok::<_, Status>((time_ms != 0).then(|| ClockOffset::of_local(sent_ms, time_ms, now_ms())))
     });
-    measured.await.ok()
+    measured.await.ok().flatten()
+}
+
+/// Calls [`measure_offset`] for each master, and returns the smallest offset.
+async fn measure_all(channels: &Channels, known: Option<ClockOffset>) -> Option<ClockOffset> {
+    let addresses = masters(channels).ok()?.addresses();
+    let all = join_all(addresses.iter().map(|address| measure_offset(channels, Some(address.as_str()), known))).await;
+    all.into_iter().flatten().min_by_key(|offset| offset.0.unsigned_abs())
 }
 
 /// Returns the offset that the condition should state, given the one that it states now. It changes only when the clock
@@ -84,12 +104,10 @@ pub async fn check_clock(channels: &Channels) {
     let mut reported = None;
     loop {
         let started = Instant::now();
-        let mut offset = measure_offset(channels, None).await;
-        if offset.is_some_and(ClockOffset::is_excessive)
-            && let Ok(addresses) = masters(channels).map(|masters| masters.addresses())
-        {
-            let all = join_all(addresses.iter().map(|address| measure_offset(channels, Some(address.as_str())))).await;
-            offset = all.into_iter().flatten().min_by_key(|offset| offset.0.unsigned_abs());
+        let mut offset = measure_offset(channels, None, None).await;
+        // A master that does not respond can hide that the others were rejected for their dates.
+        if offset.is_none_or(ClockOffset::is_excessive) {
+            offset = measure_all(channels, None).await;
         }
         if let Some(offset) = offset {
             metrics::gauge!("hactl_node_clock_offset_seconds").set(offset.0 as f64 / 1000.0);
@@ -99,12 +117,15 @@ pub async fn check_clock(channels: &Channels) {
                     count_failure("clock");
                     let message = format!("its clock is {offset} the masters' clocks: {}", clock::ADVICE);
                     channels.link.problems.raise(NodeProblemType::Clock, "ClockSkewed", message);
+                    // The condition needs a session, which a large offset prevents.
+                    measure_all(channels, reported).await;
                 }
                 None => channels.link.problems.clear(NodeProblemType::Clock),
             }
         }
         // The jitter spreads nodes that have started together.
-        tokio::time::sleep_until(started + CLOCK_INTERVAL.mul_f32(rand::random_range(0.75..1.0))).await;
+        let interval = CLOCK_INTERVAL.mul_f32(rand::random_range(0.75..1.0));
+        clock::sleep_or_jump(interval.saturating_sub(started.elapsed()), now_ms).await;
     }
 }
 
