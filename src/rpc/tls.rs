@@ -23,6 +23,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
 use crate::identity::AuthenticatedCertIdentity;
+use crate::pki::grace::GracePeriod;
 use crate::pki::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
 
 /// The server name by which hactl's clients verify the API port of any master.
@@ -174,7 +175,7 @@ pub fn web_server(credential: &CertifiedKeyPem) -> Result<Arc<ServerConfig>, Pki
 pub fn api_server(
     certificate: &ReloadableCertificate,
     bundles: &CaBundles,
-    grace: Duration,
+    grace: impl Into<GracePeriod>,
 ) -> Result<Arc<ServerConfig>, PkiError> {
     let verifier = |issuers: &[(&str, &str)]| {
         WebPkiClientVerifier::builder_with_provider(roots(issuers)?, provider())
@@ -184,7 +185,7 @@ pub fn api_server(
     };
     let all = verifier(&[("node", &bundles.node), ("client", &bundles.client)])?;
     let nodes = verifier(&[("node", &bundles.node)])?;
-    server(certificate, Arc::new(GracePeriodVerifier { all, nodes, grace }), &[H2, HTTP1])
+    server(certificate, Arc::new(GracePeriodVerifier { all, nodes, grace: grace.into() }), &[H2, HTTP1])
 }
 
 /// A client certificate verifier that also accepts node certificates that expired within `grace`, or that were issued
@@ -193,7 +194,7 @@ pub fn api_server(
 struct GracePeriodVerifier {
     all: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
-    grace: Duration,
+    grace: GracePeriod,
 }
 
 impl GracePeriodVerifier {
@@ -202,13 +203,13 @@ impl GracePeriodVerifier {
     fn valid_time(&self, leaf: &CertificateDer<'_>, rejection: &rustls::Error, now: UnixTime) -> Option<UnixTime> {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
         let rustls::Error::InvalidCertificate(why) = rejection else { return None };
-        let inspect::CertificateValidity { not_before, not_after } = inspect::validity(leaf)?;
+        let validity = inspect::validity(leaf)?;
         let at = match why {
             Expired | ExpiredContext { .. } => {
-                let last = u64::try_from(not_after).ok()?.checked_sub(1)?;
-                (now.as_secs().saturating_sub(last) <= self.grace.as_secs()).then_some(last)?
+                let last = u64::try_from(validity.not_after).ok()?.checked_sub(1)?;
+                self.grace.covers(validity, i64::try_from(now.as_secs()).ok()?).then_some(last)?
             }
-            NotValidYet | NotValidYetContext { .. } => u64::try_from(not_before).ok()?,
+            NotValidYet | NotValidYetContext { .. } => u64::try_from(validity.not_before).ok()?,
             _ => return None,
         };
         Some(UnixTime::since_unix_epoch(Duration::from_secs(at)))

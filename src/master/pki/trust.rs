@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rpc::clock::{self, Reading};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
+use rpc::pki::grace::GracePeriod;
 use rpc::pki::{
     CaBundles, CaPurpose, CertificateAuthorities, PeerSubject, PkiDir, PkiError, expiry, files, inspect, kubeconfig,
     signing_request_for_key, summarize,
@@ -98,7 +99,7 @@ impl CertificateManager {
         let api = ReloadableCertificate::new(&dir.credential(files::API)?, files::API)?;
         let trust = Self {
             peer_server: tls::peer_server(&peer, &bundles)?.into(),
-            api_server: tls::api_server(&api, &bundles, config.certificate_grace)?.into(),
+            api_server: tls::api_server(&api, &bundles, grace_period(&dir, &config)?)?.into(),
             peer_client: tls::peer_client(&peer, &bundles)?.into(),
             identifier: CertificateAuthenticator::new(&bundles)?,
             node_trust: watch::Sender::new(trust_message(&signing_cas, 0)?),
@@ -171,7 +172,7 @@ impl CertificateManager {
         }
         let bundles = signing_cas.bundles();
         let peer_server = tls::peer_server(&self.peer, &bundles)?;
-        let api_server = tls::api_server(&self.api, &bundles, self.config.certificate_grace)?;
+        let api_server = tls::api_server(&self.api, &bundles, grace_period(&self.dir, &self.config)?)?;
         let peer_client = tls::peer_client(&self.peer, &bundles)?;
         let _one_at_a_time = self.lock();
         // This order ensures that after a crash every key has its certificate and no key that is still needed is lost.
@@ -233,6 +234,8 @@ impl CertificateManager {
             {
                 renew(&self.dir, &issuers, &self.config, file_name, now)?;
                 certificate.replace(&self.dir.credential(file_name)?, file_name)?;
+                let grace = grace_period(&self.dir, &self.config)?;
+                self.api_server.replace(tls::api_server(&self.api, &bundles, grace)?);
                 tracing::info!(file_name, "certificate renewed");
             }
         }
@@ -420,6 +423,19 @@ fn has_outdated_names(dir: &PkiDir, config: &Config, file_name: &str) -> Result<
             != config.api_name().subject_alt_names())
 }
 
+fn grace_period(dir: &PkiDir, config: &Config) -> Result<GracePeriod, PkiError> {
+    Ok(GracePeriod { length: config.certificate_grace, skipped: dir.skipped_time()? })
+}
+
+/// Updates the skipped time from the peer certificate that is about to be replaced.
+fn record_skipped_time(dir: &PkiDir, now: i64) -> Result<(), PkiError> {
+    // A damaged certificate shows no time, and must still be replaced.
+    let Ok(old) = expiry(&dir.credential(files::PEER)?.certificate_pem, files::PEER) else { return Ok(()) };
+    let known = dir.skipped_time()?;
+    let skipped = known.after_renewal(old, now);
+    if skipped == known { Ok(()) } else { dir.write_skipped_time(skipped) }
+}
+
 /// Reissues one of this master's certificates with its existing private key.
 fn renew(
     dir: &PkiDir,
@@ -430,6 +446,7 @@ fn renew(
 ) -> Result<(), PkiError> {
     let csr = signing_request_for_key(&dir.credential(file_name)?.key_pem)?;
     let pem = if file_name == files::PEER {
+        record_skipped_time(dir, now)?;
         let name = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
         issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
     } else {

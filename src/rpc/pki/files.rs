@@ -15,6 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::encryption::FileEncryptionKey;
+use super::grace::SkippedTime;
 use super::{CaBundles, CertificateAuthorities, DataEncryptionKeys, PkiError};
 
 /// A certificate chain and its private key, both in PEM.
@@ -38,6 +39,8 @@ pub const PEER: &str = "peer";
 pub const API: &str = "api";
 /// File name, without extension, of a kubelet's client certificate.
 pub const NODE: &str = "node";
+/// The file that holds a master's [`SkippedTime`].
+const SKIPPED_TIME: &str = "skipped-time.json";
 
 const DATA_KEYS: &str = "data-keys.sealed";
 const ISSUERS: &str = "issuers.sealed";
@@ -222,6 +225,28 @@ impl PkiDir {
     /// Fails if a file is missing or cannot be decrypted, or if the keys and certificates do not match.
     pub fn authorities(&self) -> Result<CertificateAuthorities, PkiError> {
         CertificateAuthorities::from_parts(&self.bundles()?, &self.read_keys(ISSUERS)?)
+    }
+
+    /// Reads the time that this master has skipped, which is empty if it has never skipped any.
+    ///
+    /// # Errors
+    /// Fails if the file exists but cannot be read or parsed.
+    pub fn skipped_time(&self) -> Result<SkippedTime, PkiError> {
+        match self.read(SKIPPED_TIME) {
+            Err(PkiError::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+                Ok(SkippedTime::default())
+            }
+            text => serde_json::from_str(&text?).map_err(|cause| PkiError::malformed(SKIPPED_TIME, cause)),
+        }
+    }
+
+    /// Replaces the time that this master has skipped.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn write_skipped_time(&self, skipped: SkippedTime) -> Result<(), PkiError> {
+        let json = serde_json::to_vec(&skipped).map_err(|cause| PkiError::Issue(cause.to_string()))?;
+        self.write(SKIPPED_TIME, &json)
     }
 
     fn read(&self, name: &str) -> Result<String, PkiError> {

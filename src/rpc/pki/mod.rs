@@ -6,6 +6,7 @@
 //! - `files` defines the layout of `<data-dir>/pki`. All files have mode 0600, and `encryption` encrypts the CA keys.
 //! - `data_keys` holds the keys that encrypt Secrets at rest.
 //! - `jws` holds the keys that sign ServiceAccount tokens.
+//! - `grace` decides whether an expired node certificate can still be renewed.
 //! - `inspect` reads names, expiry and issuer from certificates.
 //! - `request` signs external requests that name their own subject.
 //!
@@ -17,6 +18,7 @@ pub mod authority;
 pub mod data_keys;
 pub mod encryption;
 pub mod files;
+pub mod grace;
 pub mod inspect;
 pub mod jws;
 pub mod kubeconfig;
