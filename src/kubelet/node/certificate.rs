@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use base::backoff::Backoff;
 use rpc::client::{FailoverClient, MastersUnreachable};
+use rpc::clock::{self, Reading};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
@@ -19,11 +20,12 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 
-/// Maximum interval between two checks of the certificate's expiry. It is limited because the system clock may be
-/// changed.
+/// Maximum interval between two checks of the certificate's expiry. A jump of the clock causes one too.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Maximum pause after a renewal that gave a certificate which is due at once, because a clock is wrong.
+const MAX_SKEWED_PAUSE_SECONDS: i64 = 30;
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error for a node whose certificate or CA bundles cannot be read.
@@ -48,7 +50,8 @@ enum CertificateRenewalError {
     Timeout,
     /// The request failed, and the current certificate has expired.
     #[error(
-        "{0}. The certificate has expired. Masters renew it within their setting certificate-grace-period: raise it \
+        "{0}. The certificate has expired, unless this machine's clock is wrong. \
+         Masters renew it within their setting certificate-grace-period: raise it \
          there until this node is back, or remove this machine (`hactl cluster leave --force`, which keeps volume \
          data; `kubectl delete node`) and join it again under the same name"
     )]
@@ -107,6 +110,7 @@ impl NodeCertificateManager {
         let failures = metrics::counter!("kubelet_certificate_manager_client_expiration_renew_errors");
         loop {
             let reported = self.trust_updates.borrow_and_update().clone();
+            let checked = Reading::new(clock::now_ms());
             let pause = match self.reconcile(reported.as_ref()).await {
                 Ok(pause) => {
                     backoff.reset();
@@ -118,8 +122,9 @@ impl NodeCertificateManager {
                     backoff.next_delay()
                 }
             };
+            let pause = if checked.differs_from(clock::now_ms()) { MIN_RETRY_DELAY } else { pause };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                _ = clock::sleep_or_jump(pause, clock::now_ms) => {}
                 Ok(()) = self.trust_updates.changed() => {}
             }
         }
@@ -142,8 +147,7 @@ impl NodeCertificateManager {
             *known = current;
             differs
         });
-        let left = Duration::from_secs(u64::try_from(end.renew_at() - pki::unix_now()).unwrap_or(0));
-        Ok(left.clamp(MIN_RETRY_DELAY, MAX_CHECK_INTERVAL))
+        Ok(time_until_check(end, pki::unix_now()))
     }
 
     fn update_trust(&self, reported: &pb::Trust) -> Result<(), pki::PkiError> {
@@ -199,6 +203,14 @@ impl NodeCertificateManager {
     }
 }
 
+fn time_until_check(validity: pki::CertificateValidity, now: i64) -> Duration {
+    let seconds = match validity.needs_renewal(now) {
+        true => ((validity.not_after - now) / 4).min(MAX_SKEWED_PAUSE_SECONDS),
+        false => validity.renew_at() - now,
+    };
+    Duration::from_secs(u64::try_from(seconds).unwrap_or(0)).clamp(MIN_RETRY_DELAY, MAX_CHECK_INTERVAL)
+}
+
 /// Returns the error for a newly issued certificate that is not valid according to this machine's clock.
 fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<CertificateRenewalError> {
     let pki::CertificateValidity { not_before, not_after } = validity;
@@ -233,6 +245,15 @@ fn read_report(dir: &PkiDir) -> Result<NodeCertificateReport, pki::PkiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wrong_clock_neither_postpones_the_check_nor_causes_a_busy_loop() {
+        // Issued at 0, due at 60,000.
+        let validity = pki::CertificateValidity { not_before: -3600, not_after: 90_000 };
+        for (now, seconds) in [(-9_000, 30), (0, 600), (59_990, 10), (70_000, 30), (89_999, 1)] {
+            assert_eq!(time_until_check(validity, now).as_secs(), seconds, "{now}");
+        }
+    }
 
     #[test]
     fn certificate_outside_its_validity_period_is_rejected() {
