@@ -17,7 +17,7 @@ use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STA
 use crate::pod::pod_failure::PodFailure;
 use crate::spec::env::{NodeResourceAmounts, ObjectSource};
 use crate::stats::probes::ProbeMetricsRegistry;
-use crate::volumes::tokens::ProjectedTokenSpec;
+use crate::volumes::tokens::{MasterClock, ProjectedTokenSpec};
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
 pub struct Store {
@@ -35,6 +35,8 @@ pub struct Store {
     pub volumes_changed: Notify,
     /// Signalled after each assignment that has changed an object.
     pub objects_changed: watch::Sender<()>,
+    /// The masters' time, by which the pods' tokens must be valid.
+    pub master_clock: MasterClock,
     /// The results of the pods' probes.
     pub probe_metrics: ProbeMetricsRegistry,
     state: Mutex<KubeletState>,
@@ -71,6 +73,7 @@ impl Store {
             pod_failed: Notify::new(),
             volumes_changed: Notify::new(),
             objects_changed: watch::Sender::new(()),
+            master_clock: MasterClock::default(),
             probe_metrics: ProbeMetricsRegistry::default(),
             state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),
         }

@@ -12,8 +12,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1 as core;
 use rpc::client::FailoverClient;
+use rpc::clock::Reading;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tonic::transport::Channel;
 
 use crate::spec::podspec;
@@ -25,6 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay before retrying a token request, for example during a leader election or when the master is behind.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A token that was issued further in the future than this is renewed. The masters accept twice as much.
+const CLOCK_TOLERANCE_SECONDS: i64 = 30;
 /// Token lifetime in seconds if the volume specifies none.
 pub const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
@@ -67,8 +70,48 @@ pub struct CachedToken {
 }
 
 impl CachedToken {
-    fn renew_at(&self) -> i64 {
-        self.from + (self.until - self.from) / 5 * 4
+    /// Returns when to renew the token, in Unix seconds on this node's clock. It is due as soon as it is old or not
+    /// valid yet by either this node's time `now` or the masters' time.
+    fn renew_at(&self, now: i64, master_now: Option<i64>) -> i64 {
+        let max_age = (self.until - self.from) / 5 * 4;
+        let remaining = |age: i64| if age < -CLOCK_TOLERANCE_SECONDS { 0 } else { max_age.saturating_sub(age) };
+
+        let local_age = now - self.from;
+        let master_age = master_now.and_then(|time| Some(time.saturating_sub(self.issued()?))).unwrap_or(local_age);
+        now.saturating_add(remaining(local_age).min(remaining(master_age)))
+    }
+
+    /// Returns the token's `iat` claim, which is in Unix seconds on the clock of the master that signed it.
+    fn issued(&self) -> Option<i64> {
+        let payload = rpc::pki::jws::unverified_payload(&self.token)?;
+        serde_json::from_slice::<serde_json::Value>(&payload).ok()?["iat"].as_i64()
+    }
+}
+
+/// The masters' wall clock, as their acknowledgements of heartbeats state it.
+#[derive(Debug, Default)]
+pub struct MasterClock(watch::Sender<Option<Reading>>);
+
+impl MasterClock {
+    /// Records the masters' time in Unix milliseconds. Ignores 0, which earlier versions send.
+    pub fn record(&self, time_ms: i64) {
+        if time_ms == 0 {
+            return;
+        }
+        self.0.send_if_modified(|known| {
+            let previous = known.replace(Reading::new(time_ms));
+            previous.is_none_or(|old| old.now_ms().abs_diff(time_ms) / 1000 > CLOCK_TOLERANCE_SECONDS.unsigned_abs())
+        });
+    }
+
+    /// Returns the masters' time in Unix seconds, if it is known.
+    pub fn now(&self) -> Option<i64> {
+        self.0.borrow().as_ref().map(|reading| reading.now_ms() / 1000)
+    }
+
+    /// Returns a receiver that is notified when the time becomes known, and when it jumps.
+    pub fn jumps(&self) -> watch::Receiver<Option<Reading>> {
+        self.0.subscribe()
     }
 }
 
@@ -86,16 +129,19 @@ pub fn projected_tokens(pod: &core::Pod) -> Vec<ProjectedTokenSpec> {
 }
 
 /// Returns the pod's tokens that are missing, due for renewal or from an earlier epoch, and the time at which the next
-/// one is due.
+/// one is due. `master_now` is the masters' time in Unix seconds, if it is known.
 pub fn due(
     pod: &core::Pod,
     cached: &BTreeMap<String, CachedToken>,
     epoch: u64,
     now: Timestamp,
+    master_now: Option<i64>,
 ) -> (Vec<ProjectedTokenSpec>, Option<Timestamp>) {
     let current =
         |token_spec: &ProjectedTokenSpec| cached.get(&token_spec.key()).filter(|cached| cached.epoch >= epoch);
-    let renew_at = |token_spec: &ProjectedTokenSpec| current(token_spec).map_or(i64::MIN, CachedToken::renew_at);
+    let renew_at = |token_spec: &ProjectedTokenSpec| {
+        current(token_spec).map_or(i64::MIN, |token| token.renew_at(now.as_second(), master_now))
+    };
     let (due, later): (Vec<ProjectedTokenSpec>, Vec<ProjectedTokenSpec>) =
         projected_tokens(pod).into_iter().partition(|token_spec| renew_at(token_spec) <= now.as_second());
     let next = later.iter().map(renew_at).min().and_then(|second| Timestamp::from_second(second).ok());
@@ -220,8 +266,8 @@ fn parse_response(status: http::StatusCode, body: &[u8], now: Timestamp) -> Resu
         let status_body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
         let reason = status_body["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
         // Retry 403 and 404: the master may not have seen the pod's binding, or the ServiceAccount of a new namespace,
-        // yet.
-        let later = status.is_server_error() || matches!(status.as_u16(), 403 | 404 | 429);
+        // yet. After a 401, a new connection presents the node's renewed certificate.
+        let later = status.is_server_error() || matches!(status.as_u16(), 401 | 403 | 404 | 429);
         return Err(if later { TokenFetchError::Retryable(reason) } else { TokenFetchError::Rejected(reason) });
     }
     let response: TokenRequest =
@@ -259,7 +305,7 @@ mod tests {
 
     #[test]
     fn tokens_are_deduplicated_and_renewed_at_80_percent_of_their_lifetime() {
-        let (missing, next) = due(&pod(), &BTreeMap::new(), 1, at(1000));
+        let (missing, next) = due(&pod(), &BTreeMap::new(), 1, at(1000), None);
         assert_eq!((missing.len(), next), (2, None));
         let (path, asked) = request(&pod(), &missing[1]);
         assert_eq!(path, "/api/v1/namespaces/shop/serviceaccounts/robot/token");
@@ -271,10 +317,36 @@ mod tests {
                 CachedToken { token: "x".into(), from: 1000, until: 1000 + token_spec.expiration_seconds, epoch: 1 };
             cached.insert(token_spec.key(), token);
         }
-        assert_eq!(due(&pod(), &cached, 1, at(1479)), (vec![], Some(at(1480))));
-        assert_eq!(due(&pod(), &cached, 1, at(1480)), (missing[1..].to_vec(), Some(at(3880))));
-        assert_eq!(due(&pod(), &cached, 1, at(9000)).0.len(), 2);
-        assert_eq!(due(&pod(), &cached, 2, at(1001)).0.len(), 2, "the cluster was restored");
+        assert_eq!(due(&pod(), &cached, 1, at(1479), None), (vec![], Some(at(1480))));
+        assert_eq!(due(&pod(), &cached, 1, at(1480), None), (missing[1..].to_vec(), Some(at(3880))));
+        assert_eq!(due(&pod(), &cached, 1, at(9000), None).0.len(), 2);
+        assert_eq!(due(&pod(), &cached, 2, at(1001), None).0.len(), 2, "the cluster was restored");
+    }
+
+    #[test]
+    fn a_token_is_due_when_either_clock_has_left_its_validity() {
+        // The payload is {"iat":5000}.
+        let token = CachedToken { token: "h.eyJpYXQiOjUwMDB9.s".into(), from: 1000, until: 1600, epoch: 1 };
+        for (what, now, master_now, is_due) in [
+            ("a constant offset", 1100, Some(5100), false),
+            ("a master that is slightly behind", 1000, Some(4995), false),
+            ("the masters were set back", 1100, Some(1100), true),
+            ("the masters were set forward", 1100, Some(9000), true),
+            ("the node was set back", 100, None, true),
+        ] {
+            assert_eq!(token.renew_at(now, master_now) <= now, is_due, "{what}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_jump_of_the_masters_clock_wakes_the_pods() {
+        let clock = MasterClock::default();
+        for (time_ms, wakes) in [(0, false), (900_000, true), (961_000, false), (500_000, true), (900_000, true)] {
+            let jumps = clock.jumps();
+            clock.record(time_ms);
+            assert_eq!(jumps.has_changed().expect("open"), wakes, "{time_ms}");
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        }
     }
 
     #[test]

@@ -149,6 +149,7 @@ impl Session {
 
         pb::HeartbeatAck {
             sequence: heartbeat.sequence,
+            time_ms: self.sessions.now().as_millisecond(),
             restart_pending: false,
             // If this master fails, the leader waits for its nodes only if they are many.
             is_overloaded: nodes >= MIN_MEASURED_NODES as usize && overload.is_overloaded(),

@@ -296,6 +296,8 @@ impl<'a> Exchange<'a> {
     }
 
     fn on_heartbeat_ack(&mut self, ack: &pb::HeartbeatAck) {
+        self.session.store.master_clock.record(ack.time_ms);
+
         let in_flight = &mut self.in_flight;
         in_flight.is_overloaded = ack.is_overloaded;
         in_flight.last_acknowledged = ack.sequence;

@@ -152,6 +152,7 @@ impl PodWorker {
     /// The futures of its steps are boxed, so that a pod holds their memory only while they run.
     pub async fn run(&mut self) {
         let mut previous: Option<Arc<core::Pod>> = None;
+        let mut master_clock_jumps = self.context.store.master_clock.jumps();
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let pods = std::mem::replace(&mut previous, desired.pod.clone()).zip(desired.pod.as_ref());
@@ -200,6 +201,7 @@ impl PodWorker {
                 Some(report) = probe_update => Box::pin(self.handle_probe_update(report)).await,
                 Some(result) = self.pull_results.1.recv() => self.handle_pull_result(*result),
                 Some(Ok(outcome)) = self.hooks.join_next() => Box::pin(self.handle_hook_result(outcome)).await,
+                Ok(()) = master_clock_jumps.changed(), if !self.checkpoint.tokens.is_empty() => {}
                 response = self.renewal.result() => Box::pin(self.handle_renewal_result(response)).await,
             }
             // Drain all queued results, so that one sync handles them however many containers the pod has.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::ActionError;
@@ -22,7 +23,7 @@ use crate::volumes::tokens::{self, CachedToken};
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval after a successful renewal, and the initial limit of the back-off after a failed one.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(320);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type TokenRenewalResult = Result<BTreeMap<String, CachedToken>, ActionError>;
 
@@ -30,7 +31,7 @@ type TokenRenewalResult = Result<BTreeMap<String, CachedToken>, ActionError>;
 #[derive(Default)]
 pub struct TokenRenewal {
     request: Option<AbortOnDropHandle<TokenRenewalResult>>,
-    not_before: Option<Timestamp>,
+    not_before: Option<Instant>,
     /// Present while renewals fail.
     backoff: Option<Backoff>,
 }
@@ -52,7 +53,7 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
 impl PodWorker {
     /// Fetches the pod's tokens that have never been issued.
     pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), ActionError> {
-        let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now());
+        let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now(), None);
         missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
         if !missing.is_empty() {
             let fresh = self.context.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
@@ -68,7 +69,8 @@ impl PodWorker {
             return None;
         }
         let now = Timestamp::now();
-        let (mut due, next) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), now);
+        let master_now = self.context.store.master_clock.now();
+        let (mut due, next) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), now, master_now);
         if self.checkpoint.address.is_none() {
             // The sandbox has not been created yet. Its creation fetches the missing tokens.
             due.retain(|desired| self.checkpoint.tokens.contains_key(&desired.key()));
@@ -76,8 +78,8 @@ impl PodWorker {
         if due.is_empty() {
             return next.map(|at| until(at, now));
         }
-        if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > now) {
-            return Some(until(retry_at, now));
+        if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > Instant::now()) {
+            return Some(retry_at.saturating_duration_since(Instant::now()));
         }
         let context = self.context.clone();
         let pod = pod.clone();
@@ -110,7 +112,7 @@ impl PodWorker {
                 self.renewal.backoff.get_or_insert_with(initial).next_delay()
             }
         };
-        self.renewal.not_before = Some(Timestamp::now() + delay);
+        self.renewal.not_before = Some(Instant::now() + delay);
     }
 
     fn epoch(&self) -> u64 {
