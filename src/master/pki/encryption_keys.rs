@@ -18,6 +18,7 @@ use replica::Replica;
 use rpc::pb;
 use rpc::peer::TrafficClass;
 use state::{Command, Precondition, State, StoreTransactionOp};
+use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::config::Config;
@@ -34,6 +35,14 @@ const CHECKS_PER_MEMBER_QUERY: u32 = 12;
 /// Timeout for installing encryption keys on another master.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The latest activation of a key. Its age is measured on the monotonic clock, because retiring a key is irreversible.
+struct Activation {
+    /// The stored time, which only identifies the activation.
+    since_ms: Option<i64>,
+    /// When this leader first saw it.
+    seen: Instant,
+}
+
 /// Rotates the cluster's encryption keys, and keeps the keyrings of all masters equal.
 #[derive(Clone)]
 pub struct EncryptionKeys {
@@ -48,11 +57,14 @@ pub struct EncryptionKeys {
 impl EncryptionKeys {
     /// Completes interrupted key rotations and sends encryption keys to members that lack them. A leader task.
     pub async fn run(self) {
+        let since_ms = records::active_key_since(&self.replica.local_state());
+        let mut activation = Activation { since_ms, seen: Instant::now() };
         let mut round = 0_u32;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             round = round.wrapping_add(1);
-            if let Err(status) = self.reconcile_keys(round.is_multiple_of(CHECKS_PER_MEMBER_QUERY)).await {
+            let query_members = round.is_multiple_of(CHECKS_PER_MEMBER_QUERY);
+            if let Err(status) = self.reconcile_keys(query_members, &mut activation).await {
                 tracing::warn!(message = status.message(), "failed to reconcile Secret encryption keys; will retry");
             }
         }
@@ -139,7 +151,7 @@ impl EncryptionKeys {
         Ok(())
     }
 
-    async fn reconcile_keys(&self, query_members: bool) -> Result<(), Status> {
+    async fn reconcile_keys(&self, query_members: bool, activation: &mut Activation) -> Result<(), Status> {
         let Some(active) = self.keys.active() else { return Ok(()) };
         let ids = self.keys.ids();
         if !ids.contains(&active) {
@@ -151,9 +163,11 @@ impl EncryptionKeys {
         let state = self.replica.local_state();
         // A new key that is not active yet belongs to a rotation in progress. A write encrypted with the previous key
         // may still be in flight.
-        let settled_ms = i64::try_from(self.config.key_retirement_delay.as_millis()).unwrap_or(i64::MAX);
-        let settled = records::active_key_since(&state)
-            .is_none_or(|since_ms| Timestamp::now().as_millisecond() - since_ms > settled_ms);
+        let since_ms = records::active_key_since(&state);
+        if activation.since_ms != since_ms {
+            *activation = Activation { since_ms, seen: Instant::now() };
+        }
+        let settled = since_ms.is_none() || activation.seen.elapsed() > self.config.key_retirement_delay;
         let stale =
             ids.len() > 1 && settled && !self.rotation_lock.is_in_progress() && !old_keys_in_use(&state, &active);
         if !stale && !query_members {

@@ -27,8 +27,8 @@ use crate::pki::token_signing::ServiceAccountSigner;
 use crate::pki::trust::CertificateManager;
 use crate::sessions::SessionManager;
 
-/// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval of a full resync. It detects deleted signing keys and a corrected clock, which change no object.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The controller of ServiceAccount token Secrets.

@@ -21,8 +21,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
 use replica::Replica;
+use rpc::clock::{self, Reading};
+use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
-use rpc::pki::{PkiError, unix_now};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{Command, CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
@@ -44,6 +45,9 @@ const CLOCK_SKEW_SECONDS: i64 = 300;
 const MAX_ATTEMPTS: usize = 8;
 /// Interval at which the leader checks for expired signing keys.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for which the leader's clock must not have jumped before it deletes a key, so that a wrong clock can be
+/// corrected first.
+const STEADY_CLOCK_TIME: Duration = Duration::from_secs(3600);
 /// Delay before a failed reconcile of the signing keys is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -200,8 +204,12 @@ pub struct SigningKeys {
 impl SigningKeys {
     /// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
     pub async fn run(self) {
+        let mut steady = Reading::new(clock::now_ms());
         loop {
-            let pause = match self.reconcile().await {
+            if steady.differs_from(clock::now_ms()) {
+                steady = Reading::new(clock::now_ms());
+            }
+            let pause = match self.reconcile(steady).await {
                 Ok(()) => CHECK_INTERVAL,
                 Err(status) => {
                     tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
@@ -323,14 +331,19 @@ impl SigningKeys {
         }
     }
 
-    async fn reconcile(&self) -> Result<(), Status> {
+    /// `steady` is the wall clock as it was read after its last jump.
+    async fn reconcile(&self, steady: Reading) -> Result<(), Status> {
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let newest = list_signing_keys(&state).pop();
         if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*self.keys).is_err()) {
             self.create_key(newest.as_ref().map_or(0, StoredKey::number)).await?;
             tracing::info!("created a ServiceAccount token signing key");
         }
-        let now = unix_now();
+        if steady.age() < STEADY_CLOCK_TIME {
+            return Ok(());
+        }
+
+        let now = steady.now_ms() / 1000;
         let count = self.delete_old_keys(&state, |stored| stored.until + CLOCK_SKEW_SECONDS < now).await?;
         if count > 0 {
             tracing::info!(count, "deleted old token signing keys whose tokens have all expired");

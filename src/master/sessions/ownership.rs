@@ -249,7 +249,7 @@ impl SessionManager {
             let (silence, all_masters_responded) = self.shortest_session_silence(name).await;
             let has_failed = unknown_for.is_some_and(|time| time >= takeover_delay(state, name, current));
             let since_ms = json::condition(&node, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"));
-            let is_recent = since_ms.is_some_and(|since| self.now().as_millisecond() - since < REBOOT_TIME_MS);
+            let is_recent = since_ms.is_some_and(|since| (self.now().as_millisecond() - since).abs() < REBOOT_TIME_MS);
             // The node of a restored master has followed no revision yet, and is no clone.
             let may_be_rebooting = is_recent && hello.revision != 0;
             let is_restarting = unknown_for.is_none()
