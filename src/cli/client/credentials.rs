@@ -226,11 +226,16 @@ impl KubeconfigFlags {
     }
 }
 
-/// Fails with a helpful message if the client certificate has expired. A master would only close the connection.
+/// Fails with a helpful message if the client certificate is not valid now. A master would only close the connection.
 fn check_certificate_expiry(certificate_pem: &str, path: &Path) -> Result<()> {
     let Ok(end) = rpc::pki::expiry(certificate_pem, "the certificate") else { return Ok(()) };
-    if end.is_expired(rpc::pki::unix_now()) {
-        let when = jiff::Timestamp::from_second(end.not_after).map(|time| time.to_string()).unwrap_or_default();
+    let now = rpc::pki::unix_now();
+    if !end.is_valid_at(now) {
+        let (problem, second) = match end.is_expired(now) {
+            true => ("expired on", end.not_after),
+            false => ("is not valid before", end.not_before),
+        };
+        let when = jiff::Timestamp::from_second(second).map(|time| time.to_string()).unwrap_or_default();
         let local = path.parent().filter(|dir| local_dir::has_cluster(dir));
         let remedy = match local {
             Some(dir) => format!("`hactl local up --dir {}` writes a new one", dir.display()),
@@ -240,7 +245,7 @@ fn check_certificate_expiry(certificate_pem: &str, path: &Path) -> Result<()> {
                     .to_owned()
             }
         };
-        bail!("the certificate in {} expired on {when}; {remedy}", path.display());
+        bail!("the certificate in {} {problem} {when}; if this machine's clock is right, {remedy}", path.display());
     }
     Ok(())
 }

@@ -31,6 +31,7 @@ const MIN_FREE_INODES_PERCENT: u64 = 5;
 const PROBE_SETTLING_SECONDS: i64 = 20;
 /// The end of a certificate authority is reported this long in advance, in seconds.
 const AUTHORITY_WARNING_SECONDS: i64 = 90 * 86_400;
+const CLOCK_REMEDY: &str = "Once the clocks are right, hactl renews the certificates within a minute";
 const SEE_JOURNAL: &str = "`journalctl -u hactl -n 50` shows why";
 
 /// Returns whether the first version number in `text` is below `minimum`. An unknown version is not.
@@ -223,10 +224,7 @@ pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut P
     for CertificateFile { name, validity } in files {
         let remedy = match *name {
             AUTHORITY => "run `hactl cluster certs rotate-issuers` on a master",
-            rpc::pki::files::NODE => {
-                "let the node reach a master, which renews it; after certificate-grace-period, run `hactl cluster \
-                 leave --force` and join again"
-            }
+            rpc::pki::files::NODE => "let the node reach a master, which renews it within certificate-grace-period",
             _ => "run `systemctl restart hactl`, or `hactl cluster certs renew --offline` while it is stopped",
         };
         let Some(validity) = validity else {
@@ -235,12 +233,19 @@ pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut P
             continue;
         };
         let end = date(validity.not_after);
+        let remedy = format!("check this machine's clock, which shows {}. If it is right, {remedy}", date(now));
         let is_ending = *name != AUTHORITY || validity.not_after - now < AUTHORITY_WARNING_SECONDS;
         if validity.is_expired(now) {
             findings.error(PreflightCheck::Certificates, format!("pki/{name}.pem expired on {end}: {remedy}"));
         } else if now < validity.not_before {
             let start = date(validity.not_before);
-            let message = format!("pki/{name}.pem is not valid before {start}: correct this machine's clock");
+            let message = match *name {
+                AUTHORITY => format!("pki/{name}.pem is not valid before {start}: {remedy}"),
+                _ => format!(
+                    "pki/{name}.pem is not valid before {start}, so this machine's clock is behind or the signer's was \
+                     ahead. {CLOCK_REMEDY}"
+                ),
+            };
             findings.error(PreflightCheck::Certificates, message);
         } else if is_ending && validity.is_renewal_overdue(now) {
             findings.warning(PreflightCheck::Certificates, format!("pki/{name}.pem expires on {end}: {remedy}"));
@@ -248,6 +253,18 @@ pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut P
     }
     let first_end = files.iter().filter_map(|file| Some(file.validity?.not_after)).min().map(date).unwrap_or_default();
     findings.otherwise_passed(PreflightCheck::Certificates, format!("valid until {first_end}"));
+}
+
+/// Describes the error of a node's call to the masters. Returns `None` if they have revoked its certificate, which is
+/// the only cause that requires a new join.
+pub(super) fn temporary_rejection(error: &str) -> Option<String> {
+    let is_revoked = ["was deleted", "another machine", "belongs to cluster"].iter().any(|text| error.contains(text));
+    (!is_revoked).then(|| {
+        format!(
+            "the masters do not accept this node ({error}): check the clocks of this machine and of the masters. \
+             {CLOCK_REMEDY}. If this lasts, see docs/troubleshooting.md#a-certificate-has-expired"
+        )
+    })
 }
 
 /// Evaluates the connections to the masters and the offset to their clocks.
@@ -310,7 +327,7 @@ pub(super) fn node_report(report: Option<&NodeSelfReport>, now: i64, findings: &
     if let Some(error) = &report.pod_network_error {
         findings.error(PreflightCheck::Network, format!("the pod network is not ready ({error}): {SEE_JOURNAL}"));
     }
-    if report.probe_started.is_none_or(|started| now - started < PROBE_SETTLING_SECONDS) {
+    if report.probe_started.is_none_or(|started| (now - started).abs() < PROBE_SETTLING_SECONDS) {
         let message = format!("the node's probe has not run for {PROBE_SETTLING_SECONDS} s yet: try again later");
         return findings.skipped(PreflightCheck::Network, message);
     }

@@ -454,6 +454,10 @@ async fn masters(machine: Arc<ExaminedMachine>) -> PreflightFindings {
         && !reachable.is_empty()
         && let Err(error) = observe::authenticate_node(machine.options.data_dir.clone(), reachable).await
     {
+        if let Some(message) = evaluate::temporary_rejection(&base::error::chain(&error)) {
+            findings.error(PreflightCheck::Reachability, message);
+            return findings;
+        }
         let message = format!(
             "the masters do not accept this node ({}): if its Node was deleted or its certificate has expired, run \
              `hactl cluster leave --force` and join again",

@@ -147,6 +147,21 @@ fn certificates_are_reported_before_they_expire() {
 }
 
 #[test]
+fn a_wrong_clock_is_named_and_is_no_reason_to_leave() {
+    let validity = Some(CertificateValidity { not_before: 100 * DAY, not_after: 190 * DAY });
+    let mut findings = PreflightFindings::default();
+    for today in [0, 180, 900] {
+        evaluate::certificates(&[CertificateFile { name: "node", validity }], today * DAY, &mut findings);
+    }
+
+    let mut messages = Vec::from_iter(findings.all().into_iter().map(|finding| finding.message.clone()));
+    messages.extend(evaluate::temporary_rejection("invalid peer certificate: certificate not valid yet"));
+    assert_eq!(messages.len(), 4, "{messages:?}");
+    assert!(messages.iter().all(|message| message.contains("clock") && !message.contains("leave")), "{messages:?}");
+    assert_eq!(evaluate::temporary_rejection("node n was deleted"), None);
+}
+
+#[test]
 fn only_the_loss_of_all_masters_is_a_failure() {
     for (offsets, expected) in [
         (vec![Some(0)], ("passed", "agrees")),
