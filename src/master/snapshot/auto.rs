@@ -20,6 +20,7 @@ use replica::{Replica, Term};
 use rpc::pb;
 use rpc::pki::unix_now;
 use state::State;
+use tokio::time::Instant;
 
 use super::SnapshotFileHeader;
 use super::target::AutoSnapshotConfig;
@@ -34,7 +35,7 @@ const NAME_PREFIX: &str = "hactl-auto-";
 /// Delay before a failed or interrupted automatic snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum interval between checks whether an automatic snapshot is due.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
@@ -54,11 +55,15 @@ impl Saver {
     pub(crate) async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
         let _clear_failure = FailureGuard(&self.health);
         self.wait_for_recovery_key().await;
+        let mut waiting_since = Instant::now();
         loop {
             let last = records::automatic_snapshot(&self.replica.local_state());
-            let mut delay = time_until_next(last, unix_now(), schedule.interval);
+            // The monotonic clock limits the wait, in case the wall clock is set back meanwhile.
+            let max_delay = schedule.interval.saturating_sub(waiting_since.elapsed());
+            let mut delay = time_until_next(last, unix_now(), schedule.interval).min(max_delay);
             if delay.is_zero() {
                 self.attempt(&schedule, term).await;
+                waiting_since = Instant::now();
                 // Avoid spinning if even the attempt could not be recorded.
                 delay = MIN_ATTEMPT_INTERVAL;
             }
@@ -171,12 +176,15 @@ impl Drop for FailureGuard<'_> {
 /// Returns the time until the next automatic snapshot is due.
 fn time_until_next(last: Option<AutomaticSnapshotRecord>, now: i64, interval: Duration) -> Duration {
     let Some(last) = last else { return Duration::ZERO };
-    let seconds = |duration: Duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
-    let retry = last.tried.saturating_add(seconds(RETRY_DELAY.min(interval)));
-    let regular = last.saved.saturating_add(seconds(interval));
-    // Cap the delay, because the clock that recorded the last snapshot may have been ahead.
-    let next = regular.max(retry).min(now.saturating_add(seconds(interval)));
-    Duration::from_secs(u64::try_from(next.saturating_sub(now)).unwrap_or(0))
+    let retry = time_left(last.tried, now, RETRY_DELAY.min(interval));
+    time_left(last.saved, now, interval).max(retry)
+}
+
+/// Returns what is left at `now` of a `period` that began at `start`, both in Unix seconds. Nothing is left if `start`
+/// is in the future: one of the two clocks was wrong, so its age is unknown.
+fn time_left(start: i64, now: i64, period: Duration) -> Duration {
+    let age = u64::try_from(now.saturating_sub(start));
+    age.map_or(Duration::ZERO, |age| period.saturating_sub(Duration::from_secs(age)))
 }
 
 fn prefix(cluster_id: &str) -> String {
@@ -266,6 +274,12 @@ mod tests {
     }
 
     #[test]
+    fn the_snapshot_just_saved_outlives_those_of_a_wrong_clock() {
+        let names = [NOW - 30 * DAY, NOW, NOW + 30 * DAY, NOW + 31 * DAY].map(|time| name("c-1", time));
+        assert_eq!(pruned(names.to_vec(), 1), [name("c-1", NOW - 30 * DAY)]);
+    }
+
+    #[test]
     fn a_snapshot_cannot_take_the_name_of_another() {
         let header = SnapshotFileHeader { cluster_id: "c-1".into(), created: NOW, ..Default::default() };
         for (name, is_accepted) in [
@@ -310,7 +324,9 @@ mod tests {
             (last(1_000_000, 1_000_000), 1_003_600, 0),
             (last(1_003_600, 1_000_000), 1_003_610, 50),
             (last(1_000_010, 0), 1_000_020, 50),
-            (last(9_000_000, 9_000_000), 1_000_000, 3600),
+            (last(9_000_000, 9_000_000), 1_000_000, 0),
+            (last(1_000_000, 9_000_000), 1_000_010, 50),
+            (last(9_000_000, 1_000_000), 1_003_600, 0),
         ] {
             assert_eq!(time_until_next(last, now, hour).as_secs(), expected, "at {now}");
         }

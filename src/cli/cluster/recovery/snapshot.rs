@@ -32,6 +32,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a restored master to load its whole state and become leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How far in the future a snapshot may be dated without a warning.
+const CLOCK_TOLERANCE_SECONDS: i64 = 60;
 /// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
 /// Warning about restoring a snapshot that was saved under other certificate authorities than the cluster has now.
@@ -196,6 +198,9 @@ fn decrypt(file: &Path, key: &SnapshotRecoveryKey, trust: TrustFlag) -> Result<D
     let unusable = || format!("{} cannot be used", file.display());
     let opened = snapshot::open(open(file)?, key, unauthenticated).with_context(unusable)?;
     snapshot::auto::check_name(file, &opened.header).with_context(unusable)?;
+    if opened.header.created > pki::unix_now() + CLOCK_TOLERANCE_SECONDS {
+        note("this snapshot is dated in the future, so a clock is or was wrong: one with an earlier date may be newer");
+    }
     Ok(opened)
 }
 
