@@ -319,11 +319,18 @@ fn spawn_snapshots(
     let interval = schedule.interval;
     tasks.restarting("snapshot-metrics", move || snapshot::auto::export_metrics(replica.clone(), interval));
 
+    let replica = store.replica.clone();
+    let problems = health.clone();
+    tasks.restarting("snapshot-age", move || {
+        snapshot::auto::report_overdue(replica.clone(), interval, problems.clone())
+    });
+
     let saver = snapshot::auto::Saver {
         config: config.clone(),
         replica: store.replica.clone(),
         capturer: operations.capturer.clone(),
         health: health.clone(),
+        progress: Default::default(),
     };
     Task::new("snapshots", move |term| saver.clone().run(schedule.clone(), term))
         .surviving_lease_lapses()

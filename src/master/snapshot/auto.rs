@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::health::Registry;
+use base::health::{Pending, Progress, Registry, Stall};
 use jiff::Timestamp;
 use replica::{Replica, Term};
 use rpc::pb;
@@ -40,6 +40,10 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which an operation on the destination counts as stalled, for an empty cluster.
+const MIN_STALL_LIMIT: Duration = Duration::from_secs(20);
+/// The slowest rate of saving that does not count as stalled.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// Saves and prunes automatic snapshots.
 #[derive(Clone)]
@@ -48,6 +52,8 @@ pub(crate) struct Saver {
     pub replica: Replica,
     pub capturer: Capturer,
     pub health: Registry<Problem>,
+    /// The unfinished operations on the destination.
+    pub progress: Progress,
 }
 
 impl Saver {
@@ -95,6 +101,7 @@ impl Saver {
             Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
                 tracing::info!(name, to = %schedule.target, "automatic snapshot saved");
                 metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
+                let _pending = self.begin(schedule);
                 match prune(schedule, &self.config.cluster_id, saved).await {
                     Ok(()) => self.health.clear(Problem::Snapshots),
                     Err(error) => {
@@ -125,18 +132,79 @@ impl Saver {
         {
             return Ok(None);
         }
-        let expected_bytes = self.replica.local_state().bytes();
-        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
-        let source = self.capturer.capture().await.map_err(to_error)?;
-        let name = name(&self.config.cluster_id, source.header.created);
-        let created = source.header.created;
-        schedule.target.put(&name, source).await?;
+        let created = self.write(schedule).await?;
+        let name = name(&self.config.cluster_id, created);
         let destination = schedule.target.to_string();
         let master = self.config.name.clone();
         let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
         // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
         records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
         Ok(Some(saved))
+    }
+
+    /// Writes a snapshot of the current state to the destination, and returns its time in Unix seconds.
+    async fn write(&self, schedule: &AutoSnapshotConfig) -> Result<i64, Error> {
+        let expected_bytes = self.replica.local_state().bytes();
+        let pending = self.begin(schedule);
+        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
+        drop(pending);
+
+        let source = self.capturer.capture().await.map_err(|status| Error::Rejected(status.message().to_owned()))?;
+        let created = source.header.created;
+
+        let _pending = self.begin(schedule);
+        schedule.target.put(&name(&self.config.cluster_id, created), source).await?;
+        Ok(created)
+    }
+
+    /// Records the start of an operation on the destination, so that it is reported if it hangs.
+    fn begin(&self, schedule: &AutoSnapshotConfig) -> Pending {
+        let stall = Stall {
+            limit: stall_limit(&self.replica.local_state()),
+            kind: Problem::Snapshots,
+            reason: "SaveStalled",
+            message: format!(
+                "cannot save automatic snapshots to {}: it does not respond. Check that disk, mount or bucket",
+                schedule.target
+            ),
+        };
+        self.health.watch("snapshot-destination", &self.progress, stall);
+        self.progress.begin()
+    }
+}
+
+/// Returns the longest time that saving a snapshot of `state` may take.
+fn stall_limit(state: &State) -> Duration {
+    MIN_STALL_LIMIT + Duration::from_secs(state.bytes() / MIN_BYTES_PER_SECOND)
+}
+
+/// Reports that the last snapshot is older than `interval`, whatever the cause.
+///
+/// Only the leader reports it. Every master measures the delay, so that a change of leader does not restart the grace
+/// period, which covers one interrupted attempt and the next one.
+pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Problem>) {
+    let health = health.about("snapshot-age");
+    let mut last_saved = 0;
+    let mut due_since = Instant::now();
+    loop {
+        tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+        let state = replica.local_state();
+        let saved = records::automatic_snapshot(&state).unwrap_or_default().saved;
+        let is_possible = replica.leadership().borrow().serving && records::snapshot_keys(&state).is_some();
+        if !is_possible || saved != last_saved || !time_left(saved, unix_now(), interval).is_zero() {
+            due_since = Instant::now();
+        }
+        last_saved = saved;
+
+        let grace = RETRY_DELAY.min(interval) + stall_limit(&state);
+        let is_leader = replica.leadership().borrow().leading.is_some();
+        if is_leader && due_since.elapsed() > grace {
+            let message = "reports that no automatic snapshot was saved within snapshot-interval: see its log, and \
+                           save one with `hactl cluster snapshot save`";
+            health.raise(Problem::Snapshots, "Overdue", message);
+        } else {
+            health.clear(Problem::Snapshots);
+        }
     }
 }
 
@@ -263,6 +331,25 @@ mod tests {
         let target = crate::snapshot::SnapshotDestination::Directory("/".into());
         let config = AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target };
         names_to_prune(names, "c-1", &config, NOW)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overdue_snapshot_is_reported_after_a_grace_period() {
+        let (replica, _controls) = replica::memory::start_controlled(State::default());
+        let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key: None };
+        records::put_snapshot_keys(&replica, &keys, Timestamp::now()).await.expect("set the key");
+        let health = Registry::<Problem>::default();
+        base::task::spawn("test", report_overdue(replica.clone(), Duration::from_secs(3600), health.clone()));
+
+        for (age, is_overdue) in [(DAY, true), (0, false), (-DAY, true)] {
+            let record = AutomaticSnapshotRecord { saved: unix_now() - age, ..Default::default() };
+            assert!(records::record_automatic_snapshot(&replica, 1, &record, Timestamp::now()).await.expect("record"));
+            tokio::time::sleep(RETRY_DELAY).await;
+            assert!(health.current().is_empty(), "age {age}");
+
+            tokio::time::sleep(2 * MIN_STALL_LIMIT).await;
+            assert_eq!(health.current().get(Problem::Snapshots).is_some(), is_overdue, "age {age}");
+        }
     }
 
     #[test]

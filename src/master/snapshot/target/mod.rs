@@ -92,13 +92,10 @@ impl SnapshotDestination {
     /// Fails if the destination cannot be read.
     pub async fn list(&self) -> Result<Vec<String>, Error> {
         match self {
-            Self::Directory(dir) => match std::fs::read_dir(dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-                Err(error) => Err(storage_error(error)),
-                Ok(entries) => {
-                    Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
-                }
-            },
+            Self::Directory(dir) => {
+                let dir = dir.clone();
+                task::blocking(move || list_directory(&dir)).await
+            }
             Self::ObjectStore { store, folder, .. } => {
                 let objects: Vec<_> = store.list(Some(folder)).try_collect().await.map_err(storage_error)?;
                 let direct = |path: &object_store::path::Path| {
@@ -121,7 +118,10 @@ impl SnapshotDestination {
     /// Fails if the file cannot be deleted.
     pub async fn remove(&self, name: &str) -> Result<(), Error> {
         match self {
-            Self::Directory(dir) => std::fs::remove_file(dir.join(name)).map_err(storage_error),
+            Self::Directory(dir) => {
+                let path = dir.join(name);
+                task::blocking(move || std::fs::remove_file(path)).await.map_err(storage_error)
+            }
             Self::ObjectStore { store, folder, .. } => {
                 store.delete(&folder.clone().join(name)).await.map_err(storage_error)
             }
@@ -170,6 +170,14 @@ impl SnapshotDestination {
             }
             Self::ObjectStore { store, folder, .. } => upload(store.as_ref(), &folder.clone().join(name), source).await,
         }
+    }
+}
+
+fn list_directory(dir: &Path) -> Result<Vec<String>, Error> {
+    match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(storage_error(error)),
+        Ok(entries) => Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()),
     }
 }
 
