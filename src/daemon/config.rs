@@ -100,7 +100,12 @@ pub(crate) fn automatic_snapshots(
         None => (SnapshotDestination::Directory(data_dir.join(cleanup::AUTO_SNAPSHOTS)), SNAPSHOTS_KEPT_IN_DATA_DIR),
     };
     let keep = settings.snapshot_retention.unwrap_or(keep);
-    Ok(Some(AutoSnapshotConfig { interval: settings.snapshot_interval, keep, target }))
+    Ok(Some(AutoSnapshotConfig {
+        interval: settings.snapshot_interval,
+        keep,
+        target,
+        on_every_master: settings.snapshot_dir.is_none(),
+    }))
 }
 
 /// Returns the master's manifests folder. The folder in `/etc` belongs to the machine's installation, so a master with

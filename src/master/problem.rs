@@ -11,7 +11,7 @@ pub enum Problem {
     Loop,
     /// The state hash differs from another master's, and no majority decides. Only a restart clears it.
     StateHash,
-    /// The leader cannot save or prune automatic snapshots.
+    /// Automatic snapshots are overdue, or cannot be saved or pruned.
     Snapshots,
     /// A file of the manifests folder cannot be applied.
     Manifests,

@@ -332,6 +332,11 @@ fn spawn_snapshots(
         health: health.clone(),
         progress: Default::default(),
     };
+    if schedule.on_every_master {
+        let saver = saver.clone();
+        let schedule = schedule.clone();
+        tasks.restarting("snapshot-copies", move || saver.clone().follow(schedule.clone()));
+    }
     Task::new("snapshots", move |term| saver.clone().run(schedule.clone(), term))
         .surviving_lease_lapses()
         .spawn(tasks, &store.replica);

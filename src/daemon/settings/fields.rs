@@ -151,7 +151,7 @@ pub struct Settings {
     #[arg(value_name = "DURATION", group = COMMON)]
     pub snapshot_interval: Duration,
     /// Destination of automatic snapshots: a directory on the leader's machine, or `s3://bucket/folder` with `AWS_…`
-    /// variables or the machine's role. Defaults to `auto-snapshots` in the data dir.
+    /// variables or the machine's role. Defaults to `auto-snapshots` in the data dir of every master.
     #[arg(long, value_parser = units::text, value_name = "DIR", group = COMMON)]
     pub snapshot_dir: Option<String>,
     /// Number of automatic snapshots to keep; the oldest are deleted first. Other files are not touched. Defaults to 5,

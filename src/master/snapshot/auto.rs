@@ -5,8 +5,9 @@
 //! ```
 //!
 //! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
+//! With the default destination, each other master follows that record and saves a snapshot to its own disk.
 //!
-//! **Invariant:** only a leader that could record its attempt saves a snapshot, so there is at most one at a time. Only
+//! **Invariant:** only a leader that could record its attempt writes to a `snapshot-dir`, which may be shared. Only
 //! files with this cluster's automatic snapshot names are ever deleted, and a file that someone else adds never
 //! causes the deletion of one within the retention period.
 
@@ -14,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use base::health::{Pending, Progress, Registry, Stall};
 use jiff::Timestamp;
 use replica::{Replica, Term};
@@ -77,6 +79,51 @@ impl Saver {
         }
     }
 
+    /// Keeps a snapshot on this master that is as recent as the last one of the leader. Runs on every master.
+    pub(crate) async fn follow(self, schedule: AutoSnapshotConfig) {
+        let health = self.health.about("snapshot-copy");
+        let mut backoff = Backoff::new(MIN_ATTEMPT_INTERVAL, RETRY_DELAY);
+        let mut followed = 0;
+        loop {
+            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+            let saved = records::automatic_snapshot(&self.replica.local_state()).unwrap_or_default().saved;
+            // A master that cannot read reports that itself. It is not a failure of its snapshots.
+            if saved == followed || self.replica.read().await.is_err() {
+                continue;
+            }
+
+            match self.catch_up(&schedule, saved).await {
+                Ok(()) => {
+                    followed = saved;
+                    backoff.reset();
+                    health.clear(Problem::Snapshots);
+                }
+                Err(error) => {
+                    report_failure(&health, &schedule, &error);
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Saves a snapshot and prunes old ones, unless the destination has one of the Unix time `saved` or later.
+    async fn catch_up(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
+        let cluster_id = &self.config.cluster_id;
+        let pending = self.begin(schedule);
+        let names = schedule.target.list().await?;
+        drop(pending);
+
+        let recent = name(cluster_id, saved)..=name(cluster_id, saved.max(unix_now()));
+        if names.iter().any(|name| recent.contains(name)) {
+            return Ok(());
+        }
+
+        let created = self.write(schedule).await?;
+        report_success(schedule, &name(cluster_id, created));
+        let _pending = self.begin(schedule);
+        prune(schedule, cluster_id, created).await
+    }
+
     /// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
     async fn wait_for_recovery_key(&self) {
         loop {
@@ -99,8 +146,7 @@ impl Saver {
     async fn attempt(&self, schedule: &AutoSnapshotConfig, term: Term) {
         match self.save(schedule, term).await {
             Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
-                tracing::info!(name, to = %schedule.target, "automatic snapshot saved");
-                metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
+                report_success(schedule, &name);
                 let _pending = self.begin(schedule);
                 match prune(schedule, &self.config.cluster_id, saved).await {
                     Ok(()) => self.health.clear(Problem::Snapshots),
@@ -112,12 +158,7 @@ impl Saver {
             }
             // Losing leadership is not a snapshot failure.
             Ok(None) => {}
-            Err(error) => {
-                tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
-                metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
-                let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
-                self.health.raise(Problem::Snapshots, "SaveFailed", message);
-            }
+            Err(error) => report_failure(&self.health, schedule, &error),
         }
     }
 
@@ -171,6 +212,18 @@ impl Saver {
         self.health.watch("snapshot-destination", &self.progress, stall);
         self.progress.begin()
     }
+}
+
+fn report_success(schedule: &AutoSnapshotConfig, name: &str) {
+    tracing::info!(name, to = %schedule.target, "automatic snapshot saved");
+    metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
+}
+
+fn report_failure(health: &Registry<Problem>, schedule: &AutoSnapshotConfig, error: &Error) {
+    tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
+    metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
+    let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
+    health.raise(Problem::Snapshots, "SaveFailed", message);
 }
 
 /// Returns the longest time that saving a snapshot of `state` may take.
@@ -329,7 +382,8 @@ mod tests {
     /// Applies the retention of daily snapshots.
     fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
         let target = crate::snapshot::SnapshotDestination::Directory("/".into());
-        let config = AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target };
+        let config =
+            AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target, on_every_master: false };
         names_to_prune(names, "c-1", &config, NOW)
     }
 

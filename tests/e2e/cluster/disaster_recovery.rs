@@ -201,7 +201,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     // Leaving removes everything from the mount point but the volumes, which the claim finds again after a join.
     let left_over = || {
         let entries = std::fs::read_dir(&mount_point).expect("the mount point");
-        // A master that has been the leader may keep automatic snapshots too.
+        // A master keeps its automatic snapshots too.
         let names = entries.map(|entry| entry.expect("an entry").file_name());
         names.filter(|name| name != "auto-snapshots").collect::<Vec<_>>()
     };

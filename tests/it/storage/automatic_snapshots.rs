@@ -53,6 +53,20 @@ fn the_leader_saves_and_keeps_the_newest() {
 }
 
 #[test]
+fn by_default_every_master_keeps_a_snapshot() {
+    let local = LocalTestCluster::up(3, 0);
+    let key = local.dir().join("recovery.key").display().to_string();
+    for master in local.masters() {
+        let directory = local.dir().join(&master).join("auto-snapshots");
+        let name = eventually(&format!("{master} has a snapshot"), || {
+            names(&directory).into_iter().find(|name| name.starts_with("hactl-auto-")).ok_or("it has none")
+        });
+        let file = directory.join(name).display().to_string();
+        local.ok(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
+    }
+}
+
+#[test]
 fn a_failed_automatic_snapshot_is_shown_in_the_status() {
     let dir = tempfile::tempdir().expect("dir");
     let directory = dir.path().join("backups");

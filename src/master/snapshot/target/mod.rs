@@ -33,12 +33,14 @@ pub struct AutoSnapshotConfig {
     pub keep: usize,
     /// The directory or S3 bucket to which automatic snapshots are saved.
     pub target: SnapshotDestination,
+    /// Whether every master saves snapshots, because `target` is lost with its machine. Otherwise only the leader does.
+    pub on_every_master: bool,
 }
 
 /// The location to which automatic snapshots are saved.
 #[derive(Clone, Debug)]
 pub enum SnapshotDestination {
-    /// A directory on the leader's file system.
+    /// A directory on the master's file system.
     Directory(PathBuf),
     /// A prefix in an S3-compatible bucket.
     ObjectStore {
