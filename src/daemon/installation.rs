@@ -98,8 +98,8 @@ impl Installation {
         };
         serde_json::from_slice(&text).with_context(|| {
             format!(
-                "{} is damaged; restore it, or remove everything in the data dir except `volumes`, which holds the \
-                 data of claims, and join this machine again under the same name",
+                "{} is damaged; restore it. If another master serves, you can instead move everything out of the data \
+                 dir except `volumes`, which holds the data of claims, and join this machine again under the same name",
                 path.display()
             )
         })

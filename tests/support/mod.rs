@@ -226,7 +226,10 @@ pub fn leave_cluster(data_dir: &Path) {
         return;
     }
     let mut command = Command::new(HACTL);
-    command.args(["cluster", "leave", "--force", "--data-dir"]).arg(data_dir).env_remove("KUBECONFIG");
+    command
+        .args(["cluster", "leave", "--force", "--delete-last-copy", "--data-dir"])
+        .arg(data_dir)
+        .env_remove("KUBECONFIG");
     let output = command.stdin(Stdio::null()).output().expect("run hactl");
     if !output.status.success() {
         eprintln!("cleaning up failed: {}", text(&output.stderr));

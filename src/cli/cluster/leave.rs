@@ -1,8 +1,14 @@
 //! `hactl cluster leave`: undoes a join. It first notifies the cluster while this machine's roles still run, then stops
 //! them, removes the pods, and finally deletes the keys and the database. Volume data is kept unless `--delete-volumes`
 //! is given.
+//!
+//! **Invariant:** a master's database and keys are deleted only if another master is known to have them, or with
+//! `--delete-last-copy`.
 
-use anyhow::{Result, ensure};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::{advertise, cleanup, lock, roles, systemd};
 use rpc::pb;
@@ -10,10 +16,18 @@ use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 use tonic::transport::Channel;
 
+use super::recovery::replace;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::DataDirFlag;
 use crate::cli::output::{ProgressLine, note};
+
+/// How long masters that respond are given to elect a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LAST_COPY: &str = "nothing was changed, because this master may hold the last copy of the cluster's database and \
+    keys. To repair the cluster, see docs/backup-and-recovery.md. To destroy this copy for good, use --force \
+    --delete-last-copy";
 
 /// Remove this machine from its cluster and delete its pods and keys; volume data is kept
 #[derive(Debug, clap::Args)]
@@ -27,6 +41,10 @@ pub struct ClusterLeaveArgs {
     /// Leave even if the cluster or Docker is unreachable; volume data is still kept
     #[arg(long)]
     force: bool,
+    /// With --force on a master: delete its database and keys even if no other master has them, which destroys the
+    /// cluster
+    #[arg(long, requires = "force")]
+    delete_last_copy: bool,
     /// Also delete the data of local PersistentVolumes (`volumes` in the data dir), regardless of their reclaim policy
     #[arg(long)]
     delete_volumes: bool,
@@ -45,12 +63,14 @@ impl ClusterLeaveArgs {
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
         let is_copy = has_copied_node || advertise::is_copied_master(&data_dir);
         if is_copy {
+            self.reject_last_copy(&data_dir, &installation).await?;
             note(format!(
                 "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone \
                  too, remove it with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
                 installation.name
             ));
         } else if let Err(error) = self.deregister(&installation).await {
+            self.reject_last_copy(&data_dir, &installation).await.with_context(|| format!("{error:#}"))?;
             ensure!(
                 self.force,
                 "{error:#}; nothing was changed. --force removes this machine's pods, keys and database nevertheless"
@@ -102,13 +122,36 @@ impl ClusterLeaveArgs {
         Ok(())
     }
 
+    /// Fails if this machine is a master and no other machine is known to have the cluster's database.
+    async fn reject_last_copy(&self, data_dir: &Path, installation: &Installation) -> Result<()> {
+        let Some(role) = installation.master.as_ref().filter(|_| !self.delete_last_copy) else { return Ok(()) };
+        let mut access = replace::known_masters(data_dir, installation).await?;
+        access.kubeconfig = self.kubeconfig.clone().or(access.kubeconfig);
+
+        let since = Instant::now();
+        loop {
+            let statuses = admin::all_statuses(&access).await.context(LAST_COPY)?;
+            // A member that responds under this ID is another machine only if this is a copy that does not run.
+            let is_stopped_copy = advertise::is_copied_master(data_dir) && !lock::is_daemon_running(data_dir)?;
+            let own_id = (!is_stopped_copy).then_some(role.member_id);
+            if statuses.iter().any(|(_, status)| shows_another_copy(status, installation, own_id)) {
+                return Ok(());
+            }
+
+            let may_elect = statuses.iter().any(|(_, status)| status.leader == 0);
+            ensure!(may_elect && since.elapsed() < ELECTION_TIMEOUT, "{LAST_COPY}");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn deregister(&self, installation: &Installation) -> Result<()> {
         let mut client = self.connect(installation).await?;
         let mut member_id = 0;
         if let Some(master) = &installation.master {
             let status =
                 client.status(admin::with_timeout(pb::ClusterStatusRequest {})).await.map_err(admin::rpc_error)?;
-            let epoch = status.into_inner().epoch;
+            let pb::ClusterStatusResponse { cluster_id, epoch, .. } = status.into_inner();
+            ensure!(cluster_id == installation.cluster_id, "the kubeconfig is for another cluster, {cluster_id}");
             ensure!(epoch >= installation.epoch, "the master that responded is in the earlier epoch {epoch}; stop it");
             // A member of an earlier epoch has been removed already, and its id may be another member's now.
             if epoch == installation.epoch {
@@ -160,5 +203,53 @@ impl ClusterLeaveArgs {
             .extend(node.masters.iter().filter(|address| !addresses.contains(address)).cloned().collect::<Vec<_>>());
         let (_, channel) = rpc::client::FailoverClient::new(addresses, tls).connect().await?;
         Ok(ClusterClient::new(channel))
+    }
+}
+
+/// Returns whether `status` shows that the installation's cluster serves, with a voter other than `own_id`. Without a
+/// leader, the other members may lack writes that this one has.
+fn shows_another_copy(status: &pb::ClusterStatusResponse, installation: &Installation, own_id: Option<u64>) -> bool {
+    if status.cluster_id != installation.cluster_id || status.epoch < installation.epoch || status.leader == 0 {
+        return false;
+    }
+    let voters = status.members.iter().filter(|member| member.voter && member.reachable);
+    let mut ids = voters.filter_map(|member| member.member.as_ref()).map(|info| info.id);
+    // A later epoch may have given the same ID to another machine.
+    ids.any(|id| status.epoch > installation.epoch || Some(id) != own_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_voter_of_a_serving_cluster_counts_as_a_copy() {
+        let installation = serde_json::json!({"cluster_id": "c", "epoch": 5, "name": "m"});
+        let installation: Installation = serde_json::from_value(installation).expect("an installation");
+        let member = |id, voter, reachable| pb::MemberStatus {
+            member: Some(pb::MemberInfo { id, ..Default::default() }),
+            voter,
+            reachable,
+            ..Default::default()
+        };
+        for (case, cluster, epoch, leader, member, expected) in [
+            ("another voter", "c", 5, 2, member(2, true, true), true),
+            ("a restored master", "c", 6, 1, member(1, true, true), true),
+            ("only this master", "c", 5, 1, member(1, true, true), false),
+            ("a learner", "c", 5, 1, member(2, false, true), false),
+            ("an unreachable voter", "c", 5, 1, member(2, true, false), false),
+            ("no leader", "c", 5, 0, member(2, true, true), false),
+            ("an earlier epoch", "c", 4, 2, member(2, true, true), false),
+            ("another cluster", "d", 5, 2, member(2, true, true), false),
+        ] {
+            let status = pb::ClusterStatusResponse {
+                cluster_id: cluster.into(),
+                epoch,
+                leader,
+                members: vec![member],
+                ..Default::default()
+            };
+            assert_eq!(shows_another_copy(&status, &installation, Some(1)), expected, "{case}");
+        }
     }
 }

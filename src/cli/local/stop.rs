@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct DownArgs {
     #[command(flatten)]
     dir: DirFlag,
-    /// Also delete the cluster's state and keys; volume data is kept
+    /// Also delete the cluster's state, keys and automatic snapshots; volume data is kept
     #[arg(long)]
     delete: bool,
     /// With --delete: also delete the volume data

@@ -115,6 +115,8 @@ async fn leadership_moves_a_lost_database_is_replaced_and_a_master_is_removed() 
     .await;
     let error = local.fails(&["local", "start", &leader]);
     assert!(error.contains("was removed from cluster") && error.contains("hactl cluster leave --force"), "{error}");
+    let removed = local.dir().join(&leader);
+    local.ok(&["cluster", "leave", "--force", "--data-dir", removed.to_str().expect("a path")]);
 }
 
 #[test]
@@ -158,7 +160,7 @@ fn deleting_a_local_cluster_keeps_volumes_and_other_files_unless_they_are_named(
 }
 
 #[test]
-fn the_last_master_leaves_only_by_force() {
+fn the_last_master_leaves_only_with_delete_last_copy() {
     let local = LocalTestCluster::up(1, 0);
     let data = local.dir().join("master-1");
     let leave = |extra: &[&str]| {
@@ -172,13 +174,15 @@ fn the_last_master_leaves_only_by_force() {
     assert!(!output.status.success() && error.contains("this is the last master"), "{error}");
     assert!(error.contains("nothing was changed") && error.contains("--force"), "{error}");
     assert!(error.find("this is the last master") < error.find("nothing was changed"), "{error}");
+    let output = leave(&["--force"]);
+    assert!(!output.status.success() && text(&output.stderr).contains("--delete-last-copy"), "{output:?}");
     assert!(local.ok(&["get", "cm"]).contains("kept"), "it serves as before");
     let snapshot = eventually("the first automatic snapshot is saved", || {
         let status = local.ok(&["cluster", "status"]);
         let line = status.lines().find(|line| line.starts_with("Last automatic snapshot: "));
         line.and_then(|line| line.split_once("master-1:")).map(|(_, path)| path.to_owned()).ok_or(status.clone())
     });
-    let output = leave(&["--force"]);
+    let output = leave(&["--force", "--delete-last-copy"]);
     assert!(output.status.success() && !data.join("pki").exists(), "{}", text(&output.stderr));
     assert!(text(&output.stdout).contains("kept the automatic snapshots"), "{}", text(&output.stdout));
     assert_eq!(std::fs::read_dir(&data).expect("the data dir").count(), 1, "nothing else is kept");

@@ -165,6 +165,12 @@ impl ReplaceMasterArgs {
             replaces: self.dead.clone().or(own_id),
             epoch: known_epoch,
         };
+        // A join overwrites the keys, without which the previous database cannot be read.
+        let cluster_id = master::probe(&join, pb::JoinRequest::default()).await?.cluster_id;
+        if !cluster_id.is_empty() && cluster_id != current.cluster_id {
+            bail!("{} is a master of another cluster, {cluster_id}. Nothing was changed", join.address);
+        }
+
         let progress = ProgressLine::start("stopping hactl");
         systemd::stop(data_dir)?;
         lock::stop_daemon(data_dir).await?;
@@ -288,7 +294,7 @@ impl ReplaceMasterArgs {
 
 /// Returns this machine's credentials with the address of every master that it has recorded, including those from
 /// before an interrupted restore or recovery.
-async fn known_masters(data_dir: &Path, current: &Installation) -> Result<KubeconfigFlags> {
+pub(crate) async fn known_masters(data_dir: &Path, current: &Installation) -> Result<KubeconfigFlags> {
     // The kubeconfig lists only the masters that existed when it was written; on the first master, only itself.
     let dir = data_dir.to_owned();
     let aside = data_dir.join(aside_name(current));

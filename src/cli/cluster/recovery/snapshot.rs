@@ -40,7 +40,8 @@ const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
 const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and \
     kubeconfigs may be \
      rejected. Every other machine must rejoin: `hactl cluster leave --force` there, which removes its pods and keeps \
-     volume data, `kubectl delete node NAME`, and `hactl cluster join` under the same name";
+     volume data, `kubectl delete node NAME`, and `hactl cluster join` under the same name. A former master cannot \
+     verify the restored one: once that serves, add --delete-last-copy there";
 
 /// The subcommands of `hactl cluster snapshot`.
 #[derive(Debug, clap::Subcommand)]
