@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, systemd};
 
 use super::preflight::PreflightFlags;
-use super::{init, readiness};
+use super::recovery::next_steps;
+use super::{init, node_role, readiness};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::{self, DataDirFlag};
@@ -27,13 +28,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
   sudo hactl cluster join 192.0.2.10:6443 --node --token TOKEN
 
   # Join as a master that also runs pods
-  sudo hactl cluster join 192.0.2.10:6443 --master --node --token TOKEN")]
+  sudo hactl cluster join 192.0.2.10:6443 --master --node --token TOKEN
+
+  # On a master: let it run pods too
+  sudo hactl cluster join 192.0.2.10:6443 --node")]
 pub struct ClusterJoinArgs {
     /// `host:port` of any master
     address: String,
-    /// Join token, as printed by `hactl cluster token create` or `init`
+    /// Join token, as printed by `hactl cluster token create` or `init`; not used by a master that adds --node
     #[arg(long, value_name = "TOKEN", env = "HACTL_TOKEN", hide_env = true, hide_env_values = true)]
-    token: String,
+    #[arg(required_unless_present = "node")]
+    token: Option<String>,
     /// Join as a master
     #[arg(long)]
     master: bool,
@@ -65,9 +70,16 @@ impl ClusterJoinArgs {
             flags::select_docker_host(&mut self.flags)?;
         }
         let settings = self.flags.resolve(&Default::default())?;
-        let name = prepare::machine_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let address = advertise::master_address(&self.address)?;
+        if self.node && !self.master && Installation::exists(&data_dir) {
+            let current = Installation::load(&data_dir)?;
+            if current.master.is_some() {
+                return self.add_node_to_master(&data_dir, &current, &address).await;
+            }
+        }
+
+        let name = prepare::machine_name(self.node_name.as_deref())?;
         let master = match self.master {
             true => {
                 Some(advertise::advertised_addresses(self.advertise.as_deref(), Some(address.as_str()), &settings)?)
@@ -75,12 +87,14 @@ impl ClusterJoinArgs {
             false => None,
         };
         // Validate the token first: the most common mistake is an incomplete copy.
-        rpc::token::JoinToken::parse(&self.token)?;
+        let token =
+            self.token.clone().context("--token is required; `hactl cluster token create` on a master prints one")?;
+        rpc::token::JoinToken::parse(&token)?;
         let options = MachineJoinOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             address,
-            token: self.token.clone(),
+            token,
             master,
             node: (self.node || !self.master).then(|| name.clone()),
             replaces: None,
@@ -98,6 +112,23 @@ impl ClusterJoinArgs {
                 .await
         };
         init::serve(&data_dir, &installation, self.foreground, &self.flags, announce).await
+    }
+
+    /// Makes the master of `data_dir` a node too, and restarts hactl.
+    async fn add_node_to_master(&self, data_dir: &Path, current: &Installation, address: &str) -> Result<()> {
+        let is_local = !self.foreground && next_steps::find_local_cluster(data_dir).is_some();
+        if !is_local {
+            systemd::check(data_dir, self.foreground)?;
+        }
+        let own_name = current.node.as_ref().map_or(current.name.as_str(), |node| node.name.as_str());
+        let name = prepare::machine_name(Some(self.node_name.as_deref().unwrap_or(own_name)))?;
+        let installation = node_role::add(data_dir, current, address, &name, name == own_name, &self.flags).await?;
+
+        if is_local {
+            return next_steps::start_now(data_dir).await.map(drop);
+        }
+        let announce = readiness::wait(data_dir, &installation, !systemd::is_used(self.foreground), Duration::ZERO);
+        init::serve(data_dir, &installation, self.foreground, &self.flags, announce).await
     }
 }
 

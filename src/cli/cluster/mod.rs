@@ -6,6 +6,7 @@ mod init_secrets;
 mod join;
 mod leave;
 mod members;
+mod node_role;
 mod preflight;
 mod readiness;
 mod recovery;

@@ -52,8 +52,7 @@ enum CertificateRenewalError {
     #[error(
         "{0}. The certificate has expired, unless this machine's clock is wrong. \
          Masters renew it within their setting certificate-grace-period: raise it \
-         there until this node is back, or remove this machine (`hactl cluster leave --force`, which keeps volume \
-         data; `kubectl delete node`) and join it again under the same name"
+         there until this node is back, or register the node again as `hactl doctor` describes"
     )]
     Expired(Box<CertificateRenewalError>),
     /// The new certificate is not valid according to this machine's clock.

@@ -22,7 +22,7 @@ use rpc::pki;
 use super::next_steps;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
-use crate::cli::cluster::{init, join};
+use crate::cli::cluster::{init, join, node_role};
 use crate::cli::flags::DataDirFlag;
 use crate::cli::output::{ProgressLine, note, print_warning};
 
@@ -226,9 +226,8 @@ impl ReplaceMasterArgs {
                 Ok(true) => {}
                 Ok(false) => print_warning(format!(
                     "the cluster does not know this machine's node {name}, so it is rejected and gets no \
-                     pods. When this master votes, run `hactl cluster leave` here, which removes the pods and keeps \
-                     volume data, and then `hactl cluster join {address} --master --node --node-name {name} --token \
-                     …` with the same data dir"
+                     pods. When this master votes, run `{}` here, which removes the pods and keeps volume data",
+                    node_role::command(data_dir, address)
                 )),
                 Err(error) => note(format!("cannot check that the cluster knows node {name}: {error:#}")),
             }
@@ -343,7 +342,7 @@ pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &Installat
 
 /// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the
 /// node.
-async fn is_registered(data_dir: &Path, address: &str, node: &InstalledNodeConfig) -> Result<bool> {
+pub(crate) async fn is_registered(data_dir: &Path, address: &str, node: &InstalledNodeConfig) -> Result<bool> {
     let mut config = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).config().await?;
     config.cluster_url = format!("https://{address}").parse()?;
     let nodes = api::untyped_api::<Node>(api::client(config)?);

@@ -218,17 +218,34 @@ pub(super) fn fsync(dir: &Path, latencies: io::Result<Vec<u64>>, slow: Duration,
     }
 }
 
+/// Returns the steps that register this machine's node again. Those for a master do not touch its database.
+pub(super) fn node_rejoin_steps(is_master: bool) -> &'static str {
+    if is_master {
+        "delete its Node and run `hactl cluster join MASTER_ADDRESS --node` here, which restarts its pods"
+    } else {
+        "run `hactl cluster leave --force`, delete its Node and join again"
+    }
+}
+
 /// Evaluates this machine's certificates at the Unix time `now`.
 pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut PreflightFindings) {
     let date = |second| jiff::Timestamp::from_second(second).map(|time| time.to_string()).unwrap_or_default();
+    let is_master = files.iter().any(|file| file.name == rpc::pki::files::PEER);
+    let rejoin = node_rejoin_steps(is_master);
     for CertificateFile { name, validity } in files {
         let remedy = match *name {
             AUTHORITY => "run `hactl cluster certs rotate-issuers` on a master",
-            rpc::pki::files::NODE => "let the node reach a master, which renews it within certificate-grace-period",
+            rpc::pki::files::NODE if !is_master => {
+                "let the node reach a master, which renews it within certificate-grace-period"
+            }
             _ => "run `systemctl restart hactl`, or `hactl cluster certs renew --offline` while it is stopped",
         };
         let Some(validity) = validity else {
-            let remedy = "on a master run `hactl cluster replace`; on a node, `hactl cluster leave --force` and join";
+            let remedy = if is_master && *name != rpc::pki::files::NODE {
+                "run `hactl cluster replace`, or on the only master restore a snapshot"
+            } else {
+                rejoin
+            };
             findings.error(PreflightCheck::Certificates, format!("pki/{name}.pem is missing or damaged: {remedy}"));
             continue;
         };

@@ -459,9 +459,10 @@ async fn masters(machine: Arc<ExaminedMachine>) -> PreflightFindings {
             return findings;
         }
         let message = format!(
-            "the masters do not accept this node ({}): if its Node was deleted or its certificate has expired, run \
-             `hactl cluster leave --force` and join again",
-            base::error::chain(&error)
+            "the masters do not accept this node ({}): check the clocks. Only if its Node was deleted or its \
+             certificate can no longer be renewed, {}",
+            base::error::chain(&error),
+            evaluate::node_rejoin_steps(machine.is_master)
         );
         findings.error(PreflightCheck::Reachability, message);
     }

@@ -131,6 +131,17 @@ fn disks_are_compared_with_the_thresholds_of_the_roles() {
 }
 
 #[test]
+fn a_master_is_not_advised_to_leave() {
+    for validity in [None, Some(CertificateValidity { not_before: -100 * DAY, not_after: -DAY })] {
+        let files = ["peer", "api", "node", AUTHORITY].map(|name| CertificateFile { name, validity });
+        let mut findings = PreflightFindings::default();
+        evaluate::certificates(&files, 0, &mut findings);
+        let messages = findings.messages(crate::preflight::FindingStatus::Failed).join("\n");
+        assert!(messages.contains("node.pem") && !messages.contains("leave"), "{messages}");
+    }
+}
+
+#[test]
 fn certificates_are_reported_before_they_expire() {
     for (name, days, expected) in [
         ("api", Some((-10, 80)), ("passed", "valid until")),
