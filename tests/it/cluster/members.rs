@@ -319,3 +319,33 @@ async fn a_planned_stop_of_the_leader_costs_each_client_at_most_one_retry() {
     let log = local.log(&leader);
     assert!(log.contains("master stopped") && !log.contains("failed to transfer leadership"), "{log}");
 }
+
+#[test]
+fn the_replacement_of_a_master_that_was_a_node_is_a_node() {
+    let local = LocalTestCluster::up(3, 0);
+    let victim = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
+    let installation = |name: &str| -> serde_json::Value {
+        serde_json::from_slice(&std::fs::read(local.dir().join(name).join("hactl.json")).expect("read")).expect("JSON")
+    };
+    let manifest = local.dir().join("node.json");
+    let node = serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": victim}});
+    std::fs::write(&manifest, node.to_string()).expect("write");
+    local.kubectl(&["create", "-f", manifest.to_str().expect("a path")]);
+
+    let created = local.ok(&["cluster", "token", "create", "--master", "-o", "json"]);
+    let created: serde_json::Value = serde_json::from_str(&created).expect("JSON");
+    let token = created["token"].as_str().expect("a token");
+    let survivor = local.masters().into_iter().find(|name| *name != victim).expect("another master");
+    let address = |name: &str, port: &str| installation(name)["master"][port].as_str().expect("an address").to_owned();
+    let from = address(&survivor, "advertise_api");
+    let api = address(&victim, "advertise_api");
+    let peer = address(&victim, "advertise_peer");
+    local.ok(&["local", "kill", &victim]);
+
+    let identity = [victim.as_str(), "--node-name", &victim, "--from", &from, "--token", token];
+    let addresses = ["--advertise", "127.0.0.1", "--listen-api", &api, "--listen-peer", &peer];
+    let output = replace(&local, "new", &[&identity[..], &addresses[..]].concat());
+    assert!(output.status.success(), "{output:?}");
+    let uid = local.kubectl(&["get", "node", &victim, "-o", "jsonpath={.metadata.uid}"]);
+    assert_eq!(installation("new")["node"]["uid"], uid.trim(), "{output:?}");
+}

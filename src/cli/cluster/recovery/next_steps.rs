@@ -4,8 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use daemon::installation::Installation;
 use daemon::systemd;
 
+use crate::cli::cluster::node_role;
 use crate::cli::local::{self, LocalClusterLayout, LocalMaster};
 use crate::cli::output::note;
 
@@ -59,8 +61,8 @@ pub fn print_start_command(data_dir: &Path) {
     println!("\nNext, start this master:");
     match find_local_cluster(data_dir) {
         Some((dir, name)) => println!("  hactl local start {name} --dir {}", dir.display()),
-        None if systemd::is_systemd_running() => {
-            println!("  systemctl restart hactl      # or: hactl run --data-dir {}", data_dir.display())
+        None if matches!(systemd::installed_program(data_dir), Ok(Some(_))) => {
+            println!("  systemctl enable --now hactl")
         }
         None => println!("  hactl run --data-dir {}", data_dir.display()),
     }
@@ -82,4 +84,23 @@ pub fn print_rejoin_commands(data_dir: &Path, api: &str) {
             println!("  hactl cluster join {api} --master --token …");
         }
     }
+}
+
+/// Prints the command that makes this master a node, unless it is one or belongs to a local cluster.
+pub fn print_node_command(data_dir: &Path, installation: &Installation) {
+    if let (Some(role), None) = (&installation.master, &installation.node)
+        && find_local_cluster(data_dir).is_none()
+    {
+        println!("\nThis machine is only a master. To run pods here too, once it serves:");
+        println!("  {}", node_role::command(data_dir, &role.advertise_api));
+    }
+}
+
+/// Prints the command that deletes the Nodes of lost machines. `names` is separated by spaces.
+///
+/// Only the user knows whether a silent machine is off, and a deleted Node cannot return, so no recovery runs it.
+pub fn print_delete_command(data_dir: &Path, names: &str) {
+    println!("\nThe pods of a lost machine may not be replaced until its Node is deleted.");
+    println!("Run this here, only with the names of machines that are gone for good:");
+    println!("  hactl delete node {names} --data-dir {}", data_dir.display());
 }

@@ -22,8 +22,8 @@ use rpc::pki;
 use super::next_steps;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
-use crate::cli::cluster::{init, join, node_role};
-use crate::cli::flags::DataDirFlag;
+use crate::cli::cluster::{init, join, node_role, readiness};
+use crate::cli::flags::{self, DataDirFlag};
 use crate::cli::output::{ProgressLine, note, print_warning};
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
@@ -52,6 +52,12 @@ pub struct ReplaceMasterArgs {
     /// Join token for masters [default: one created with this machine's kubeconfig]
     #[arg(long, value_name = "TOKEN", env = "HACTL_TOKEN", hide_env = true, hide_env_values = true)]
     token: Option<String>,
+    /// Also run pods [default: if the failed master did]
+    #[arg(long)]
+    node: bool,
+    /// Do not become a node, even if the failed master was one
+    #[arg(long, conflicts_with = "node")]
+    no_node: bool,
     /// The new master's name [default: that of this data dir, else the host name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
@@ -77,12 +83,24 @@ impl ReplaceMasterArgs {
             rpc::token::JoinToken::parse(token)?;
         }
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = if Installation::exists(&data_dir) {
+        let was_installed = Installation::exists(&data_dir);
+        let mut installation = if was_installed {
             self.repair(&data_dir, Installation::load(&data_dir)?).await?
         } else {
             self.join_from_empty_data_dir(&data_dir).await?
         };
+
+        let may_become_node = installation.node.is_none() && (self.node || !was_installed);
+        if may_become_node && let Err(error) = self.replace_node(&data_dir, &mut installation).await {
+            // The master has joined, so it must start in any case.
+            print_warning(format!("cannot make this machine a node: {error:#}"));
+        }
+        if may_become_node && !self.no_node {
+            next_steps::print_node_command(&data_dir, &installation);
+        }
+
         if self.no_start {
+            next_steps::print_start_command(&data_dir);
             return Ok(());
         }
         if !self.foreground
@@ -91,8 +109,38 @@ impl ReplaceMasterArgs {
         {
             return Ok(());
         }
-        let announce = join::announce(&data_dir, &installation);
+        let announce = async {
+            join::announce(&data_dir, &installation).await?;
+            if may_become_node {
+                readiness::wait(&data_dir, &installation, !systemd::is_used(self.foreground), Duration::ZERO).await?;
+            }
+            anyhow::Ok(())
+        };
         init::serve(&data_dir, &installation, self.foreground, &self.flags, announce).await
+    }
+
+    /// Makes the new master a node if the failed one was one, or `--node` is given.
+    async fn replace_node(&self, data_dir: &Path, installation: &mut Installation) -> Result<()> {
+        let address = match &self.from {
+            Some(from) => from.clone(),
+            None => admin::reachable_master(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await?,
+        };
+        let status = admin::fetch_status(&node_role::access(data_dir, &address)).await?;
+        let name = installation.name.clone();
+        let dead = self.dead.as_deref().unwrap_or(&name);
+        let was_node = status.nodes.iter().any(|node| node.name == dead);
+
+        let becomes_node = self.node || (was_node && !self.no_node);
+        let take_over = becomes_node && dead == name;
+        if was_node && !take_over {
+            next_steps::print_delete_command(data_dir, dead);
+        }
+        if becomes_node {
+            let mut flags = self.flags.clone();
+            flags::select_docker_host(&mut flags)?;
+            *installation = node_role::add(data_dir, installation, &address, &name, take_over, &flags).await?;
+        }
+        Ok(())
     }
 
     /// Joins from an empty data directory. The failed member is removed before the new one is added.
