@@ -96,6 +96,16 @@ fn quote(word: &str) -> String {
 /// # Errors
 /// Fails if a file cannot be written, or `systemctl` fails.
 pub fn install(data_dir: &Path) -> Result<()> {
+    install_disabled(data_dir)?;
+    systemctl(&["enable", "--now", "hactl.service"])?;
+    sync_enabled_units()
+}
+
+/// Installs the hactl binary and the systemd unit, which it neither enables nor starts.
+///
+/// # Errors
+/// Fails if a file cannot be written, or `systemctl` fails.
+pub fn install_disabled(data_dir: &Path) -> Result<()> {
     let current = std::env::current_exe().context("cannot find the path of this program")?;
     let program = program_for(&current);
     if current != Path::new(program) {
@@ -111,9 +121,7 @@ pub fn install(data_dir: &Path) -> Result<()> {
 
     // Make logind reload its configuration. The error is ignored because logind may not be running.
     let _ = systemctl(&["kill", "--signal=HUP", "systemd-logind.service"]);
-    systemctl(&["daemon-reload"])?;
-    systemctl(&["enable", "--now", "hactl.service"])?;
-    sync_enabled_units()
+    systemctl(&["daemon-reload"])
 }
 
 /// Replaces [`PROGRAM`], which may be running, with a copy of `source`.

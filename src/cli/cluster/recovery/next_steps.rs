@@ -1,15 +1,27 @@
 //! The steps after a restore or a recovery, on a real machine or in a local cluster: starts the master, and prints the
-//! commands for the other masters.
+//! commands for the other masters and for the nodes that do not return.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use daemon::installation::Installation;
+use anyhow::{Result, ensure};
+use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, Installation};
+use daemon::settings::SettingFlags;
 use daemon::systemd;
+use rpc::pb;
 
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::cluster::node_role;
 use crate::cli::local::{self, LocalClusterLayout, LocalMaster};
-use crate::cli::output::note;
+use crate::cli::output::{ProgressLine, note};
+
+/// Timeout for the master of a new epoch to load its whole state and become leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long surviving nodes are given to connect to the master of a new epoch.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the directory of the local cluster that a data directory belongs to, and the machine's name in that cluster.
 pub fn find_local_cluster(data_dir: &Path) -> Option<(PathBuf, String)> {
@@ -56,6 +68,23 @@ pub async fn restart_after_error(data_dir: &Path, error: anyhow::Error) -> anyho
     }
 }
 
+/// Installs the unit without starting it, if this machine has systemd and `data_dir` is the default one.
+///
+/// # Errors
+/// Fails if a file cannot be written, or `systemctl` fails.
+pub fn install_unit(data_dir: &Path, installation: &Installation, flags: &SettingFlags) -> Result<()> {
+    // If the check fails, the unit runs another data dir, and the user is told to use `hactl run`.
+    if systemd::is_systemd_running()
+        && data_dir == Path::new(DEFAULT_DATA_DIR)
+        && systemd::check(data_dir, false).is_ok()
+    {
+        daemon::settings::create_default_files(installation)?;
+        systemd::environment::write(installation, flags)?;
+        systemd::install_disabled(data_dir)?;
+    }
+    Ok(())
+}
+
 /// Prints the command that starts this master.
 pub fn print_start_command(data_dir: &Path) {
     println!("\nNext, start this master:");
@@ -80,8 +109,8 @@ pub fn print_rejoin_commands(data_dir: &Path, api: &str) {
         None => {
             println!("Then, on each other master that still has its data dir (its volumes are kept):");
             println!("  hactl cluster replace      # says what to do if the cluster does not know that node");
-            println!("and on each new machine, with a token from `hactl cluster token create --master` here:");
-            println!("  hactl cluster join {api} --master --token …");
+            println!("and on each new machine, with a token from `hactl cluster token create --master --node` here:");
+            println!("  hactl cluster join {api} --master --node --token …      # without --node, it runs no pods");
         }
     }
 }
@@ -103,4 +132,83 @@ pub fn print_delete_command(data_dir: &Path, names: &str) {
     println!("\nThe pods of a lost machine may not be replaced until its Node is deleted.");
     println!("Run this here, only with the names of machines that are gone for good:");
     println!("  hactl delete node {names} --data-dir {}", data_dir.display());
+}
+
+/// Prints what to do about the nodes that do not connect to the master at `api`. `names` is separated by spaces, and is
+/// `None` if the master has not started yet.
+pub fn print_absent_node_commands(data_dir: &Path, api: &str, names: Option<&str>) {
+    match names {
+        Some(names) => println!("\nThese nodes have not connected: {names}"),
+        None => println!("\nOnce this master runs, `hactl cluster status` names the nodes that have not connected."),
+    }
+    println!("On each of them that still exists:");
+    println!("  hactl cluster set-address --master {api}");
+    print_delete_command(data_dir, names.unwrap_or("NAME"));
+}
+
+/// Waits until the master of a new epoch, at `api`, is leader and the other machines' nodes have connected. Prints the
+/// commands for those that do not.
+///
+/// # Errors
+/// Fails if the master does not become leader.
+pub async fn wait_for_nodes(data_dir: &Path, installation: &Installation, api: &str) -> Result<()> {
+    let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).with_local_master();
+    let own_node = installation.node.as_ref().map(|node| node.name.as_str());
+    let progress = ProgressLine::start("waiting for this master and the nodes");
+    let mut absent = absent_nodes(&wait_for_leader(&access, installation.epoch).await?, own_node);
+
+    let since = Instant::now();
+    while !absent.is_empty() && since.elapsed() < RECONNECT_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        absent = absent_nodes(&wait_for_leader(&access, installation.epoch).await?, own_node);
+    }
+    progress.done("done");
+
+    if !absent.is_empty() {
+        print_absent_node_commands(data_dir, api, Some(absent.join(" ").as_str()));
+    }
+    Ok(())
+}
+
+/// Returns the cluster's status once it has a leader in `epoch`.
+async fn wait_for_leader(access: &KubeconfigFlags, epoch: u64) -> Result<pb::ClusterStatusResponse> {
+    let since = Instant::now();
+    loop {
+        if let Ok(status) = admin::fetch_status(access).await
+            && status.leader != 0
+            && status.epoch >= epoch
+        {
+            return Ok(status);
+        }
+        ensure!(
+            since.elapsed() < LEADER_TIMEOUT,
+            "this master is not leader after {} s; check `journalctl -u hactl`",
+            LEADER_TIMEOUT.as_secs()
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the nodes other than `own_node` that have no session. Their readiness may still be that of the snapshot.
+fn absent_nodes(status: &pb::ClusterStatusResponse, own_node: Option<&str>) -> Vec<String> {
+    let sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|member| &member.nodes);
+    let present: BTreeSet<&str> = sessions.map(String::as_str).chain(own_node).collect();
+    status.nodes.iter().filter(|node| !present.contains(node.name.as_str())).map(|node| node.name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_session_is_absent_even_if_it_was_saved_as_ready() {
+        let node = |name: &str| pb::NodeSummary { name: name.into(), ready: "true".into(), ..Default::default() };
+        let master = pb::MemberStatusResponse { nodes: vec!["survivor".into()], ..Default::default() };
+        let status = pb::ClusterStatusResponse {
+            members: vec![pb::MemberStatus { status: Some(master), ..Default::default() }],
+            nodes: vec![node("lost"), node("own"), node("survivor")],
+            ..Default::default()
+        };
+        assert_eq!(absent_nodes(&status, Some("own")), ["lost"]);
+    }
 }

@@ -82,7 +82,13 @@ impl ClusterRecoverArgs {
             next_steps::print_start_command(&data_dir);
         }
         next_steps::print_rejoin_commands(&data_dir, &role.advertise_api);
-        started.map(drop).context("the recovery succeeded (do not repeat it), but the master does not start")
+        let failed = "the recovery succeeded (do not repeat it), but the master does not start";
+        if started.context(failed)? {
+            let installation = Installation::load(&data_dir)?;
+            return next_steps::wait_for_nodes(&data_dir, &installation, &role.advertise_api).await.context(failed);
+        }
+        next_steps::print_absent_node_commands(&data_dir, &role.advertise_api, None);
+        Ok(())
     }
 
     /// Reads this member's data, probes the other members and asks for confirmation. Fails if a recovery is unsafe or

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufReader, IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base::task::blocking;
@@ -24,18 +24,16 @@ use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::cluster::init;
 use crate::cli::flags::{self, DataDirFlag};
-use crate::cli::output::{ProgressLine, note, pluralize};
+use crate::cli::output::{ProgressLine, note, pluralize, print_error};
 use crate::cli::recovery_key::RecoveryKeyFlag;
 
 /// Time without data from the master after which a snapshot download fails.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a restored master to load its whole state and become leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How far in the future a snapshot may be dated without a warning.
 const CLOCK_TOLERANCE_SECONDS: i64 = 60;
 /// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
+const START_FAILED: &str = "the restore succeeded (do not repeat it), but the master does not start";
 /// Warning about restoring a snapshot that was saved under other certificate authorities than the cluster has now.
 const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and \
     kubeconfigs may be \
@@ -353,6 +351,8 @@ impl SnapshotRestoreArgs {
         let present_node = current.as_ref().and_then(|current| current.node.as_ref());
         let node_name = present_node.map(|node| node.name.clone()).or_else(|| self.node.then(|| name.clone()));
         let saved = opened.header.clone();
+        let has_other_nodes =
+            opened.state.list("", "nodes", None).any(|(key, _)| Some(&key.name) != node_name.as_ref());
         let options = epoch::SnapshotRestoreOptions {
             data_dir: data_dir.clone(),
             kubeconfig: data_dir.join(ADMIN_KUBECONFIG),
@@ -428,33 +428,42 @@ impl SnapshotRestoreArgs {
         }
         let print_next_steps = || {
             if issuers_differ {
-                println!("{REJOIN_WARNING}.")
+                println!("{REJOIN_WARNING}.");
             } else {
-                next_steps::print_rejoin_commands(&data_dir, &advertise_api)
+                next_steps::print_rejoin_commands(&data_dir, &advertise_api);
             }
+            next_steps::print_node_command(&data_dir, &installation);
         };
         let announce = async {
             println!();
             print_next_steps();
-            Ok(())
+            next_steps::wait_for_nodes(&data_dir, &installation, &advertise_api).await.context(START_FAILED)
         };
         let started = if self.start || was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
-        match started {
-            Ok(false) if self.start => init::serve(&data_dir, &installation, false, &self.flags, announce).await,
-            Ok(false) => {
-                next_steps::print_start_command(&data_dir);
-                print_next_steps();
-                Ok(())
-            }
-            started => {
-                announce.await?;
-                let serves = async {
-                    started?;
-                    wait_for_leader(&data_dir).await
-                };
-                serves.await.context("the restore succeeded (do not repeat it), but the master does not start")
-            }
+        if started.inspect_err(|_| print_next_steps()).context(START_FAILED)? {
+            return announce.await;
         }
+        if self.start {
+            let announce = async {
+                match announce.await {
+                    // This process is the master, and must keep running.
+                    Err(error) if !systemd::is_systemd_running() => print_error(&error),
+                    result => result?,
+                }
+                anyhow::Ok(())
+            };
+            return init::serve(&data_dir, &installation, false, &self.flags, announce).await;
+        }
+
+        if current.is_none() {
+            next_steps::install_unit(&data_dir, &installation, &self.flags).context(START_FAILED)?;
+        }
+        next_steps::print_start_command(&data_dir);
+        print_next_steps();
+        if has_other_nodes {
+            next_steps::print_absent_node_commands(&data_dir, &advertise_api, None);
+        }
+        Ok(())
     }
 
     /// Checks that the snapshot can be restored over the current installation, and asks the user for confirmation.
@@ -569,17 +578,4 @@ impl InPlaceRestore {
         }
         Ok(self.was_running)
     }
-}
-
-/// Waits until the restored master is leader, so that the next command on another machine finds the new epoch.
-async fn wait_for_leader(data_dir: &Path) -> Result<()> {
-    let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG));
-    let since = Instant::now();
-    while !admin::fetch_status(&access).await.is_ok_and(|status| status.leader != 0) {
-        if since.elapsed() > LEADER_TIMEOUT {
-            bail!("this master is not leader after {} s; check `journalctl -u hactl`", LEADER_TIMEOUT.as_secs());
-        }
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-    }
-    Ok(())
 }
