@@ -78,6 +78,7 @@ impl HollowNodeThreads {
             prepares_mounts: false,
             writes_checkpoint: false,
             reclaims_resources: false,
+            checks_health: false,
         };
 
         let node = async move {

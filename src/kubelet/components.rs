@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use rpc::node_problems::NodeProblemRegistry;
 use rpc::pb;
 use rpc::pki::NodeCertificateReport;
 use tokio::sync::watch;
@@ -46,7 +47,13 @@ pub(crate) struct Components {
 
 impl Components {
     /// Creates and connects the parts. It starts no task.
-    pub fn new(config: &Config, dependencies: &KubeletDependencies, store: Arc<Store>, host_ip: String) -> Self {
+    pub fn new(
+        config: &Config,
+        dependencies: &KubeletDependencies,
+        store: Arc<Store>,
+        host_ip: String,
+        problems: NodeProblemRegistry,
+    ) -> Self {
         let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
         let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
         let data_dir = &config.data_dir;
@@ -117,6 +124,8 @@ impl Components {
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             admissions: Default::default(),
+            starts: Arc::default(),
+            problems,
             options,
             runtime,
             images,

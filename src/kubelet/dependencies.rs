@@ -45,6 +45,8 @@ pub struct Options {
     pub writes_checkpoint: bool,
     /// Whether image garbage collection, evictions and storage limits are active.
     pub reclaims_resources: bool,
+    /// Whether the node's storage and container runtime are checked regularly.
+    pub checks_health: bool,
 }
 
 impl Default for Options {
@@ -58,6 +60,7 @@ impl Default for Options {
             prepares_mounts: true,
             writes_checkpoint: true,
             reclaims_resources: true,
+            checks_health: true,
         }
     }
 }

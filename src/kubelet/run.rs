@@ -180,7 +180,7 @@ impl Kubelet {
         let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
         let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
         let store = Arc::new(Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
-        let components = Components::new(&config, &dependencies, store, address.announced());
+        let components = Components::new(&config, &dependencies, store, address.announced(), problems.clone());
 
         Ok(Self {
             config,
@@ -253,6 +253,9 @@ impl Kubelet {
         tasks.essential("node-status", reporter.run());
 
         self.spawn_volume_tasks(tasks);
+        if options.checks_health {
+            self.spawn_health_checks(tasks);
+        }
         if options.reclaims_resources {
             self.spawn_resource_tasks(tasks);
         }
@@ -402,6 +405,18 @@ impl Kubelet {
         tasks.restarting("volume-reclaim", move || {
             volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone())
         });
+    }
+
+    fn spawn_health_checks(&self, tasks: &Supervisor) {
+        let workers = &self.components.workers;
+        let monitor = node::health::Monitor {
+            data_dir: self.config.data_dir.clone(),
+            host: workers.host.clone(),
+            runtime: workers.runtime.clone(),
+            starts: workers.starts.clone(),
+            problems: self.problems.clone(),
+        };
+        tasks.restarting("node-checks", move || monitor.clone().run());
     }
 
     fn spawn_resource_tasks(&self, tasks: &Supervisor) {

@@ -3,9 +3,12 @@
 //! The kubelet and the proxy raise and clear them here. The kubelet writes the conditions and their Events, and
 //! `hactl cluster status` prints those that are True.
 //!
-//! **Invariant:** these conditions only inform. No taint, eviction or route depends on them.
+//! **Invariant:** only `Disk`, `Runtime` and `Loop` can make the node not Ready. The other conditions only inform: no
+//! taint, eviction or route depends on them.
 
-use base::health;
+use std::time::Duration;
+
+use base::health::{self, Progress, Stall};
 
 macro_rules! problem_types {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -60,6 +63,12 @@ problem_types! {
     Firewall,
     /// Another network of the machine lies in the range of the pods or of the Services.
     NetworkOverlap,
+    /// The disk of the data directory or of the container runtime is slow, hangs or rejects writes.
+    Disk,
+    /// The container runtime hangs, or cannot start any container.
+    Runtime,
+    /// A loop of the kubelet or the proxy does not advance.
+    Loop,
     /// An assigned object is not processed, because it has crashed hactl.
     Quarantine,
     /// A background task has failed.
@@ -72,3 +81,13 @@ impl health::Kind for NodeProblemType {
 
 /// A handle to the problems of one node. Clones share them.
 pub type NodeProblemRegistry = health::Registry<NodeProblemType>;
+
+/// Watches the loop of the task `name`, which is wedged if one of its rounds takes longer than `limit`.
+///
+/// The node is then not Ready and hactl may be restarted, so `limit` must exceed the timeouts within a round.
+pub fn watch_loop(problems: &NodeProblemRegistry, name: &str, limit: Duration) -> Progress {
+    let rounds = Progress::default();
+    let message = format!("the loop {name} of hactl does not advance; restart hactl (systemctl restart hactl)");
+    problems.watch(name, &rounds, Stall { limit, kind: NodeProblemType::Loop, reason: "LoopStalled", message });
+    rounds
+}

@@ -57,8 +57,8 @@ pub(crate) fn is_requested_by(template: &PodTemplateSpec) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EligiblePods {
     All,
-    /// Only pods that are not terminating get a fencing lease, because the node's container runtime is down and cannot
-    /// stop the others.
+    /// Only pods that are not terminating get a fencing lease, because the node's container runtime, disk or kubelet
+    /// completes no work, so that it cannot stop the others.
     NotTerminating,
     None,
 }
@@ -67,7 +67,10 @@ impl EligiblePods {
     fn from_node(node: Option<&Record>) -> Self {
         let is_runtime_down = |node: &Record| {
             let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
-            reason.as_deref() == Some("ContainerRuntimeNotReady")
+            matches!(
+                reason.as_deref(),
+                Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed" | "KubeletStalled")
+            )
         };
         match node.map(|node| (node, NodeHeader::new(node).readiness())) {
             Some((node, NodeReadiness::NotReady)) if is_runtime_down(node) => Self::NotTerminating,

@@ -1,6 +1,7 @@
 //! Information about the machine that a node runs on. `LinuxHost` reads it from the kernel. A simulation supplies fixed
 //! values, so that its results do not depend on the real machine.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,6 +61,10 @@ pub trait Host: Send + Sync + 'static {
     async fn interfaces(&self) -> Option<std::io::Result<crate::node::interfaces::InterfaceAddresses>> {
         None
     }
+    /// Writes and syncs a small file in `dir`, and leaves nothing behind. It takes as long as the disk does.
+    async fn check_disk(&self, _dir: &Path) -> std::io::Result<()> {
+        Ok(())
+    }
     /// Whether the kernel confines programs by AppArmor profiles.
     fn has_apparmor(&self) -> bool {
         false
@@ -74,6 +79,8 @@ pub trait Host: Send + Sync + 'static {
 pub struct LinuxHost;
 
 const DEFAULT_PID_MAX: u64 = 32_768;
+/// One block. A smaller file may fit into its inode even on a full disk.
+const DISK_CHECK_BYTES: usize = 4096;
 
 /// Returns how many threads the kernel allows on this machine. The value is read once.
 pub fn max_threads() -> u64 {
@@ -86,6 +93,16 @@ pub fn max_threads() -> u64 {
 
 #[async_trait]
 impl Host for LinuxHost {
+    async fn check_disk(&self, dir: &Path) -> std::io::Result<()> {
+        let dir = dir.to_owned();
+        let written = crate::util::blocking::call(move || {
+            let mut file = tempfile::tempfile_in(dir)?;
+            file.write_all(&[1; DISK_CHECK_BYTES])?;
+            file.sync_data()
+        });
+        written.await.map_err(std::io::Error::other)?
+    }
+
     fn machine_id(&self, data_dir: &Path) -> Option<String> {
         let id = crate::node::ownership::machine_id(data_dir);
         id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))

@@ -5,6 +5,7 @@
 
 pub(crate) mod address;
 pub(crate) mod certificate;
+pub(crate) mod health;
 pub(crate) mod host;
 pub mod interfaces;
 pub(crate) mod ownership;
@@ -15,8 +16,10 @@ pub(crate) mod status;
 
 use std::collections::BTreeMap;
 
+use base::health::Conditions;
 use jiff::Timestamp;
 use objects::quantity::Quantity;
+use rpc::node_problems::NodeProblemType;
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 
@@ -90,6 +93,8 @@ impl MachineInfo {
 /// The current health of the node, from which its conditions are derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeHealth {
+    /// The problems that the kubelet and the proxy have raised.
+    pub problems: Conditions<NodeProblemType>,
     /// Error from the container runtime, or `None` if it is healthy.
     pub runtime_error: Option<runtime::Error>,
     /// Error from the pod network setup, or `None` if the network is ready.
@@ -128,14 +133,9 @@ pub fn build_node(
                 "lastHeartbeatTime": now, "lastTransitionTime": entry.1 })
     };
     let pressure = |under_pressure: bool, yes: &'static str, no: &'static str| if under_pressure { yes } else { no };
-    let ready = if let Some(error) = &health.runtime_error {
-        condition("Ready", false, "ContainerRuntimeNotReady", &error.to_string())
-    } else if health.shutting_down {
-        condition("Ready", false, "KubeletNotReady", "node is shutting down")
-    } else if let Some(error) = &health.network_error {
-        condition("Ready", false, "NetworkNotReady", &error.to_string())
-    } else {
-        condition("Ready", true, "KubeletReady", "kubelet is posting ready status")
+    let ready = match health::verdict(health) {
+        Some(fault) => condition("Ready", false, fault.reason, &fault.message),
+        None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
     };
     let conditions = json!([
         condition(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::health::Conditions;
 use bytes::Bytes;
 use jiff::Timestamp;
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType, watch_loop};
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -17,6 +17,7 @@ use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::config::Config;
 use crate::network::bridge_manager::{BridgeState, PodBridge};
+use crate::node::health::is_machine_sick;
 use crate::node::pressure::NodePressure;
 use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
 use crate::node::{MachineInfo, NodeHealth, build_node};
@@ -29,6 +30,8 @@ const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const IMAGE_LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for listing images, so that a slow container runtime does not delay the Node's conditions.
 const IMAGE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest round of the loop, which includes its interval and the timeouts of two calls to the runtime.
+const STALL_LIMIT: Duration = Duration::from_secs(60);
 const MAX_REPORTED_IMAGES: usize = 50;
 const MAX_NAMES_PER_IMAGE: usize = 5;
 
@@ -128,7 +131,9 @@ impl Reporter {
 
         let mut ticker = tokio::time::interval(STATUS_UPDATE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let rounds = watch_loop(&self.inputs.problems, "node-status", STALL_LIMIT);
         loop {
+            let _pending = rounds.begin();
             tokio::select! {
                 _ = ticker.tick() => {}
                 Ok(()) = self.inputs.runtime_health.changed() => {}
@@ -148,13 +153,14 @@ impl Reporter {
         self.update_problems();
         let runtime_error = self.inputs.runtime_health.borrow_and_update().clone().err();
         let network_error = self.bridge.borrow_and_update().clone().err();
-        if runtime_error.is_none() {
+        if runtime_error.is_none() && !is_machine_sick(&self.inputs.problems.current()) {
             self.update_runtime_info().await;
             self.update_images().await;
         }
 
         let pressures = self.inputs.pressures.borrow_and_update().clone();
         let health = NodeHealth {
+            problems: self.inputs.problems.current(),
             runtime_error,
             network_error,
             memory_pressure: pressures.contains(&NodePressure::Memory),
@@ -191,7 +197,8 @@ impl Reporter {
         }
 
         // The pod manager reports an unavailable runtime.
-        let Ok(info) = self.inputs.runtime.version().await else { return };
+        let runtime = &self.inputs.runtime;
+        let Ok(info) = runtime.profile().with_timeout(runtime.version()).await else { return };
         if let Some((kind, reason)) = self.inputs.runtime.profile().configuration_problem {
             match &info.unsupported {
                 Some(message) => self.inputs.problems.raise(kind, reason, message),

@@ -78,6 +78,8 @@ struct HollowRuntimeState {
     registry: Vec<String>,
     /// Commands of the exec sessions that have not been waited for yet, by ID.
     execs: BTreeMap<String, Vec<String>>,
+    /// The error with which test containers fail.
+    test_error: Option<Error>,
     /// Listing the containers of the pod with this uid panics, with the lock held.
     #[cfg(test)]
     panicking_pod: Option<String>,
@@ -134,6 +136,12 @@ impl HollowRuntime {
     /// Makes listings, container starts and health checks block while `hangs` is true, like a runtime whose disk hangs.
     pub fn hang(&self, hangs: bool) {
         self.hangs.send_replace(hangs);
+    }
+
+    /// Makes test containers fail with this error, until it is called with `None`.
+    #[cfg(test)]
+    pub fn fail_test_containers(&self, error: Option<Error>) {
+        self.lock().test_error = error;
     }
 
     /// Makes the worker of this pod panic, until it is called with `None`.
@@ -280,6 +288,15 @@ impl RuntimeService for HollowRuntime {
     async fn status(&self) -> Result<()> {
         self.wait_until_responsive().await;
         Ok(())
+    }
+
+    async fn check_components(&self) -> Result<()> {
+        self.status().await
+    }
+
+    async fn run_test_container(&self) -> Result<()> {
+        self.wait_until_responsive().await;
+        self.lock().test_error.clone().map_or(Ok(()), Err)
     }
 
     async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {

@@ -57,6 +57,8 @@ forward! {
     }
     version() -> Result<ContainerRuntimeInfo> => "version";
     status() -> Result<()> => "status";
+    check_components() -> Result<()>;
+    run_test_container() -> Result<()>;
     run_pod_sandbox(config: &PodSandboxConfig, hook: Option<SandboxStartHook<'_>>)
         -> std::result::Result<String, RunSandboxError> => "run_podsandbox";
     stop_pod_sandbox(id: &str) -> Result<()> => "stop_podsandbox";

@@ -51,6 +51,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn version(&self) -> Result<ContainerRuntimeInfo>;
     /// Checks that the container runtime responds.
     async fn status(&self) -> Result<()>;
+    /// Makes a cheap call to each component that a container start needs, and changes nothing. Hangs if one of them
+    /// does, and fails with `Rejected` if one seems broken.
+    async fn check_components(&self) -> Result<()>;
+    /// Creates, starts and removes a container that depends on no pod, registry or volume.
+    async fn run_test_container(&self) -> Result<()>;
 
     /// Creates and starts a pod's sandbox, and returns its ID. Fails with `NetworkMissing` if the bridge does not
     /// exist, and with `AddressInUse` if the bridge has given the address to something else.

@@ -51,6 +51,8 @@ pub mod label {
     pub const SANDBOX: &str = "-sandbox-";
     /// Value of the `CONTAINER` label on containers that never run and only serve to read an image's files.
     pub const FILES: &str = "-files-";
+    /// Value of the `CONTAINER` and `POD_UID` labels on a container that only tests the runtime.
+    pub const TEST: &str = "-test-";
 }
 
 /// The result of the last check of the container runtime. An error makes the node NotReady.
@@ -185,6 +187,10 @@ impl RuntimeContainer {
     /// Returns whether this is a pod's sandbox.
     pub fn is_sandbox(&self) -> bool {
         self.label(label::CONTAINER) == label::SANDBOX
+    }
+    /// Returns whether this container only tests the runtime, and belongs to no pod.
+    pub fn is_test(&self) -> bool {
+        self.label(label::CONTAINER) == label::TEST
     }
     /// Returns the container's attempt number, which is its restart count.
     pub fn attempt(&self) -> u32 {

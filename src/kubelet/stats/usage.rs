@@ -111,6 +111,7 @@ async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime:
     // This periodic listing of all containers is the counterpart of the relist of Kubernetes' PLEG.
     metrics::histogram!("kubelet_pleg_relist_duration_seconds").record(started.elapsed());
     let mut containers = listed?;
+    containers.retain(|container| !container.is_test());
     record_container_counts(&containers);
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();

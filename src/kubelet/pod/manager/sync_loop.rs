@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use rpc::node_problems::watch_loop;
 use rpc::pb;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior, Sleep, sleep};
@@ -28,6 +29,8 @@ const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before subscribing again after the runtime's event stream has ended.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
+/// The longest round of the loop. An idle one takes [`RUNTIME_CHECK_INTERVAL`].
+const STALL_LIMIT: Duration = Duration::from_secs(25);
 
 type EventStream = BoxStream<'static, ContainerRuntimeEvent>;
 /// A call to the container runtime, if one is in flight.
@@ -80,8 +83,9 @@ impl SyncLoop {
 
     /// Handles events until the future is dropped.
     pub(super) async fn run(&mut self) {
+        let rounds = watch_loop(&self.manager.context.problems, "pod-manager", STALL_LIMIT);
         loop {
-            let may_check_health = self.events.is_some() && self.health_check.is_none();
+            let _pending = rounds.begin();
             tokio::select! {
                 Some(assignment) = self.assignments.recv() => self.on_assignment(assignment),
                 () = finish(&mut self.startup_timer) => self.on_startup_timeout(),
@@ -90,7 +94,7 @@ impl SyncLoop {
                 result = finish(&mut self.subscription) => self.on_subscribed(result),
                 event = next_event(&mut self.events) => self.on_runtime_event(event),
                 result = finish(&mut self.orphan_search) => self.on_containers_listed(result),
-                _ = self.health_ticker.tick(), if may_check_health => self.check_health(),
+                _ = self.health_ticker.tick() => self.check_health(),
                 health = finish(&mut self.health_check) => self.on_health_checked(health),
                 _ = self.resync_ticker.tick() => self.resync(),
                 () = self.manager.context.store.pod_failed.notified() => self.manager.wake_all(),
@@ -176,6 +180,10 @@ impl SyncLoop {
     }
 
     fn check_health(&mut self) {
+        if self.events.is_none() || self.health_check.is_some() {
+            return;
+        }
+
         let runtime = self.manager.context.runtime.clone();
         let call = runtime.profile().with_timeout(async move { runtime.status().await });
         self.health_check = Some(Box::pin(call));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rpc::node_problems::NodeProblemRegistry;
 use tokio::sync::watch;
 
 use crate::client::events::EventRecorder;
@@ -14,6 +15,7 @@ use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::PodBridge;
 use crate::network::proxy::ProxyClient;
+use crate::node::health::StartTracker;
 use crate::node::host::Host;
 use crate::node::pressure::NodePressure;
 use crate::pod::admission::RejectionBackoff;
@@ -45,6 +47,10 @@ pub struct PodWorkerContext {
     pub unpacker: Arc<ImageUnpacker>,
     /// Limits concurrent container runtime operations, in total and per namespace.
     pub operations: Arc<PerNamespaceSemaphore>,
+    /// Tells the health checks how container starts progress.
+    pub starts: Arc<StartTracker>,
+    /// The node's current problems.
+    pub problems: NodeProblemRegistry,
     /// The fencing leases of this node's at-most-once pods.
     pub leases: Arc<FencingLeaseManager>,
     /// Requests ServiceAccount tokens from the masters.

@@ -48,7 +48,11 @@ impl PodWorker {
             .map_err(reported_as(SANDBOX_FAILED))?;
         config.volumes = volumes;
         let _slot = context.operations.acquire(podspec::namespace(pod)).await;
-        let Err(error) = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await else {
+        let _pending = context.starts.calls.begin();
+        let started = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await;
+        context.starts.record(started.is_ok());
+
+        let Err(error) = started else {
             context.proxy.sandbox_started(pod);
             return Ok(());
         };
@@ -126,15 +130,22 @@ impl PodWorker {
         let context = self.context.clone();
         let runtime = &context.runtime;
         let _slot = context.operations.acquire(podspec::namespace(pod)).await;
+        let _pending = context.starts.calls.begin();
         let id = match runtime.create_container(&spec).await {
             Ok(id) => id,
             // An earlier call created the container, but its response was lost. The next sync finds it.
             Err(Error::NameInUse(_)) => return Ok(()),
-            Err(error) => return Err(ContainerStartFailure::new("CreateContainerError", error)),
+            Err(error) => {
+                context.starts.record(false);
+                return Err(ContainerStartFailure::new("CreateContainerError", error));
+            }
         };
         self.context.recorder.record_pod_event(pod, Some(&desired.name), "Normal", "Created", "Container created");
         self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
-        match runtime.start_container(&id).await {
+
+        let started = runtime.start_container(&id).await;
+        context.starts.record(started.is_ok());
+        match started {
             Ok(()) => {
                 self.context.recorder.record_pod_event(
                     pod,

@@ -10,6 +10,7 @@ mod cgroup;
 mod chains;
 mod engine;
 mod exits;
+mod health;
 mod images;
 mod inspect_cache;
 mod logs;
@@ -362,6 +363,14 @@ impl RuntimeService for DockerRuntime {
 
     async fn status(&self) -> Result<()> {
         self.client().await?.ping().await.map(drop).map_err(|e| self.error(e))
+    }
+
+    async fn check_components(&self) -> Result<()> {
+        self.query_components().await
+    }
+
+    async fn run_test_container(&self) -> Result<()> {
+        self.test_pause_container().await
     }
 
     async fn run_pod_sandbox(

@@ -137,3 +137,17 @@ async fn exec_keeps_running_without_its_streams_until_killed() {
     assert!(ended.is_ok(), "and no longer once it was ended");
     assert_eq!(code.expect("it has ended"), Ok(137));
 }
+
+#[tokio::test]
+async fn the_health_checks_pass_and_leave_no_container() {
+    let docker = DockerRuntime::new("", &uuid::Uuid::new_v4().to_string(), "n");
+    docker.check_components().await.expect("all components respond");
+    docker.run_test_container().await.expect("a container starts");
+
+    let removed = async {
+        while !docker.list_containers(None).await.expect("a list").is_empty() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), removed).await.expect("the container is removed");
+}

@@ -165,7 +165,7 @@ pub(super) async fn containers(sources: &Arc<StatsSources>) -> Result<Arc<NodeSt
 
 async fn measure_containers(sources: &StatsSources) -> crate::runtime::Result<Vec<MeasuredContainer>> {
     let mut running = sources.runtime.list_containers(None).await?;
-    running.retain(|container| container.state == RuntimeContainerState::Running);
+    running.retain(|container| container.state == RuntimeContainerState::Running && !container.is_test());
     let mut found = sources.runtime.list_container_metrics(&running).await?;
     let mut missing = Vec::from_iter(running.iter().map(|container| container.id.clone()));
     missing.retain(|id| !found.contains_key(id));

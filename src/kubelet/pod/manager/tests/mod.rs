@@ -60,7 +60,7 @@ async fn start(
         guard,
         options: crate::Options::default(),
     };
-    let parts = Components::new(&config, &dependencies, store, "192.0.2.1".to_owned());
+    let parts = Components::new(&config, &dependencies, store, "192.0.2.1".to_owned(), Default::default());
     let shared = parts.workers.clone();
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);

@@ -1,0 +1,90 @@
+//! Checks that the node's disks and container runtime complete work, and decides whether the node is Ready.
+//!
+//! **Invariant:** only work that the kubelet has chosen itself can make the node not Ready. The work for a pod depends
+//! on a tenant's image and volumes, so its failure is no more than a reason to check.
+
+mod disk;
+mod runtime;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use base::health::{Condition, Conditions};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use tokio::sync::watch;
+
+pub use self::runtime::StartTracker;
+use crate::node::NodeHealth;
+use crate::node::host::Host;
+use crate::runtime::RuntimeService;
+
+const DISK_STALLED: &str = "DiskStalled";
+const DISK_FAILED: &str = "DiskFailed";
+const RUNTIME_STALLED: &str = "RuntimeStalled";
+const RUNTIME_FAILED: &str = "RuntimeFailed";
+const RUNTIME_NOT_READY: &str = "ContainerRuntimeNotReady";
+const KUBELET_STALLED: &str = "KubeletStalled";
+
+/// The reasons of the problems that make a node not Ready, each with the reason of the Ready condition. A cause comes
+/// before its effects.
+const FAULTS: [(&str, &str); 5] = [
+    (DISK_STALLED, DISK_STALLED),
+    (DISK_FAILED, DISK_FAILED),
+    (RUNTIME_STALLED, RUNTIME_STALLED),
+    (RUNTIME_FAILED, RUNTIME_NOT_READY),
+    ("LoopStalled", KUBELET_STALLED),
+];
+
+fn first_fault(problems: &Conditions<NodeProblemType>) -> Option<Condition> {
+    FAULTS.into_iter().find_map(|(raised, reason)| {
+        let (_, problem) = problems.iter().find(|(_, problem)| problem.reason == raised)?;
+        Some(Condition { reason, message: problem.message.clone() })
+    })
+}
+
+/// Returns whether a disk or the container runtime completes no work.
+pub fn is_machine_sick(problems: &Conditions<NodeProblemType>) -> bool {
+    first_fault(problems).is_some_and(|fault| fault.reason != KUBELET_STALLED)
+}
+
+/// Returns the reason and message with which the node is not Ready, or `None` if it is Ready.
+pub fn verdict(health: &NodeHealth) -> Option<Condition> {
+    if let Some(fault) = first_fault(&health.problems) {
+        return Some(fault);
+    }
+    if let Some(error) = &health.runtime_error {
+        return Some(Condition { reason: RUNTIME_NOT_READY, message: error.to_string() });
+    }
+    if health.shutting_down {
+        return Some(Condition { reason: "KubeletNotReady", message: "node is shutting down".to_owned() });
+    }
+    health.network_error.as_ref().map(|error| Condition { reason: "NetworkNotReady", message: error.to_string() })
+}
+
+/// The task that raises and clears the problems `Disk` and `Runtime`.
+#[derive(Clone)]
+pub struct Monitor {
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// Writes to the disks.
+    pub host: Arc<dyn Host>,
+    /// The runtime to check.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// The container starts of the node's pods.
+    pub starts: Arc<StartTracker>,
+    /// Receives the results.
+    pub problems: NodeProblemRegistry,
+}
+
+impl Monitor {
+    /// Checks the disks and the runtime until the future is dropped. Neither check waits for the other.
+    pub async fn run(self) {
+        let runtime_dirs = watch::Sender::default();
+        let disk_latency = watch::Sender::default();
+        let disks = disk::run(&self, runtime_dirs.subscribe(), disk_latency.clone());
+        let checker = runtime::Checker::new(&self, runtime_dirs, disk_latency.subscribe());
+        tokio::join!(disks, checker.run());
+    }
+}

@@ -1,0 +1,156 @@
+//! Tests the node's health checks in virtual time.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::node::host::{HostStats, HostSystemIdentifiers};
+use crate::runtime::Error;
+use crate::runtime::hollow::HollowRuntime;
+
+const DATA_DIR: &str = "/data";
+/// The storage directory of the hollow runtime.
+const RUNTIME_DIR: &str = "/";
+
+#[derive(Clone, Copy, Default)]
+struct DiskFault {
+    dir: &'static str,
+    millis: u64,
+    error: Option<ErrorKind>,
+}
+
+#[derive(Default)]
+struct FaultyHost(Mutex<DiskFault>);
+
+#[async_trait]
+impl Host for FaultyHost {
+    fn stats(&self, _: &Path) -> HostStats {
+        HostStats::default()
+    }
+
+    fn identity(&self) -> HostSystemIdentifiers {
+        HostSystemIdentifiers::default()
+    }
+
+    async fn check_disk(&self, dir: &Path) -> io::Result<()> {
+        let fault = *self.0.lock();
+        if dir != Path::new(fault.dir) {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(fault.millis)).await;
+        fault.error.map_or(Ok(()), |kind| Err(kind.into()))
+    }
+}
+
+struct Node {
+    host: Arc<FaultyHost>,
+    runtime: Arc<HollowRuntime>,
+    monitor: Monitor,
+}
+
+impl Node {
+    async fn start() -> Self {
+        let host = Arc::new(FaultyHost::default());
+        let runtime = Arc::new(HollowRuntime::new("c", "n"));
+        let monitor = Monitor {
+            data_dir: DATA_DIR.into(),
+            host: host.clone(),
+            runtime: runtime.clone(),
+            starts: Arc::default(),
+            problems: NodeProblemRegistry::default(),
+        };
+        tokio::spawn(monitor.problems.clone().run_watcher());
+        tokio::spawn(monitor.clone().run());
+        sleep(Duration::from_secs(41)).await;
+        Self { host, runtime, monitor }
+    }
+
+    /// Checks that the node reaches this verdict within 30 seconds, and that its problems then stay the same.
+    async fn settles(&self, reason: Option<&str>, text: &str) {
+        sleep(Duration::from_secs(30)).await;
+        let problems = self.monitor.problems.current();
+        assert_eq!(problems.is_empty(), text.is_empty(), "{text}: {problems:?}");
+        assert!(problems.iter().all(|(_, problem)| problem.message.contains(text)), "{problems:?}");
+        assert_eq!(verdict(&NodeHealth { problems, ..NodeHealth::default() }).map(|fault| fault.reason), reason);
+
+        let mut changes = self.monitor.problems.subscribe();
+        assert!(timeout(Duration::from_secs(150), changes.changed()).await.is_err(), "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sick_disk_is_reported_until_it_recovers() {
+    let node = Node::start().await;
+    for (dir, millis, error, reason, text) in [
+        (DATA_DIR, 0, Some(ErrorKind::ReadOnlyFilesystem), Some(DISK_FAILED), "/data is read-only"),
+        (RUNTIME_DIR, 0, Some(ErrorKind::StorageFull), Some(DISK_FAILED), "/ is full"),
+        (DATA_DIR, 0, Some(ErrorKind::NotFound), Some(DISK_FAILED), "rejects writes"),
+        (RUNTIME_DIR, 0, Some(ErrorKind::NotFound), None, ""),
+        (RUNTIME_DIR, 25_000, None, Some(DISK_STALLED), "completes no write"),
+        (DATA_DIR, 3000, None, None, "is slow"),
+        (DATA_DIR, 500, None, None, ""),
+    ] {
+        *node.host.0.lock() = DiskFault { dir, millis, error };
+        node.settles(reason, text).await;
+
+        *node.host.0.lock() = DiskFault::default();
+        node.settles(None, "").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_node_reports_a_runtime_that_hangs() {
+    let node = Node::start().await;
+    node.runtime.hang(true);
+    node.settles(Some(RUNTIME_STALLED), "runtime").await;
+
+    node.runtime.hang(false);
+    node.settles(None, "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_start_of_a_pod_counts_only_if_the_test_container_fails_too() {
+    let node = Node::start().await;
+    let hung = node.monitor.starts.calls.begin();
+    node.monitor.starts.record(false);
+    node.settles(None, "").await;
+
+    node.runtime.fail_test_containers(Some(Error::Rejected("no cgroup".to_owned())));
+    node.settles(Some(RUNTIME_NOT_READY), "no cgroup").await;
+
+    drop(hung);
+    node.runtime.fail_test_containers(None);
+    node.settles(None, "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_runtime_that_starts_containers_is_only_busy() {
+    let node = Node::start().await;
+    let changes = node.monitor.problems.subscribe();
+    node.runtime.hang(true);
+    for _ in 0..20 {
+        sleep(Duration::from_secs(10)).await;
+        node.monitor.starts.record(true);
+    }
+    assert!(!changes.has_changed().unwrap());
+}
+
+#[test]
+fn the_verdict_names_the_cause_and_not_its_effects() {
+    let problems = NodeProblemRegistry::default();
+    for (kind, raised, expected) in [
+        (NodeProblemType::DNS, "Unreachable", None),
+        (NodeProblemType::Loop, "LoopStalled", Some(KUBELET_STALLED)),
+        (NodeProblemType::Runtime, RUNTIME_STALLED, Some(RUNTIME_STALLED)),
+        (NodeProblemType::Disk, DISK_STALLED, Some(DISK_STALLED)),
+    ] {
+        problems.raise(kind, raised, "a message");
+        let health = NodeHealth { problems: problems.current(), ..NodeHealth::default() };
+        assert_eq!(verdict(&health).map(|fault| fault.reason), expected);
+    }
+}
