@@ -4,11 +4,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use rpc::node_problems::NodeProblemRegistry;
+use tokio::time::Instant;
 
 use super::error::ProbeError;
 use super::grpc;
 use super::http_get::{self, HttpProbeRequest};
+use crate::node::health::is_machine_sick;
 use crate::runtime::{Error, RuntimeService};
+
+/// An exec probe that fails this long after its timeout has waited for the container runtime, and is repeated once.
+const MAX_EXEC_OVERRUN: Duration = Duration::from_secs(2);
 
 /// The action that a probe performs, with its port and variables resolved.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,15 +82,17 @@ impl ProbeAction {
     }
 
     /// Executes the probe once, within `timeout`.
-    pub async fn run(&self, runtime: &dyn RuntimeService, container_id: &str, timeout: Duration) -> ProbeOutcome {
+    pub async fn run(
+        &self,
+        runtime: &dyn RuntimeService,
+        problems: &NodeProblemRegistry,
+        container_id: &str,
+        timeout: Duration,
+    ) -> ProbeOutcome {
         let result = match self {
-            ProbeAction::Exec(command) => match runtime.exec_sync(container_id, command, timeout).await {
-                Ok(exec) if exec.code == 0 => Ok(()),
-                Ok(exec) => return ProbeOutcome::Failure(exec.output),
-                Err(Error::Rejected(reason)) => return ProbeOutcome::Failure(reason),
-                // The runtime is unavailable or the container has exited, which says nothing about its health.
-                Err(error) => return ProbeOutcome::Error(error.to_string()),
-            },
+            ProbeAction::Exec(command) => {
+                return run_exec_probe(runtime, problems, container_id, command, timeout).await;
+            }
             ProbeAction::Tcp { host, port } => match tokio::time::timeout(timeout, http_get::dial(host, *port)).await {
                 Ok(dialled) => dialled.map(drop),
                 Err(_) => Err(ProbeError::Dial {
@@ -97,6 +105,30 @@ impl ProbeAction {
             ProbeAction::Invalid(reason) => return ProbeOutcome::Error(reason.clone()),
         };
         result.map_or_else(|error| ProbeOutcome::Failure(error.to_string()), |()| ProbeOutcome::Success)
+    }
+}
+
+async fn run_exec_probe(
+    runtime: &dyn RuntimeService,
+    problems: &NodeProblemRegistry,
+    container_id: &str,
+    command: &[String],
+    timeout: Duration,
+) -> ProbeOutcome {
+    let started = Instant::now();
+    let mut result = runtime.exec_sync(container_id, command, timeout).await;
+    let mut was_sick = is_machine_sick(&problems.current());
+    if !was_sick && matches!(result, Err(Error::Rejected(_))) && started.elapsed() > timeout + MAX_EXEC_OVERRUN {
+        result = runtime.exec_sync(container_id, command, timeout).await;
+        was_sick = is_machine_sick(&problems.current());
+    }
+
+    match result {
+        Ok(exec) if exec.code == 0 => ProbeOutcome::Success,
+        Ok(exec) => ProbeOutcome::Failure(exec.output),
+        Err(Error::Rejected(reason)) if !was_sick => ProbeOutcome::Failure(reason),
+        // The runtime cannot run the command or the container has exited, which says nothing about its health.
+        Err(error) => ProbeOutcome::Error(error.to_string()),
     }
 }
 
@@ -138,6 +170,21 @@ mod tests {
                 expect.map_err(str::to_owned)
             );
         }
+    }
+
+    #[tokio::test]
+    async fn an_exec_probe_that_a_sick_machine_cannot_run_is_no_failure() {
+        let runtime = crate::runtime::hollow::HollowRuntime::new("c", "n");
+        let id = runtime.run_pod_sandbox(&Default::default(), None).await.expect("a sandbox");
+        let problems = NodeProblemRegistry::default();
+        let rejected = ProbeAction::Exec(vec!["/missing/probe".to_owned()]);
+        let failing = ProbeAction::Exec(vec!["false".to_owned()]);
+        let timeout = Duration::from_secs(1);
+        assert!(matches!(rejected.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Failure(_)));
+
+        problems.raise(rpc::node_problems::NodeProblemType::Runtime, "RuntimeStalled", "it hangs");
+        assert!(matches!(rejected.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Error(_)));
+        assert!(matches!(failing.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Failure(_)));
     }
 
     fn check(probe: Value) -> ProbeAction {

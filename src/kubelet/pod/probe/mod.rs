@@ -14,6 +14,7 @@ use base::task::catch_panic;
 use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1 as core;
 use objects::quarantine::Suspect;
+use rpc::node_problems::NodeProblemRegistry;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
@@ -149,6 +150,7 @@ pub struct ProbeTarget<'a> {
 /// Starts one probe of a running container.
 pub fn start(
     runtime: Arc<dyn RuntimeService>,
+    problems: NodeProblemRegistry,
     kind: ProbeKind,
     probe: &core::Probe,
     target: &ProbeTarget<'_>,
@@ -176,10 +178,10 @@ pub fn start(
                 let attempts = async {
                     let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
                     let started = tokio::time::Instant::now();
-                    let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                    let mut outcome = check.run(runtime.as_ref(), &problems, &container_id, timeout).await;
                     for _ in 1..MAX_PROBE_ATTEMPTS {
                         if matches!(outcome, ProbeOutcome::Error(_)) {
-                            outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
+                            outcome = check.run(runtime.as_ref(), &problems, &container_id, timeout).await;
                         }
                     }
                     let (result, event) = classify_outcome(kind, outcome);

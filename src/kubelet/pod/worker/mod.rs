@@ -14,6 +14,7 @@ mod images;
 mod redact;
 mod report;
 mod restore;
+mod stalled;
 mod supervise;
 mod timers;
 mod token_renewal;
@@ -87,6 +88,9 @@ pub struct PodWorker {
     /// The latest image request of each container, by container name.
     image_requests: BTreeMap<String, images::ImagePullRequest>,
     exec_probes: Arc<Semaphore>,
+    observation: Option<stalled::Observation>,
+    /// Whether a probe has changed its state since the last status.
+    has_unreported_probe: bool,
     /// The Secret values in the latest environment of each container, by container name.
     secrets: BTreeMap<String, Redactor>,
     messages: BTreeMap<String, String>,
@@ -129,6 +133,8 @@ impl PodWorker {
             pull_results: mpsc::channel(16),
             image_requests: BTreeMap::new(),
             exec_probes: Arc::new(Semaphore::new(MAX_CONCURRENT_EXEC_PROBES)),
+            observation: None,
+            has_unreported_probe: false,
             secrets: BTreeMap::new(),
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
@@ -251,10 +257,14 @@ impl PodWorker {
             }
         }
         self.cancel_unneeded_pulls(desired);
-        let mut containers = match self.context.runtime.list_containers(Some(&self.uid)).await {
+        let runtime = self.context.runtime.clone();
+        let uid = self.uid.clone();
+        let listed = self.while_probing(runtime.list_containers(Some(&uid))).await;
+        let mut containers = match listed {
             Ok(containers) => containers,
             Err(error) => {
                 tracing::debug!(pod = %self.uid, %error, "failed to list the pod's containers");
+                self.report_readiness().await;
                 return Some(RETRY_DELAY);
             }
         };
@@ -467,7 +477,7 @@ impl PodWorker {
         self.state.images.retain(|_, state| *state == ImagePullState::Pulling);
         let pod = self.desired.borrow().pod.clone();
         if let Some(pod) = pod
-            && let Err(error) = self.context.volumes.refresh(&pod).await
+            && let Err(error) = self.refresh_volumes(&pod).await
         {
             tracing::warn!(pod = podspec::name(&pod), %error, "failed to update the pod's volumes");
         }

@@ -12,6 +12,7 @@ use objects::typed::TypedJson;
 use rpc::pb;
 
 use super::PodWorker;
+use super::stalled::Observation;
 use crate::pod::plan::{self, ContainerKillReason, PodGoal};
 use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
 use crate::pod::status::{self, PodStatusInputs};
@@ -91,7 +92,8 @@ impl PodWorker {
                 let execs = &self.exec_probes;
                 let target = ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs, results };
                 let updates = self.probe_updates.get_or_insert_with(|| tokio::sync::mpsc::channel(16)).0.clone();
-                let started = probe::start(self.context.runtime.clone(), kind, probe, &target, updates);
+                let problems = self.context.problems.clone();
+                let started = probe::start(self.context.runtime.clone(), problems, kind, probe, &target, updates);
                 self.probes.insert(key, started);
             }
         }
@@ -103,6 +105,7 @@ impl PodWorker {
             let message = self.redact(&update.container, message).await;
             self.context.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, &message);
         }
+        self.has_unreported_probe |= update.new_state.is_some();
         let id = update.container_id;
         match (update.kind, update.new_state) {
             (ProbeKind::Readiness, Some(true)) => {
@@ -135,6 +138,10 @@ impl PodWorker {
         containers: &[RuntimeContainer],
         now: Timestamp,
     ) {
+        let observe = || Observation { pod: pod.clone(), goal: desired_state, containers: containers.to_vec() };
+        self.observation = (!self.probes.is_empty()).then(observe);
+        self.has_unreported_probe = false;
+
         for container in containers.iter().filter(|c| c.state == RuntimeContainerState::Exited && !c.is_sandbox()) {
             if !self.messages.contains_key(&container.id) {
                 let text = self.read_termination_message(pod, container).await;

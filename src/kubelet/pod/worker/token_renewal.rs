@@ -95,7 +95,7 @@ impl PodWorker {
         let done = match response {
             Ok(fresh) => {
                 self.store_tokens(fresh);
-                self.context.volumes.refresh(&pod).await.map_err(ActionError::from)
+                self.refresh_volumes(&pod).await.map_err(ActionError::from)
             }
             Err(reason) => Err(reason),
         };

@@ -5,12 +5,27 @@ use std::time::Duration;
 use bollard::query_parameters as query;
 
 use super::{DockerRuntime, pause};
-use crate::runtime::{ContainerConfig, Error, Result, RuntimeService, label};
+use crate::runtime::{ContainerConfig, Error, ExecResult, Result, RuntimeService, label};
 use crate::spec::podspec;
 
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// No test container is created while this many cannot be removed.
 const MAX_LEFTOVERS: usize = 8;
+/// The exit code that Docker reports for an exec command that it could not start.
+const EXEC_NOT_STARTED: i64 = 126;
+
+/// Turns the result of a command that could not start because of a disk or containerd into `Unavailable`.
+///
+/// Docker reports its own error as the command's output.
+pub(super) fn classify_exec(exec: ExecResult) -> Result<ExecResult> {
+    let causes = ["read-only file system", "no space left on device", "input/output error"];
+    let is_disk_error =
+        exec.output.starts_with("OCI runtime exec failed") && causes.iter().any(|cause| exec.output.contains(*cause));
+    if exec.code == EXEC_NOT_STARTED && (is_disk_error || exec.output.contains("containerd.sock")) {
+        return Err(Error::Unavailable(exec.output));
+    }
+    Ok(exec)
+}
 
 impl DockerRuntime {
     /// Implements [`RuntimeService::check_components`].

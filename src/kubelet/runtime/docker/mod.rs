@@ -526,7 +526,7 @@ impl RuntimeService for DockerRuntime {
                 StartExecResults::Detached => {}
             }
             let inspect = client.inspect_exec(&created.id).await.map_err(|e| self.error(e))?;
-            Ok(ExecResult {
+            health::classify_exec(ExecResult {
                 code: inspect.exit_code.unwrap_or(-1),
                 output: String::from_utf8_lossy(&text).into_owned(),
             })

@@ -158,3 +158,20 @@ async fn a_new_image_takes_effect_after_a_pause_for_the_clients_next_write() {
     assert_ne!(runtime.all_running(), running);
     node.stop().await;
 }
+
+#[tokio::test]
+async fn readiness_is_reported_while_the_runtime_hangs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let socket = json!({"host": "127.0.0.1", "port": listener.local_addr().expect("an address").port()});
+    let mut spec = sample();
+    spec["containers"][0]["readinessProbe"] = json!({"tcpSocket": socket, "periodSeconds": 1, "failureThreshold": 2});
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    node.ready("a").await;
+
+    runtime.hang(true);
+    drop(listener);
+    node.status("a", "an unready pod", |status| condition(status, "Ready") == "False").await;
+    assert_eq!(runtime.all_running().len(), 2);
+}
