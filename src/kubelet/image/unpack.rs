@@ -34,6 +34,8 @@ pub struct ImageUnpacker {
     data_dir: PathBuf,
     name_prefix: String,
     added_paths: &'static [&'static str],
+    /// Shared while an image volume is prepared or repaired, and exclusive while unused files are removed.
+    in_use: tokio::sync::RwLock<()>,
     /// Held while the files of an image are unpacked.
     unpacking: tokio::sync::Mutex<()>,
     /// The directories that are used as they are, so that a failing repair does not delay every container start.
@@ -56,6 +58,7 @@ impl ImageUnpacker {
             data_dir,
             name_prefix,
             added_paths,
+            in_use: tokio::sync::RwLock::default(),
             unpacking: tokio::sync::Mutex::default(),
             unrepairable: Mutex::default(),
         }
@@ -69,7 +72,7 @@ impl ImageUnpacker {
     /// Removes the unpacked files that no pod mounts, unless an image is being unpacked: that may take long, and an
     /// eviction must not wait for it.
     pub async fn remove_unused(&self) {
-        if let Ok(_turn) = self.unpacking.try_lock() {
+        if let Ok(_turn) = self.in_use.try_write() {
             let data_dir = self.data_dir.clone();
             // Files that cannot be removed now are retried in the next run.
             let _ = blocking::call(move || drop_unpacked(&data_dir)).await;
@@ -88,7 +91,8 @@ impl ImageUnpacker {
     ) -> Result<T> {
         let request = container::image_export(&self.name_prefix, pod, image, path, max_bytes);
         // The temporary file has no name, so a crash leaves nothing behind.
-        let spool = tempfile::tempfile_in(&self.data_dir).map_err(Error::reading_image)?;
+        let data_dir = self.data_dir.clone();
+        let spool = run_blocking(move || tempfile::tempfile_in(data_dir)).await?;
         let mut spool = self.images.export_image_path(&request, spool).await?;
         run_blocking(move || spool.rewind().and_then(|()| read(BufReader::new(spool)))).await
     }
@@ -117,14 +121,16 @@ impl ImageUnpacker {
     /// # Errors
     /// Fails if the image is too large or cannot be read or unpacked.
     pub async fn prepare_image_volume(&self, pod: &core::Pod, volume: &str, id: &str) -> Result<()> {
-        // Unpack one image at a time, because several pods may need the same one.
-        let _turn = self.unpacking.lock().await;
+        let _in_use = self.in_use.read().await;
         let pod_dir = volumes::dir_for_pod(&self.data_dir, pod);
         // Another container of the pod mounts it too.
         if self.is_unpacked(pod, volume) {
             return Ok(());
         }
         let dir = volumes::images_dir(&self.data_dir).join(id.trim_start_matches("sha256:"));
+        // Unpack one image at a time, because several pods may need the same one. That ends with a sync of the whole
+        // file system, for which a pod whose image is already unpacked must not wait.
+        let _turn = if dir.exists() { None } else { Some(self.unpacking.lock().await) };
         if !dir.exists() {
             let dir = dir.clone();
             let added_paths = self.added_paths;
@@ -136,7 +142,12 @@ impl ImageUnpacker {
 
         let link = pod_dir.volume(volume);
         // Do not create the parent directory, so that a pod that was released meanwhile does not get a new one.
-        run_blocking(move || std::os::unix::fs::symlink(&dir, &link)).await
+        run_blocking(move || match std::os::unix::fs::symlink(&dir, &link) {
+            // It was linked for another container of the pod meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked,
+        })
+        .await
     }
 
     /// Returns the directory of a linked image volume if it may be damaged, unless its repair was abandoned.
@@ -162,6 +173,7 @@ impl ImageUnpacker {
     /// # Errors
     /// `NotFound` if the runtime no longer has the image. Also fails if it is too large or a file cannot be written.
     pub async fn repair(&self, pod: &core::Pod, dir: &Path) -> Result<()> {
+        let _in_use = self.in_use.read().await;
         let _turn = self.unpacking.lock().await;
         // It may have been repaired for another container meanwhile.
         let checked = dir.to_owned();

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use base::backoff::Backoff;
+use base::task::blocking;
 use rpc::client::{FailoverClient, MastersUnreachable};
 use rpc::clock::{self, Reading};
 use rpc::pb;
@@ -132,7 +133,9 @@ impl NodeCertificateManager {
     /// Applies a trust update and renews the certificate if it is due. Returns the time until the next check.
     async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, CertificateRenewalError> {
         if let Some(reported) = reported {
-            self.update_trust(reported)?;
+            let manager = self.clone();
+            let reported = reported.clone();
+            blocking(move || manager.update_trust(&reported)).await?;
         }
         let now = pki::unix_now();
         let current = read_report(&self.dir)?;
@@ -195,7 +198,9 @@ impl NodeCertificateManager {
             self.masters.fail_over();
             return Err(reason);
         }
-        self.dir.write_certificate(files::NODE, &credential.certificate_pem)?;
+        let dir = self.dir.clone();
+        let pem = credential.certificate_pem.clone();
+        blocking(move || dir.write_certificate(files::NODE, &pem)).await?;
         self.certificate.replace(&credential, "node")?;
         tracing::info!("the node's certificate was renewed");
         Ok(())

@@ -323,12 +323,10 @@ impl PodManager {
     }
 
     /// Stops pods that have containers, files or a checkpoint on this node, but neither an assignment nor a worker.
-    fn stop_orphans(&mut self, containers: &[RuntimeContainer]) {
+    fn stop_orphans(&mut self, containers: &[RuntimeContainer], uids_on_disk: Vec<String>) {
         let assigned = self.assigned();
-        let mut orphans: BTreeMap<String, i64> = crate::volumes::pod_uids_on_disk(&self.context.volumes.data_dir)
-            .into_iter()
-            .map(|uid| (uid, ORPHAN_GRACE_SECONDS))
-            .collect();
+        let mut orphans: BTreeMap<String, i64> =
+            uids_on_disk.into_iter().map(|uid| (uid, ORPHAN_GRACE_SECONDS)).collect();
         // A record holds an address even if the pod has neither files nor containers.
         self.context.store.read_checkpoint(|checkpoint| {
             orphans.extend(checkpoint.pods.keys().map(|uid| (uid.clone(), ORPHAN_GRACE_SECONDS)))

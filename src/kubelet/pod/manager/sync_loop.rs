@@ -19,6 +19,8 @@ use super::PodManager;
 use crate::network::bridge_manager::BridgeState;
 use crate::pod::checkpoint::CachedObject;
 use crate::runtime::{self, ContainerRuntimeEvent, RuntimeContainer};
+use crate::util::blocking;
+use crate::volumes;
 
 /// Interval at which all pods are synced even without an event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,6 +37,8 @@ const STALL_LIMIT: Duration = Duration::from_secs(25);
 type EventStream = BoxStream<'static, ContainerRuntimeEvent>;
 /// A call to the container runtime, if one is in flight.
 type Call<T> = Option<BoxFuture<'static, runtime::Result<T>>>;
+/// The node's containers, and the UIDs of the pods that have a directory.
+type Inventory = (Vec<RuntimeContainer>, Vec<String>);
 /// A timer, if it is set.
 type Timer = Option<Pin<Box<Sleep>>>;
 
@@ -53,7 +57,7 @@ pub(super) struct SyncLoop {
     resync_ticker: Interval,
     health_ticker: Interval,
     subscription: Call<EventStream>,
-    orphan_search: Call<Vec<RuntimeContainer>>,
+    orphan_search: Call<Inventory>,
     health_check: Call<()>,
 }
 
@@ -165,12 +169,17 @@ impl SyncLoop {
     fn search_orphans(&mut self) {
         self.manager.needs_orphan_cleanup = false;
         let runtime = self.manager.context.runtime.clone();
-        self.orphan_search = Some(Box::pin(async move { runtime.list_containers(None).await }));
+        let data_dir = self.manager.context.volumes.data_dir.clone();
+        self.orphan_search = Some(Box::pin(async move {
+            let containers = runtime.list_containers(None).await?;
+            let uids = blocking::call(move || volumes::pod_uids_on_disk(&data_dir)).await;
+            uids.map(|uids| (containers, uids)).map_err(|panic| runtime::Error::Rejected(panic.to_string()))
+        }));
     }
 
-    fn on_containers_listed(&mut self, result: runtime::Result<Vec<RuntimeContainer>>) {
+    fn on_containers_listed(&mut self, result: runtime::Result<Inventory>) {
         match result {
-            Ok(containers) => self.manager.stop_orphans(&containers),
+            Ok((containers, uids_on_disk)) => self.manager.stop_orphans(&containers, uids_on_disk),
             // Retry: a pod that may be running elsewhere by now must not stay.
             Err(error) => {
                 self.manager.needs_orphan_cleanup = true;
