@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType, watch_loop};
 use tokio::sync::watch;
 
 use crate::channels::publish;
@@ -13,6 +13,8 @@ use crate::problems::ProxyProblemReporter;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two route reconciliations. It batches the dozen link changes that a new pod causes.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest reconciliation.
+const STALL_LIMIT: Duration = Duration::from_secs(120);
 
 /// What the routes follow, and where their results go.
 #[derive(Clone)]
@@ -29,7 +31,9 @@ pub struct Channels {
 
 /// Keeps the routes current, forever. Failures are reported and retried.
 pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
+    let rounds = watch_loop(&channels.conditions, "proxy-routes", STALL_LIMIT);
     loop {
+        let pending = rounds.begin();
         let mut view = channels.view.borrow_and_update().clone();
         let unreachable = match mesh.reconcile(&view).await {
             Ok((_, unreachable)) => unreachable,
@@ -44,6 +48,7 @@ pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut chang
             None => channels.conditions.clear(NodeProblemType::NetworkOverlap),
         }
         publish(&channels.wireguard_key, mesh.wireguard_key.clone());
+        drop(pending);
 
         tokio::time::sleep(MIN_SYNC_INTERVAL).await;
         let nodes_changed = channels.view.wait_for(|new| {

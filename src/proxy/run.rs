@@ -23,6 +23,8 @@ use crate::{Config, Error, feed, health, routes, sync, traffic};
 
 /// How long the shutdown waits for the tasks, which stop at their next `await`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the shutdown waits for the last checkpoint, whose disk may hang.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the node proxy until `shutdown`. Failures to configure the host are reported through `link` and retried.
 ///
@@ -62,7 +64,9 @@ pub fn run(config: Config, link: Arc<ProxyLink>, shutdown: CancellationToken) ->
 
         tasks.shut_down(STOP_TIMEOUT).await;
         let last_view = view.borrow().clone();
-        checkpoint.save(last_view).await;
+        if tokio::time::timeout(SAVE_TIMEOUT, checkpoint.save(last_view)).await.is_err() {
+            tracing::error!("timed out writing the network feed checkpoint");
+        }
         result
     })
 }

@@ -14,6 +14,7 @@ use super::network_state::NetworkState;
 use crate::Error;
 
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Average write rate of feed checkpoints, in bytes per second. A large feed is therefore saved less often.
 const CHECKPOINT_BYTES_PER_SECOND: u64 = 500_000;
 
@@ -56,8 +57,11 @@ impl FeedCheckpoint {
     pub async fn run(self, mut views: watch::Receiver<NetworkState>) {
         let mut saved = 0;
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
+            let Some(bytes) = self.clone().save(view.clone()).await else {
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
             saved = view.position.digest;
-            let bytes = self.clone().save(view.clone()).await.unwrap_or(0);
             let pause = MIN_CHECKPOINT_INTERVAL.max(Duration::from_secs(bytes / CHECKPOINT_BYTES_PER_SECOND));
             let mut seen = view;
             // A NetworkPolicy change is saved at once, because a start from the old checkpoint would undo it.

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily, NetfilterSubsystem,
@@ -13,6 +14,8 @@ use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 
 /// Maximum size of a netlink datagram from the kernel, in bytes.
 pub(super) const MAX_DATAGRAM_BYTES: usize = 64 << 10;
+/// The longest wait for the next part of a dump.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const GET_ELEMENTS: u8 = 13;
 /// The netlink attribute that names the table, in every message about a table or a part of one.
 pub(super) const TABLE: u16 = 1;
@@ -64,6 +67,7 @@ pub(super) fn dump(
     mut each: impl FnMut(NetlinkBuffer<&[u8]>),
 ) -> io::Result<()> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
+    socket2::SockRef::from(&socket).set_read_timeout(Some(RECEIVE_TIMEOUT))?;
     let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
     send(&socket, NLM_F_DUMP, request)?;
     loop {

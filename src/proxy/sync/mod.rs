@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::health::{Progress, Stall};
 use base::task::blocking;
 use rpc::link::{LocalPods, PolicyAck, ProxyLink};
-use tokio::sync::{Notify, watch};
+use rpc::node_problems::{NodeProblemType, watch_loop};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
 use crate::Error;
@@ -45,6 +47,12 @@ const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
 /// therefore waits until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
 const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
+/// The longest time for which the rules, and with them the proxy's start, wait for a conntrack cleanup.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer sync is reported. The node stays Ready, because a large table is equally slow on all nodes.
+const DELAY_LIMIT: Duration = Duration::from_secs(25);
+/// After this time a sync is wedged. It can run `nft` several times, each with a timeout of two minutes.
+const STALL_LIMIT: Duration = Duration::from_secs(600);
 /// The rules of a namespace that `nft` has rejected are tried again after this time.
 const QUARANTINE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of Services, and of NetworkPolicies, in a quarantined namespace that get an Event.
@@ -102,6 +110,8 @@ pub struct NftablesSyncer {
     repair: Arc<RepairRequest>,
     cleanup: PendingConntrackCleanup,
     cleanup_from: Instant,
+    /// Held by the thread of a cleanup, which may outlast its timeout.
+    cleanup_thread: Arc<Mutex<()>>,
     /// The start of the step that recorded the oldest change in `cleanup`.
     pending_since: Instant,
     /// The start of the last step that changed the rules.
@@ -138,6 +148,7 @@ impl NftablesSyncer {
             repair: Arc::default(),
             cleanup: PendingConntrackCleanup::default(),
             cleanup_from: now,
+            cleanup_thread: Arc::default(),
             pending_since: now,
             changed_at: now,
             recorded: Default::default(),
@@ -164,8 +175,13 @@ impl NftablesSyncer {
         let mut published = self.channels.link.published_sandboxes.subscribe();
 
         blocking(conntrack::raise_limits).await;
+        let syncs = self.watch_syncs();
         loop {
-            if let Err(error) = self.step().await {
+            let pending = syncs.begin();
+            let result = self.step().await;
+            drop(pending);
+
+            if let Err(error) = result {
                 self.channels.problems.report("", "RulesNotApplied", error);
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
@@ -194,6 +210,17 @@ impl NftablesSyncer {
                 () = tokio::time::sleep(RETRY_INTERVAL), if self.ports.needs_recheck() => {}
             }
         }
+    }
+
+    fn watch_syncs(&self) -> Progress {
+        let problems = &self.channels.link.problems;
+        let syncs = watch_loop(problems, "proxy-rules", STALL_LIMIT);
+
+        let seconds = DELAY_LIMIT.as_secs();
+        let message = format!("an update of the rules for Services and NetworkPolicies takes more than {seconds} s");
+        let stall = Stall { limit: DELAY_LIMIT, kind: NodeProblemType::Loop, reason: "RulesDelayed", message };
+        problems.watch("rule updates", &syncs, stall);
+        syncs
     }
 
     fn report_repair(&self) {
@@ -307,11 +334,14 @@ impl NftablesSyncer {
 
     /// Deletes stale conntrack entries. The kernel must have the current rules.
     async fn clean_conntrack(&mut self) {
-        let pending = std::mem::take(&mut self.cleanup);
+        let mut pending = std::mem::take(&mut self.cleanup);
         let started = Instant::now();
         let network = self.network.clone();
         let view = self.channels.view.borrow().clone();
-        let (result, mut pending) = blocking(move || (delete_stale_flows(&pending, &network, &view), pending)).await;
+        let changes = pending.clone();
+        let delete = move |deadline| delete_stale_flows(&changes, &network, &view, deadline);
+        let result = run_cleanup(self.cleanup_thread.clone(), CLEANUP_TIMEOUT, delete).await;
+
         self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
         match result {
             Ok(deleted) => tracing::debug!(deleted, "deleted stale conntrack entries"),
@@ -319,7 +349,8 @@ impl NftablesSyncer {
                 let message = format!("failed to delete stale conntrack entries: {error}");
                 self.channels.problems.report("", "RulesNotApplied", message);
                 pending.forget_released_addresses();
-                (self.cleanup, self.cleanup_from) = (pending, Instant::now() + RETRY_INTERVAL);
+                self.cleanup = pending;
+                self.cleanup_from = self.cleanup_from.max(Instant::now() + RETRY_INTERVAL);
             }
         }
     }
@@ -389,13 +420,52 @@ pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) ->
     rules.transaction() + &restore
 }
 
+/// Runs `delete` with its deadline on a blocking thread. Fails at the deadline, or if an earlier call still blocks.
+async fn run_cleanup(
+    thread: Arc<Mutex<()>>,
+    timeout: Duration,
+    delete: impl FnOnce(Instant) -> std::io::Result<usize> + Send + 'static,
+) -> std::io::Result<usize> {
+    let guard = thread.try_lock_owned().map_err(|_| std::io::Error::other("an earlier attempt is still running"))?;
+    let deadline = Instant::now() + timeout;
+    let deleting = blocking(move || {
+        let _guard = guard;
+        delete(deadline)
+    });
+    tokio::time::timeout_at(deadline, deleting).await?
+}
+
 /// Deletes the conntrack entries that the pending changes have made stale, and returns their number. Blocks.
+///
+/// It deletes nothing after `deadline`, because the rules may then change again.
 fn delete_stale_flows(
     pending: &PendingConntrackCleanup,
     network: &NodeNetworkConfig,
     view: &NetworkState,
+    deadline: Instant,
 ) -> std::io::Result<usize> {
     let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
     let local = BTreeSet::from_iter(local);
-    conntrack::delete_flows(pending.matcher(network, view, &local))
+    let is_stale = pending.matcher(network, view, &local);
+    conntrack::delete_flows(|flow| is_stale(flow) && Instant::now() < deadline)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Error, ErrorKind};
+
+    use super::{Arc, CLEANUP_TIMEOUT, Duration, Mutex, run_cleanup};
+
+    #[tokio::test]
+    async fn a_cleanup_that_hangs_times_out_and_blocks_only_one_thread() {
+        let thread = Arc::new(Mutex::new(()));
+        let (release, released) = std::sync::mpsc::channel();
+        let hung = run_cleanup(thread.clone(), Duration::ZERO, move |_| released.recv().map_err(Error::other)).await;
+        assert_eq!(hung.unwrap_err().kind(), ErrorKind::TimedOut);
+        assert!(run_cleanup(thread.clone(), CLEANUP_TIMEOUT, |_| Ok(1)).await.is_err());
+
+        release.send(0).unwrap();
+        drop(thread.lock().await);
+        assert_eq!(run_cleanup(thread, CLEANUP_TIMEOUT, |_| Ok(1)).await.unwrap(), 1);
+    }
 }

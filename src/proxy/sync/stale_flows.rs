@@ -50,7 +50,7 @@ struct ServiceFrontendKey {
 
 /// The changes of the rules since conntrack was last cleaned. It holds at most one item for each frontend and pod
 /// address.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PendingConntrackCleanup {
     /// A frontend that was removed has no backends.
     frontends: BTreeMap<ServiceFrontendKey, ServiceFrontend>,
