@@ -417,6 +417,13 @@ impl Kubelet {
             problems: self.problems.clone(),
         };
         tasks.restarting("node-checks", move || monitor.clone().run());
+
+        let volumes = workers.volumes.clone();
+        let outbox = workers.outbox.clone();
+        let problems = self.problems.clone();
+        tasks.restarting("volume-monitor", move || {
+            crate::volumes::monitor::run(volumes.clone(), outbox.clone(), problems.clone())
+        });
     }
 
     fn spawn_resource_tasks(&self, tasks: &Supervisor) {

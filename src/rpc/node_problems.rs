@@ -69,6 +69,8 @@ problem_types! {
     Runtime,
     /// A loop of the kubelet or the proxy does not advance.
     Loop,
+    /// The data of a volume that was provisioned on this node is missing.
+    Volume,
     /// An assigned object is not processed, because it has crashed hactl.
     Quarantine,
     /// A background task has failed.

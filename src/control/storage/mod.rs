@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+pub(crate) use objects::kinds::SELECTED_NODE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 use objects::selector::LabelSelector;
 use objects::typed::{self, TypedApiObject, items, text};
@@ -37,8 +38,6 @@ pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 pub(crate) const ATTRIBUTES_CLASS_PROTECTION: &str = "kubernetes.io/vac-protection";
 /// Annotation that marks a volume binding as made by the controller and not by a user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Annotation with the node that the scheduler selected, set on a claim and on the volume provisioned for it.
-pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Node label with the maximum number of disks that can be attached to the machine.
 pub(crate) const MAX_DISKS_LABEL: &str = "hactl.io/disks-max";
 /// The legacy annotation that names the class of a claim. It takes precedence over `spec.storageClassName`.

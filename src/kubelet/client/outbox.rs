@@ -30,6 +30,8 @@ pub enum UpdateKey {
     Mirror(String),
     /// The report that the data of the volume with this UID has been deleted.
     Volume(String),
+    /// The report that the storage of the volume with this UID exists.
+    VolumeCreated(String),
     /// The list of this node's CSI drivers.
     CsiDrivers,
     /// The list of the attachable volumes that this node uses.
@@ -96,6 +98,14 @@ impl Outbox {
     /// repeats it while the volume is assigned.
     pub fn push_volume_removed(&self, uid: String) {
         self.with(|queues| queues.volumes.insert(uid));
+        self.changed.notify_one();
+    }
+
+    /// Queues the report that a volume's storage exists. It is not requeued on failure, because the volume monitor
+    /// repeats it while it is true.
+    pub fn push_volume_created(&self, volume: pb::VolumeCreated) {
+        let key = UpdateKey::VolumeCreated(volume.uid.clone());
+        self.with(|queues| queues.storage.insert(key, pb::write::Write::VolumeCreated(volume)));
         self.changed.notify_one();
     }
 

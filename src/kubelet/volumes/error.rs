@@ -49,6 +49,13 @@ pub enum VolumeError {
     /// The PersistentVolume of a claim cannot be used on this node.
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
     Unusable { claim: String, reason: VolumeUnmountableReason },
+    /// The storage of the PersistentVolume with this name once existed on this node, and is gone.
+    #[error(
+        "the data of PersistentVolume {0} is missing: its disk is not mounted, was rolled back or was replaced, or the \
+         data was deleted. Bring the data back, or accept an empty volume with \
+         `kubectl annotate pv {0} hactl.io/created-`"
+    )]
+    DataMissing(String),
     /// The volume was not provisioned by hactl, and is not deleted.
     #[error("the volume does not belong to a driver of hactl")]
     NotProvisioned,

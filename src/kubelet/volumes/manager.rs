@@ -22,7 +22,7 @@ use crate::util::blocking;
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget};
-use crate::volumes::{self, PodDir};
+use crate::volumes::{self, PodDir, monitor};
 
 /// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,6 +73,7 @@ impl VolumeManager {
             let staged = async {
                 match self.resolve(pod, volume)? {
                     Some((plugin, bound)) => {
+                        monitor::require_data(plugin, &bound).await?;
                         storage(plugin_name(&bound.spec), "mount_device", plugin.stage(&bound)).await
                     }
                     None => Ok(None),
@@ -95,6 +96,7 @@ impl VolumeManager {
         }
         let mut read_only = Vec::new();
         for (name, (plugin, bound)) in claims {
+            monitor::require_data(plugin, &bound).await?;
             let path = self.pod_dir(podspec::uid(pod)).volume(name);
             // As in Kubernetes, a read-only volume keeps its ownership.
             let target =
@@ -177,7 +179,7 @@ impl VolumeManager {
         self.plugin(spec).ok_or(VolumeError::NotProvisioned)?.delete(spec).await
     }
 
-    fn plugin(&self, spec: &core::PersistentVolumeSpec) -> Option<&dyn VolumePlugin> {
+    pub(super) fn plugin(&self, spec: &core::PersistentVolumeSpec) -> Option<&dyn VolumePlugin> {
         self.plugins.iter().map(Box::as_ref).find(|plugin| plugin.supports(spec))
     }
 
@@ -295,6 +297,46 @@ mod tests {
             let deleted = manager.delete(&serde_json::from_value(source).expect("a spec")).await;
             assert_eq!((deleted.is_ok(), directory.exists()), (is_provisioned, !is_provisioned));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_data_is_reported_and_replaced_only_on_request() {
+        use objects::kinds::{LOCAL_DRIVER, SELECTED_NODE, VOLUME_CREATED};
+
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = plugins::provisioned(dir.path()).join("pvc-1");
+        let (manager, pod) = fixture(&dir, json!({"csi": {"driver": LOCAL_DRIVER, "volumeHandle": "pvc-1"}}), &[]);
+        let manager = Arc::new(manager);
+        let annotate = |annotations: Value| {
+            let mut object = manager.store.objects_of("persistentvolumes").remove(0);
+            let mut volume: Value = object.parse().expect("a volume");
+            volume["metadata"] = json!({"name": "data", "annotations": annotations});
+            object.json = (&volume).into();
+            manager.store.update_checkpoint(|_, objects| objects.insert(crate::store::key(&object), object));
+        };
+        let settle = || tokio::time::sleep(Duration::from_secs(30));
+        let outbox = Arc::new(Outbox::default());
+        let problems = rpc::node_problems::NodeProblemRegistry::default();
+        tokio::spawn(monitor::run(manager.clone(), outbox.clone(), problems.clone()));
+
+        annotate(json!({SELECTED_NODE: "n"}));
+        manager.set_up(&pod).await.expect("staged");
+        manager.publish(&pod).await.expect("published");
+        settle().await;
+        assert!(matches!(outbox.take(&Default::default()), Some((_, rpc::pb::write::Write::VolumeCreated(_)))));
+
+        annotate(json!({SELECTED_NODE: "n", VOLUME_CREATED: "true"}));
+        fs::remove_dir(&data).expect("removed");
+        settle().await;
+        let message = manager.set_up(&pod).await.expect_err("missing").to_string();
+        assert!(message.contains(&format!("kubectl annotate pv data {VOLUME_CREATED}-")), "{message}");
+        assert!(manager.publish(&pod).await.is_err());
+        assert!(!data.exists() && !problems.current().is_empty());
+
+        annotate(json!({SELECTED_NODE: "n"}));
+        manager.publish(&pod).await.expect("published");
+        settle().await;
+        assert!(data.exists() && problems.current().is_empty());
     }
 
     #[tokio::test]

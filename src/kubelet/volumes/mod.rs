@@ -36,6 +36,7 @@ mod error;
 mod host_files;
 pub(crate) mod limits;
 pub(crate) mod manager;
+pub(crate) mod monitor;
 pub(crate) mod nested_mounts;
 pub(crate) mod plugins;
 mod pod_dir;

@@ -59,7 +59,11 @@ fn truncated(namespace: &str) -> &str {
 impl<'a> WriteClass<'a> {
     pub(super) fn for_write(write: &'a Write) -> Self {
         let namespace = match write {
-            Write::NodeStatus(_) | Write::VolumeGone(_) | Write::CsiDrivers(_) | Write::VolumesInUse(_) => {
+            Write::NodeStatus(_)
+            | Write::VolumeGone(_)
+            | Write::VolumeCreated(_)
+            | Write::CsiDrivers(_)
+            | Write::VolumesInUse(_) => {
                 return Self::Node;
             }
             Write::ClaimExpansion(claim) => &claim.namespace,

@@ -11,7 +11,7 @@ use control::object::header::{AttachmentHeader, PodHeader};
 use control::object::{json, record, write};
 use control::storage::csi::{self, CsiVolume};
 use control::{ReconcileContext, WriteBatch, storage};
-use objects::kinds::{builtin, disk_in_use};
+use objects::kinds::{SELECTED_NODE, VOLUME_CREATED, builtin, disk_in_use};
 use objects::{meta, names, quantity};
 use rpc::pb;
 use rpc::pb::claim_expansion::Phase;
@@ -104,6 +104,30 @@ pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
         meta::copy(&mut reduced, &stored, &["status", map, "storage"]);
     }
     reduced
+}
+
+/// Records in a PersistentVolume that the node for which it was provisioned has created its storage.
+pub(super) fn volume_created(
+    state: &State,
+    node: &str,
+    report: &pb::VolumeCreated,
+    cx: &ReconcileContext,
+) -> NodeWriteDecision {
+    let key = record::key(&builtin::PERSISTENT_VOLUME, "", &report.name);
+    let Some(current) = state.get(&key).filter(|volume| volume.header.uid == report.uid) else {
+        return Err(WriteRejection(404, "the volume does not exist".into()));
+    };
+
+    let mut volume = record::parse(current)?;
+    if meta::annotation(&volume, SELECTED_NODE) != node {
+        return Err(WriteRejection(403, format!("the volume was not provisioned for node {node}")));
+    }
+    if !meta::annotation(&volume, VOLUME_CREATED).is_empty() {
+        return Ok(None);
+    }
+
+    meta::set(&mut volume, &["metadata", "annotations", VOLUME_CREATED], "true".into());
+    Ok(write::update(&key, current, &volume, cx))
 }
 
 /// Returns a Node if it has the UID of the session's certificate.

@@ -152,6 +152,7 @@ impl SessionManager {
             NodeWrite::PodStatus(_) => (&*builtin::POD, "status", &[Update]),
             NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
+            NodeWrite::VolumeCreated(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update]),
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
@@ -379,6 +380,7 @@ async fn admit_request(
         NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
         NodeWrite::PodGone(gone) => pod_gone(state, node, gone, cx)?,
         NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
+        NodeWrite::VolumeCreated(volume) => volumes::volume_created(state, node, volume, cx)?,
         NodeWrite::CsiDrivers(drivers) => volumes::csi_drivers(state, (node, uid), drivers, rejected_part, cx)?,
         NodeWrite::VolumesInUse(names) => volumes::volumes_in_use(state, (node, uid), names)?,
         NodeWrite::ClaimExpansion(expansion) => volumes::claim_expansion(state, node, expansion, cx)?,
@@ -387,9 +389,9 @@ async fn admit_request(
     };
     let Some(intent) = intent else { return Ok(None) };
     let user = UserIdentity::node(node);
-    // A node may not write PersistentVolumes, so the control plane completes the reclaim.
-    let is_reclaim = matches!(request, NodeWrite::VolumeGone(_));
-    let author = if is_reclaim { WriteBatchAuthor::ControlPlane } else { WriteBatchAuthor::User(&user) };
+    // A node may not write PersistentVolumes, so the control plane does it.
+    let is_volume = matches!(request, NodeWrite::VolumeGone(_) | NodeWrite::VolumeCreated(_));
+    let author = if is_volume { WriteBatchAuthor::ControlPlane } else { WriteBatchAuthor::User(&user) };
     match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {

@@ -58,6 +58,11 @@ pub trait VolumePlugin: Send + Sync {
         Ok(())
     }
 
+    /// Returns whether the volume's storage exists, or `None` unless the plugin creates it on this node on first use.
+    async fn exists(&self, _spec: &core::PersistentVolumeSpec) -> Result<Option<bool>, VolumeError> {
+        Ok(None)
+    }
+
     /// Deletes the data of a volume that was provisioned on this node, like CSI's `DeleteVolume`.
     async fn delete(&self, _spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {
         Err(VolumeError::NotProvisioned)

@@ -28,9 +28,11 @@ fn create(directory: &Path) -> io::Result<()> {
     if fs::exists(directory)? {
         return Ok(());
     }
-    fs::create_dir_all(directory)?;
+    // Durable, because the masters record that it exists.
+    base::fs::create_dirs(directory, 0o777)?;
     // Writable for any user that the pod runs as. The data directory's permissions keep host users out.
-    fs::set_permissions(directory, fs::Permissions::from_mode(0o777))
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o777))?;
+    base::fs::sync(directory)
 }
 
 #[async_trait]
@@ -41,7 +43,17 @@ impl VolumePlugin for LocalProvisionerPlugin {
     }
 
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
-        target.link(self.root.join(volume_handle(&volume.spec)), create).await
+        let directory = self.root.join(volume_handle(&volume.spec));
+        // A link that has outlived the directory would prevent its creation, after the user has accepted the loss.
+        let link = target.path.clone();
+        blocking::call(move || if link.is_symlink() && !fs::exists(&link)? { fs::remove_file(link) } else { Ok(()) })
+            .await??;
+        target.link(directory, create).await
+    }
+
+    async fn exists(&self, spec: &core::PersistentVolumeSpec) -> Result<Option<bool>, VolumeError> {
+        let directory = self.root.join(volume_handle(spec));
+        Ok(Some(blocking::call(move || fs::exists(directory)).await??))
     }
 
     async fn delete(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {

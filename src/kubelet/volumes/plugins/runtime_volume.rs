@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
-use crate::runtime::{RuntimeNamedVolume, VolumeService};
+use crate::runtime::{Error, RuntimeNamedVolume, VolumeService};
 use crate::volumes::error::VolumeError;
 
 /// Provides the named volumes of the container runtime. The attribute `driver` selects one of its volume drivers.
@@ -32,6 +32,20 @@ impl VolumePlugin for RuntimeVolumePlugin {
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let directory = self.volumes.volume_path(volume_handle(&volume.spec)).await?;
         target.link(directory, |_| Ok(())).await
+    }
+
+    async fn exists(&self, spec: &core::PersistentVolumeSpec) -> Result<Option<bool>, VolumeError> {
+        // With a driver or options, the data may be elsewhere and outlive the runtime's record of the volume.
+        let attributes = spec.csi.as_ref().and_then(|csi| csi.volume_attributes.as_ref());
+        if spec.node_affinity.is_none() || attributes.is_some_and(|attributes| !attributes.is_empty()) {
+            return Ok(None);
+        }
+
+        match self.volumes.volume_path(volume_handle(spec)).await {
+            Ok(_) => Ok(Some(true)),
+            Err(Error::NotFound(_)) => Ok(Some(false)),
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn delete(&self, spec: &core::PersistentVolumeSpec) -> Result<(), VolumeError> {

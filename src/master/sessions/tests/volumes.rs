@@ -137,3 +137,22 @@ async fn only_the_node_of_a_claim_reports_its_expansion() {
         assert_eq!(claim["status"]["conditions"][0].is_null(), code == 200);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_node_of_a_volume_reports_its_creation() {
+    use objects::kinds::{LOCAL_DRIVER, SELECTED_NODE, VOLUME_CREATED};
+
+    let mut state = cluster();
+    let metadata = json!({"name": "v", "uid": "v", "annotations": {SELECTED_NODE: "n1"}});
+    let spec = json!({"csi": {"driver": LOCAL_DRIVER, "volumeHandle": "v"}, "capacity": {"storage": "1Gi"},
+        "accessModes": ["ReadWriteOnce"], "volumeMode": "Filesystem", "persistentVolumeReclaimPolicy": "Delete"});
+    store(&mut state, "persistentvolumes", &json!({"metadata": metadata, "spec": spec}));
+    let (sessions, _senders) = sessions(state);
+
+    for (node, uid, code) in [("n2", "v", 403), ("n1", "other", 404), ("n1", "v", 200)] {
+        let report = pb::VolumeCreated { name: "v".into(), uid: uid.into() };
+        assert_eq!(write(&sessions, node, Write::VolumeCreated(report)).await, code);
+        let volume = stored(&sessions, &Key::new("", "persistentvolumes", "", "v"));
+        assert_eq!(volume["metadata"]["annotations"][VOLUME_CREATED] == "true", code == 200);
+    }
+}

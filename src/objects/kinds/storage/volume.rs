@@ -14,6 +14,10 @@ pub const DOCKER_DRIVER: &str = "docker.hactl.io";
 pub const CLOUD_DRIVER: &str = "disk.hactl.io";
 /// PersistentVolume annotation of an attached cloud disk: the node and the candidate device paths, separated by spaces.
 pub const ATTACHED: &str = "hactl.io/attached";
+/// Annotation with the node that the scheduler selected, set on a claim and on the volume provisioned for it.
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// PersistentVolume annotation that records that its node has created the volume, and must not create it again.
+pub const VOLUME_CREATED: &str = "hactl.io/created";
 /// PersistentVolume label whose value is the UID of the node that must delete the volume's data.
 pub const RECLAIM: &str = "hactl.io/reclaim";
 
