@@ -199,6 +199,8 @@ pub struct ReconcileContext {
     pub rejection: Option<admission::WriteAdmissionRejection>,
     /// The indexes that earlier reconciles have built. With `None`, each reconcile builds those that it needs.
     pub index_cache: Option<Arc<index_cache::PodIndexCache>>,
+    /// The monotonic timers of the node lifecycle. With `None`, its deadlines follow the wall clock.
+    pub timers: Option<node::timers::TimerStore>,
 }
 
 impl ReconcileContext {
@@ -212,6 +214,7 @@ impl ReconcileContext {
             settings,
             rejection: None,
             index_cache: None,
+            timers: None,
         }
     }
 

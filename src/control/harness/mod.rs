@@ -45,6 +45,9 @@ pub struct ControllerTestHarness {
     pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
+    eviction_timers: crate::node::timers::TimerStore,
+    /// By how much the wall clock has been stepped in total, in milliseconds.
+    clock_steps_ms: i64,
     /// Nodes whose kubelet is dead.
     pub dead_nodes: BTreeSet<String>,
     /// Pods with these images never become ready.
@@ -71,6 +74,8 @@ impl ControllerTestHarness {
             visits: BTreeMap::new(),
             queue: BTreeSet::new(),
             timers: BTreeMap::new(),
+            eviction_timers: Default::default(),
+            clock_steps_ms: 0,
             dead_nodes: BTreeSet::new(),
             broken_images: BTreeSet::new(),
             next_ip: 1,
@@ -255,6 +260,7 @@ impl ControllerTestHarness {
             .contains(&controller.name)
             .then(|| controller.reconcile_within_budget(&self.state, key, &mut cx.clone()));
         cx.index_cache = Some(self.index_cache.clone());
+        cx.timers = Some(self.eviction_timers.at(self.now.as_millisecond() - self.clock_steps_ms));
         let before = state::visits::count();
         let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
         *self.visits.entry(controller.name).or_default() += state::visits::count() - before;
@@ -439,6 +445,14 @@ impl ControllerTestHarness {
             assert_eq!(self.write(intent).rejection, None);
         }
         count
+    }
+
+    /// Steps the wall clock while no time passes, and reconciles every key that waits for a requeue.
+    pub fn step_wall_clock(&mut self, hours: i64) {
+        self.now = self.now.checked_add(jiff::SignedDuration::from_hours(hours)).expect("a time");
+        self.clock_steps_ms += hours * 3_600_000;
+        self.queue.extend(std::mem::take(&mut self.timers).into_keys());
+        self.settle();
     }
 
     /// Stops a node's kubelet for long enough that the Node is Unknown, with or without pods that still respond.

@@ -8,3 +8,4 @@ pub mod outage;
 pub mod placement;
 pub mod pod_deletion;
 pub mod taints;
+pub mod timers;

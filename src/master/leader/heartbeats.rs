@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use control::node::timers::TimerStore;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;
@@ -19,7 +20,19 @@ const MAX_REPORTED_SILENCE: Duration = Duration::from_secs(10);
 /// The time of each node's last heartbeat. Every master records the heartbeats of its own sessions, and the leader also
 /// records those that other masters report.
 #[derive(Clone, Debug, Default)]
-pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>, PodReachabilityTracker, OverloadMonitor);
+pub struct NodeHeartbeats(
+    Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>,
+    PodReachabilityTracker,
+    OverloadMonitor,
+    Arc<EvictionTimers>,
+);
+
+/// The timers of the node lifecycle controllers, which outlive a term.
+#[derive(Debug, Default)]
+struct EvictionTimers {
+    store: TimerStore,
+    origin: OnceLock<Instant>,
+}
 
 /// The time of a node's last heartbeat, or the start of its initial grace period.
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +97,13 @@ impl NodeHeartbeats {
     /// Returns the measurements of how long heartbeats wait.
     pub(crate) fn overload(&self) -> &OverloadMonitor {
         &self.2
+    }
+
+    /// Returns the timers of the node lifecycle controllers at the current time.
+    pub(super) fn timers(&self) -> TimerStore {
+        let EvictionTimers { store, origin } = &*self.3;
+        let elapsed = origin.get_or_init(Instant::now).elapsed();
+        store.at(elapsed.as_millis() as i64)
     }
 
     /// Records a heartbeat that the node sent `age` ago. A report older than the recorded heartbeat is ignored.

@@ -80,7 +80,10 @@ impl LeaderContext {
     /// Creates the context for one reconcile, with the current time, a new seed and the current settings.
     pub(crate) fn context(&self) -> ReconcileContext {
         let state = self.replica.local_state();
-        ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone())
+        let timers = Some(self.heartbeats.timers());
+        let context =
+            ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone());
+        ReconcileContext { timers, ..context }
     }
 
     /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.

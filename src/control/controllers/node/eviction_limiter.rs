@@ -19,6 +19,7 @@ use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::node::placement;
+use crate::node::timers::Timers;
 use crate::object::header::NodeHeader;
 use crate::object::{event, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -61,16 +62,20 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if concerns { vec![Key::default()] } else { Vec::new() }
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
+    let mut timers = Timers::load(own_key, cx);
+    let mut released_ms = |node: &Record| {
+        let stored_ms = NodeHeader::new(node).evictable_since_ms()?;
+        Some(timers.corrected_ms(&node.header.uid, stored_ms))
+    };
     let mut zones = BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new();
     let has_pods = |(key, _): &&KeyedNode<'_>| state.on_node(&key.name).next().is_some();
     for (key, node) in state.list("", "nodes", None) {
         let (ready, failed) = zones.entry(zone(node)).or_default();
         if NodeHeader::new(node).is_ready() {
             *ready += 1;
-        } else if NodeHeader::new(node)
-            .evictable_since_ms()
+        } else if released_ms(node)
             .map_or_else(|| has_pods(&&(key, node)), |since_ms| !plan.is_due(since_ms + FAILURE_RETENTION_MS, cx))
         {
             failed.push((key, node));
@@ -87,7 +92,7 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
         for nodes in [unreachable, others] {
             let recent = nodes
                 .iter()
-                .filter_map(|(_, node)| NodeHeader::new(node).evictable_since_ms())
+                .filter_map(|(_, node)| released_ms(node))
                 .filter(|since_ms| !plan.is_due(since_ms + RATE_WINDOW_MS, cx))
                 .count();
             let changing = nodes
@@ -116,5 +121,6 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
             plan.writes.extend(event::warn_once(state, &node, ("node-controller", "EvictionsStopped"), why, cx));
         }
     }
+    timers.save(own_key);
     Ok(plan)
 }

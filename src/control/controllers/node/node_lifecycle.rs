@@ -24,6 +24,7 @@ use crate::controllers::keys_of;
 use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of, toleration_ms};
+use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
@@ -98,11 +99,14 @@ fn remove_orphaned_pods(state: &State, key: &Key, cx: &ReconcileContext) -> Reco
     let mut pods = small_pods_first(state, &key.name);
     // Pods with a fencing lease may still be running. The fencing tracker removes them.
     pods.retain(|(_, pod)| fencing_lease::duration(pod).is_none());
+    let mut timers = Timers::load(key, cx);
     pods.retain(|(_, pod)| {
-        let deadline_ms = pod.header.creation_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
+        let created_ms = timers.corrected_ms(&pod.header.uid, pod.header.creation_ms);
+        let deadline_ms = created_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
         let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && cx.now_ms() < deadline_ms;
         !is_new || query::was_deleted_after(state, key, pod.created) || plan.is_due(deadline_ms, cx)
     });
+    timers.save(key);
 
     plan.writes.extend(pods.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
     plan
@@ -144,7 +148,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         }
     }
 
-    evict(state, (key, current), &node, cx, &mut plan);
+    let mut timers = Timers::load(key, cx);
+    evict(state, (key, current), &node, &mut timers, cx, &mut plan);
+    timers.save(key);
     Ok(plan)
 }
 
@@ -188,14 +194,20 @@ fn evict(
     state: &State,
     (key, current): (&Key, &Record),
     node: &Node,
+    timers: &mut Timers,
     cx: &mut ReconcileContext,
     plan: &mut ReconcilePlan,
 ) {
-    let taints =
-        Vec::from_iter(taints_of(node).iter().filter_map(|taint| Some((taint, eviction_start_ms(current, taint)?))));
+    let mut corrected_ms = |stored_ms: i64| timers.corrected_ms(&current.header.uid, stored_ms);
+    let taints = Vec::from_iter(taints_of(node).iter().filter_map(|taint| {
+        let start_ms = corrected_ms(eviction_start_ms(current, taint)?);
+        let added_ms = corrected_ms(typed::time_ms(&taint.time_added).unwrap_or_else(|| cx.now_ms()));
+        Some((taint, start_ms.max(added_ms)))
+    }));
     if taints.is_empty() {
         return;
     }
+    let unreachable_ms = NodeHeader::new(current).pods_unreachable_since_ms().map(corrected_ms);
 
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if !PodHeader::new(pod).is_active() {
@@ -209,22 +221,23 @@ fn evict(
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
         let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
 
-        let deadlines = taints.iter().filter_map(|(taint, since_ms)| {
-            let since_ms = typed::time_ms(&taint.time_added).unwrap_or_else(|| cx.now_ms()).max(*since_ms);
+        let created_ms = timers.corrected_ms(&pod.header.uid, pod.header.creation_ms);
+        let deadlines = taints.iter().filter_map(|&(taint, since_ms)| {
             let toleration_ms = toleration_ms(&pod_spec, taint)?;
             let earliest_ms = match taint.key.as_str() {
                 UNREACHABLE | NOT_READY if is_irreplaceable(state, pod, &object) => return None,
-                UNREACHABLE | NOT_READY => earliest_eviction_ms(current, pod, since_ms, toleration_ms, cx),
+                UNREACHABLE | NOT_READY => earliest_eviction_ms(unreachable_ms, pod, since_ms, toleration_ms, cx),
                 _ => since_ms,
             };
             // As in Kubernetes, a new pod gets its whole toleration, so that it is not replaced without pause.
-            Some(since_ms.max(pod.header.creation_ms).saturating_add(toleration_ms).max(earliest_ms))
+            Some(since_ms.max(created_ms).saturating_add(toleration_ms).max(earliest_ms))
         });
         let Some(at_ms) = deadlines.min() else { continue };
         if !plan.is_due(at_ms, cx) {
             continue;
         }
         if plan.writes.is_full() {
+            timers.keep_all();
             break;
         }
 
@@ -253,7 +266,13 @@ fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
 }
 
 /// The earliest time at which a pod may be evicted from a node that failed at `since_ms`, however short its toleration.
-fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_ms: i64, cx: &ReconcileContext) -> i64 {
+fn earliest_eviction_ms(
+    unreachable_ms: Option<i64>,
+    pod: &Record,
+    since_ms: i64,
+    toleration_ms: i64,
+    cx: &ReconcileContext,
+) -> i64 {
     // An opted-in pod is evicted promptly in any case: its user prefers failover to waiting.
     if fencing_lease::duration(pod).is_some() {
         return since_ms;
@@ -261,9 +280,7 @@ fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_m
 
     let while_reachable = since_ms.saturating_add(node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
     let wait_ms = toleration_ms.min(cx.settings.default_toleration_seconds.saturating_mul(1000));
-    NodeHeader::new(node)
-        .pods_unreachable_since_ms()
-        .map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
+    unreachable_ms.map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod budgets;
 mod custom_kinds;
 #[cfg(test)]
 mod indexes;
+mod node_failures;
 #[cfg(test)]
 mod reports;
 mod workloads;
