@@ -103,7 +103,8 @@ impl SimHost {
 #[async_trait]
 impl Host for SimHost {
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
-        let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
+        let failure =
+            |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false, serving: None };
         let mut results = Vec::from_iter(targets.iter().map(failure));
         for _ in 0..PING_ATTEMPTS {
             for (target, result) in targets.iter().zip(&mut results) {
@@ -117,6 +118,21 @@ impl Host for SimHost {
         }
         for result in results.iter().filter(|result| !result.reachable) {
             self.world.trace.log(format_args!("{} gets no response from the pods of {}", name(self.node), result.node));
+        }
+        results
+    }
+
+    /// The dataplane outlives the kubelet, so it responds on every reachable machine that runs a container.
+    async fn probe(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        tokio::time::sleep(PING_ROUND_TRIP).await;
+        let SimCluster { net, nodes, .. } = &*self.world;
+        let mut results = Vec::new();
+        for other in nodes.ids() {
+            let node = name(other);
+            let is_linked = !net.is_blocked(self.node, other) && !net.is_blocked(other, self.node);
+            if is_linked && targets.iter().any(|target| target.node == node) && !nodes.running_on(other).is_empty() {
+                results.push(pb::PingResult { node, reachable: true, serving: Some(true) });
+            }
         }
         results
     }

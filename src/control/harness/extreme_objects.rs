@@ -153,6 +153,7 @@ impl TestCluster {
         let observations = node_health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), 600_000)].into(),
             pods_reachable: [(node.to_owned(), false)].into(),
+            ..Default::default()
         };
         let writes =
             self.run("the node lifecycle", |state, context| node_health::reconcile(state, &observations, context));

@@ -20,6 +20,7 @@ use crate::admission::{
 };
 use crate::controllers::ALL;
 use crate::index_cache::PodIndexCache;
+use crate::node::evidence::Evidence;
 use crate::node::node_health;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
@@ -416,14 +417,28 @@ impl ControllerTestHarness {
         self.sync_nodes(&node_health::NodeLivenessObservations {
             silence_ms: silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect(),
             pods_reachable: overdue.map(|(node, _)| ((*node).to_owned(), false)).collect(),
+            ..Default::default()
         })
     }
 
     /// Reports the silence of one node and whether its pods respond, and settles.
     pub fn observe(&mut self, node: &str, silence_ms: u64, pods_reachable: Option<bool>) {
+        let evidence = (pods_reachable == Some(true)).then_some(Evidence::Serving);
+        self.observe_probes(node, silence_ms, pods_reachable, evidence);
+    }
+
+    /// Reports the silence of one node with the results of pings and probes, and settles.
+    pub fn observe_probes(
+        &mut self,
+        node: &str,
+        silence_ms: u64,
+        pods_reachable: Option<bool>,
+        evidence: Option<Evidence>,
+    ) {
         self.sync_nodes(&node_health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), silence_ms)].into(),
             pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
+            evidence: evidence.map(|evidence| (node.to_owned(), evidence)).into_iter().collect(),
         });
         self.settle();
     }

@@ -1,6 +1,7 @@
 //! Node logic shared by controllers, the scheduler and the leader loop: health, Leases, fencing, outage reports, node
 //! matching, taints and the deletion of a failed node's pods. It imports no controller.
 
+pub mod evidence;
 pub mod fencing_lease;
 pub mod node_health;
 pub mod node_lease;

@@ -6,6 +6,7 @@
 //! | silent after announcing a restart, pods respond | stays Ready for [`RESTART_GRACE`] |
 //! | silent for longer than the grace period | all kubelet conditions are Unknown, as in Kubernetes |
 //! | not Ready, and its pods do not respond | also gets the annotation [`PODS_UNREACHABLE`] |
+//! | Unknown, and its pods are not unreachable | also gets the annotation [`EVIDENCE`], once probes have a result |
 //!
 //! The node lifecycle controller derives taints, pod readiness and evictions from the Node object alone.
 //!
@@ -16,10 +17,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
-use objects::kinds::{PODS_UNREACHABLE, RESTARTING};
+use objects::kinds::{EVIDENCE, PODS_UNREACHABLE, RESTARTING};
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
+use crate::node::evidence::Evidence;
 use crate::node::node_lease;
 use crate::node::taints::{UNREACHABLE, sync_taints};
 use crate::object::conditions::{self, StatusConditionFields};
@@ -91,8 +93,10 @@ pub struct NodeLivenessObservations {
     /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period
     /// under a new leader.
     pub silence_ms: BTreeMap<String, u64>,
-    /// Whether the node's pods respond to other nodes. Absent where there is no conclusive result.
+    /// Whether the node's pods answer the pings of other nodes. Absent where there is no conclusive result.
     pub pods_reachable: BTreeMap<String, bool>,
+    /// What the probes of other nodes show. A node that is absent keeps the evidence that it records.
+    pub evidence: BTreeMap<String, Evidence>,
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
@@ -113,7 +117,9 @@ pub fn sync_nodes(state: &State, observed: &NodeLivenessObservations, cx: &mut R
         let key = Key::node(name);
         let Some(current) = state.get(&key) else { continue };
         let silence = Duration::from_millis(*silent_ms);
-        writes.extend(sync_node(state, (&key, current), silence, observed.pods_reachable.get(name).copied(), cx));
+        let pods_reachable = observed.pods_reachable.get(name).copied();
+        let evidence = observed.evidence.get(name).copied();
+        writes.extend(sync_node(state, (&key, current), silence, pods_reachable, evidence, cx));
     }
     writes
 }
@@ -123,6 +129,7 @@ fn sync_node(
     (key, current): (&Key, &Record),
     silence: Duration,
     pods_reachable: Option<bool>,
+    evidence: Option<Evidence>,
     cx: &mut ReconcileContext,
 ) -> Option<WriteBatch> {
     let is_silent = silence > cx.settings.node_monitor_grace_period;
@@ -130,13 +137,22 @@ fn sync_node(
     let is_restarting = header.restarting_instance().is_some() && silence <= RESTART_GRACE;
     let pods_reachable = if state::mutants::is_chosen("silence-is-death") { Some(false) } else { pods_reachable };
     let pods_reachable = pods_reachable.filter(|reachable| *reachable || state.on_node(&key.name).next().is_some());
-    let is_overdue = is_silent && (!is_restarting || pods_reachable == Some(false));
+    let are_pods_down = pods_reachable == Some(false) || evidence == Some(Evidence::Frozen);
+    let is_overdue = is_silent && (!is_restarting || are_pods_down);
     let was_unreachable = header.pods_unreachable_since_ms().is_some();
     // This runs on every tick, so the common cases must not parse the object.
     let readiness_is_current =
         if header.is_unknown() { is_silent && header.taints_json().contains(UNREACHABLE) } else { !is_overdue };
     let is_unreachable = |is_ready: bool| !is_ready && pods_reachable.map_or(was_unreachable, |reachable| !reachable);
-    if readiness_is_current && is_unreachable(header.is_ready()) == was_unreachable {
+    let stays_unknown = is_overdue || (is_silent && header.is_unknown());
+    let recorded = Evidence::of(current);
+    let evidence = match (recorded, evidence) {
+        _ if !stays_unknown || is_unreachable(false) => None,
+        // A frozen pod stops accepting connections when its listen queue is full.
+        (Some(Evidence::Frozen), Some(Evidence::Missing)) => recorded,
+        _ => evidence.or(recorded),
+    };
+    if readiness_is_current && is_unreachable(header.is_ready()) == was_unreachable && evidence == recorded {
         return None;
     }
     // A damaged Node cannot be updated. The node lifecycle controller reports it.
@@ -154,8 +170,12 @@ fn sync_node(
     match (was_unreachable, is_unreachable(conditions::status_on_node(node, "Ready") == "True")) {
         (false, true) => typed::set_annotation(&mut node.metadata, PODS_UNREACHABLE, cx.time()),
         (true, false) => typed::remove_annotation(&mut node.metadata, PODS_UNREACHABLE),
-        _ if reason.is_none() => return None,
+        _ if reason.is_none() && evidence == recorded => return None,
         _ => {}
+    }
+    match evidence {
+        Some(evidence) => typed::set_annotation(&mut node.metadata, EVIDENCE, evidence.as_str()),
+        None => typed::remove_annotation(&mut node.metadata, EVIDENCE),
     }
     // In the same write as the condition, so that no pod is scheduled there in between.
     sync_taints(node, cx);
@@ -170,6 +190,13 @@ fn sync_node(
 /// Decodes a Node's Ready condition. A damaged Node has none; the node lifecycle controller reports it.
 pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
     record::decode::<Node>(node).ok().and_then(|node| conditions::find_on_node(&node, "Ready").cloned())
+}
+
+/// Returns whether the kubelet reports that the node's disk or container runtime does not work. Its pods may still
+/// serve, but it can neither start nor stop any.
+pub(crate) fn has_disk_or_runtime_fault(node: &Record) -> bool {
+    let reason = ready_condition(node).filter(|ready| ready.status == "False").and_then(|ready| ready.reason);
+    matches!(reason.as_deref(), Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed"))
 }
 
 /// Returns whether the leader, and not the kubelet, wrote this condition of the Node.
@@ -269,9 +296,9 @@ fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
     set_condition(node, &StatusConditionFields { kind: "Ready", status, reason, message }, cx);
 }
 
-/// Removes the annotations that save a Node's conditions, once its kubelet reports status again.
+/// Removes the annotations that a Node has only while it is silent, once its kubelet reports status again.
 pub(crate) fn clear_saved_conditions(node: &mut Node) {
-    for name in [READY_BEFORE, PRESSURES_BEFORE] {
+    for name in [READY_BEFORE, PRESSURES_BEFORE, EVIDENCE] {
         typed::remove_annotation(&mut node.metadata, name);
     }
 }

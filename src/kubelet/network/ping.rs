@@ -2,7 +2,7 @@
 //! machine.
 //!
 //! The pod's kernel responds, so the result does not depend on the application or its ports. NetworkPolicies let these
-//! packets pass.
+//! packets pass. A reply does not show that the pod serves; `pod::probe::remote` checks that.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,13 +27,10 @@ const ECHO_REPLY: u8 = 0;
 /// # Errors
 /// If the routing table cannot be read or a raw socket cannot be used, which needs `CAP_NET_RAW`.
 pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>> {
-    let routes = tokio::fs::read_to_string("/proc/thread-self/net/route").await?;
-    let routes = specific_routes(&routes);
+    let routes = Routes::read().await?;
     let mut addresses: Vec<(Ipv4Addr, &str)> = Vec::new();
     for target in targets {
-        let is_routed = |address: &Ipv4Addr| {
-            target.allow_default_route || routes.iter().any(|(network, mask)| address & mask == *network)
-        };
+        let is_routed = |address: &Ipv4Addr| routes.lead_to(target, *address);
         let parsed = target.addresses.iter().filter_map(|address| address.parse().ok());
         addresses.extend(parsed.filter(is_routed).map(|address| (address, target.node.as_str())));
     }
@@ -63,7 +60,29 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
             }
         }
     }
-    Ok(reachable.into_iter().map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable }).collect())
+    Ok(reachable
+        .into_iter()
+        .map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None })
+        .collect())
+}
+
+/// The networks and masks to which this machine has a route other than the default one.
+pub struct Routes(Vec<(Ipv4Addr, Ipv4Addr)>);
+
+impl Routes {
+    /// Reads the kernel's routing table.
+    ///
+    /// # Errors
+    /// If `/proc` cannot be read.
+    pub async fn read() -> io::Result<Self> {
+        let table = tokio::fs::read_to_string("/proc/thread-self/net/route").await?;
+        Ok(Self(specific_routes(&table)))
+    }
+
+    /// Returns whether a packet for this address of the target can be expected to arrive there.
+    pub fn lead_to(&self, target: &pb::PingTarget, address: Ipv4Addr) -> bool {
+        target.allow_default_route || self.0.iter().any(|(network, mask)| address & *mask == *network)
+    }
 }
 
 /// Parses `/proc/net/route` into networks and masks, without the default route.
@@ -109,6 +128,7 @@ mod tests {
                 node: node.into(),
                 addresses: addresses.iter().map(ToString::to_string).collect(),
                 allow_default_route,
+                ..Default::default()
             };
             let targets = [
                 target("alive", &["192.0.2.7", "not an address", "192.0.2.1"], false),

@@ -73,6 +73,10 @@ pub trait Host: Send + Sync + 'static {
     async fn ping(&self, _targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         Vec::new()
     }
+    /// Reports within 11 seconds whether processes of other nodes respond. Omits targets with no evidence either way.
+    async fn probe(&self, _targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        Vec::new()
+    }
 }
 
 /// The real machine, whose statistics are read from `/proc` and `/sys`.
@@ -116,6 +120,13 @@ impl Host for LinuxHost {
                 .map_err(std::io::Error::other)
                 .flatten(),
         )
+    }
+
+    async fn probe(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
+        crate::pod::probe::remote::probe(targets).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to probe a silent node; its pods may lose their endpoints");
+            Vec::new()
+        })
     }
 
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {

@@ -29,6 +29,7 @@ mod heartbeats;
 mod node_lifecycle;
 pub(crate) mod overload;
 mod panic_isolation;
+mod probe_history;
 mod queue;
 mod quota;
 mod reachability;

@@ -145,7 +145,9 @@ impl NodeMonitor {
         nodes.extend(self.troubled.keys().filter_map(|name| Some((name.clone(), heartbeats.silence(name)?))));
 
         let reachability = heartbeats.reachability();
-        let pods_reachable = reachability.update(state, &self.suspects(&nodes), settings);
+        let suspects = self.suspects(&nodes);
+        let pods_reachable = reachability.update(state, &suspects, settings);
+        let evidence = reachability.update_probes(state, &suspects, grace);
         let is_overloaded = heartbeats.overload().is_overloaded();
         let mut postponed = 0_u32;
         nodes.retain(|name, silence| {
@@ -161,7 +163,7 @@ impl NodeMonitor {
         });
         metrics::gauge!("hactl_node_verdicts_postponed").set(postponed);
         let silence_ms = nodes.into_iter().map(|(name, silence)| (name, silence.age.as_millis() as u64)).collect();
-        NodeLivenessObservations { silence_ms, pods_reachable }
+        NodeLivenessObservations { silence_ms, pods_reachable, evidence }
     }
 
     /// Returns the nodes whose pods may be pinged, with the ages of their heartbeats in milliseconds: all that are not
@@ -295,7 +297,11 @@ mod tests {
             }
             leader.record_report(&follower.report(names.clone()));
             if do_pings_fail {
-                leader.reachability().exchange(&[rpc::pb::PingResult { node: "0".into(), reachable: false }]);
+                leader.reachability().exchange(&[rpc::pb::PingResult {
+                    node: "0".into(),
+                    reachable: false,
+                    serving: None,
+                }]);
             }
             for (name, silence_ms) in monitor.observe(&state, &leader, &settings).silence_ms {
                 if Duration::from_millis(silence_ms) > settings.node_monitor_grace_period {
@@ -353,5 +359,27 @@ mod tests {
         assert!(monitor.observe(&state, &heartbeats, &settings).silence_ms.is_empty());
         ["1", "2", "3"].into_iter().for_each(|name| heartbeats.record(name, Duration::ZERO));
         assert_eq!(heartbeats.alive_after("2", settings.node_monitor_grace_period, 2), ["3", "1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reply_to_a_ping_is_no_evidence_that_pods_serve() {
+        use control::node::evidence::Evidence::{Frozen, Missing, Serving};
+
+        for (serving, expected) in [(None, Missing), (Some(true), Serving), (Some(false), Frozen)] {
+            let state = cluster(2);
+            let settings = Services::default();
+            let heartbeats = NodeHeartbeats::default();
+            let mut monitor = NodeMonitor::default();
+            let results =
+                [None, serving].map(|serving| rpc::pb::PingResult { node: "0".into(), reachable: true, serving });
+            heartbeats.start_grace_period(&state);
+            for _ in 0..50 {
+                monitor.observe(&state, &heartbeats, &settings);
+                tokio::time::advance(Duration::from_secs(1)).await;
+                heartbeats.record("1", Duration::ZERO);
+                heartbeats.reachability().exchange(&results);
+            }
+            assert_eq!(monitor.observe(&state, &heartbeats, &settings).evidence["0"], expected);
+        }
     }
 }

@@ -4,6 +4,9 @@
 //! leader: suspects ─▶ every master ─▶ a few of its Ready nodes ─▶ ICMP echo to the pods ─▶ results ─▶ leader
 //! ```
 //!
+//! A failed ping shows that the pods are down, but a reply shows only that a kernel runs. A silent node that replies is
+//! therefore also probed, by the same route: see `control::node::evidence`.
+//!
 //! **Invariant:** pods count as unreachable only if some node tried and failed, and no node succeeded for a whole grace
 //! period. A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
 
@@ -12,12 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::Services;
+use control::node::evidence::{self, Evidence, Protocol, RemoteProbe};
 use control::node::node_health;
 use control::object::header::NodeHeader;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::{Key, State};
 use tokio::time::Instant;
+
+use super::probe_history::ProbeHistory;
 
 /// Time that other nodes have to report a success after the first failed ping, because the pinging node's own network
 /// may be at fault.
@@ -26,6 +32,12 @@ const CONFIRMATION_PERIOD: Duration = Duration::from_secs(1);
 const MIN_FAILURE_SPAN: Duration = Duration::from_millis(500);
 /// Expected time from first suspecting a node to the end of its failover.
 const FAILOVER_PERIOD: Duration = Duration::from_secs(20);
+/// Maximum number of nodes whose pods are probed at once. Of the others, only the dataplane is probed.
+const MAX_PROBED_NODES: usize = 32;
+/// Maximum number of nodes whose probes are selected in one check, which decodes their pods.
+const MAX_SELECTIONS: usize = 4;
+/// Time after which the probes of a node are selected again.
+const SELECTION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The nodes suspected to be down, with the results of pinging their pods. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -39,9 +51,37 @@ struct SuspectedDownNode {
     last_success: Option<Instant>,
     /// The times of the first and the latest failed ping since the last success.
     failures: Option<(Instant, Instant)>,
+    /// When the probes of `target` were selected.
+    selected_at: Option<Instant>,
+    history: ProbeHistory,
+}
+
+fn encode_probe(probe: RemoteProbe) -> pb::PodProbe {
+    let protocol = match probe.protocol {
+        Protocol::Http => pb::pod_probe::Protocol::Http,
+        Protocol::Https => pb::pod_probe::Protocol::Https,
+        Protocol::Grpc => pb::pod_probe::Protocol::Grpc,
+    };
+    pb::PodProbe {
+        protocol: protocol.into(),
+        address: probe.address.to_string(),
+        port: probe.port.into(),
+        path: probe.path,
+        timeout_seconds: probe.timeout_seconds,
+    }
 }
 
 impl SuspectedDownNode {
+    fn new(node: &str, since: Instant) -> Self {
+        let target = pb::PingTarget { node: node.to_owned(), ..Default::default() };
+        Self { since, target, last_success: None, failures: None, selected_at: None, history: ProbeHistory::default() }
+    }
+
+    fn clear_probes(&mut self) {
+        self.target.probes.clear();
+        self.selected_at = None;
+    }
+
     /// Returns whether the node's pods respond to pings, or `None` if the results are inconclusive.
     fn is_reachable(&self, now: Instant, grace: Duration) -> Option<bool> {
         if self.last_success.is_some_and(|success| now - success <= grace) {
@@ -65,7 +105,9 @@ impl PodReachabilityTracker {
         let mut suspects = self.suspects();
         for result in results {
             let Some(suspect) = suspects.get_mut(&result.node) else { continue };
-            if result.reachable {
+            if let Some(serving) = result.serving {
+                suspect.history.record(serving, now);
+            } else if result.reachable {
                 (suspect.last_success, suspect.failures) = (Some(now), None);
             } else {
                 suspect.failures = Some((suspect.failures.map_or(now, |(first, _)| first), now));
@@ -74,7 +116,7 @@ impl PodReachabilityTracker {
         suspects
             .values()
             .map(|suspect| &suspect.target)
-            .filter(|target| !target.addresses.is_empty())
+            .filter(|target| !target.addresses.is_empty() || !target.dataplane.is_empty())
             .cloned()
             .collect()
     }
@@ -99,16 +141,10 @@ impl PodReachabilityTracker {
                 continue;
             }
             let pods = node_health::pod_addresses(state, name);
-            let target = pb::PingTarget {
-                node: name.clone(),
-                allow_default_route: pods.is_host_network
-                    || ["none", "cloud"].contains(&settings.network.mode.as_str()),
-                addresses: pods.addresses,
-            };
-            let suspect = match previous.remove(name) {
-                Some(suspect) => SuspectedDownNode { target, ..suspect },
-                None => SuspectedDownNode { since: now, target, last_success: None, failures: None },
-            };
+            let mut suspect = previous.remove(name).unwrap_or_else(|| SuspectedDownNode::new(name, now));
+            suspect.target.allow_default_route =
+                pods.is_host_network || ["none", "cloud"].contains(&settings.network.mode.as_str());
+            suspect.target.addresses = pods.addresses;
             let reachable_now = match suspect.target.addresses.is_empty() {
                 // Nothing runs there, so pods that have not started may move, unless the kubelet is about to return.
                 true => (!NodeHeader::new(node).is_ready() || NodeHeader::new(node).restarting_instance().is_none())
@@ -117,6 +153,59 @@ impl PodReachabilityTracker {
             };
             results.extend(reachable_now.map(|reachable| (name.clone(), reachable)));
             suspects.insert(name.clone(), suspect);
+        }
+        results
+    }
+
+    /// Selects the probes of the suspects that are silent and not known to be dead, and returns their evidence.
+    /// Call it after [`Self::update`], with the same ages.
+    pub(super) fn update_probes(
+        &self,
+        state: &State,
+        heartbeat_age_ms: &BTreeMap<String, u64>,
+        grace: Duration,
+    ) -> BTreeMap<String, Evidence> {
+        let now = Instant::now();
+        let mut suspects = self.suspects();
+        let has_prober = state.list("", "nodes", None).any(|(key, _)| !suspects.contains_key(&key.name));
+
+        let mut results = BTreeMap::new();
+        let mut probed_nodes = 0;
+        let mut outdated = Vec::new();
+        for (name, age_ms) in heartbeat_age_ms {
+            let Some(suspect) = suspects.get_mut(name) else { continue };
+            let silence = Duration::from_millis(*age_ms);
+            if silence <= grace || suspect.is_reachable(now, grace) == Some(false) {
+                suspect.clear_probes();
+                suspect.target.dataplane.clear();
+                suspect.history = ProbeHistory::default();
+                continue;
+            }
+
+            if let Some(address) = evidence::dataplane_address(state, name) {
+                suspect.target.dataplane = address.to_string();
+            }
+            let is_outdated = suspect.selected_at.is_none_or(|at| now - at >= SELECTION_LIFETIME);
+            if probed_nodes == MAX_PROBED_NODES || suspect.last_success.is_none() {
+                suspect.clear_probes();
+            } else if is_outdated && outdated.len() < MAX_SELECTIONS {
+                suspect.selected_at = Some(now);
+                outdated.push(name);
+            }
+            probed_nodes += usize::from(!suspect.target.probes.is_empty());
+
+            if let Some(evidence) = suspect.history.evaluate(silence, has_prober, now) {
+                results.insert(name.clone(), evidence);
+            }
+        }
+
+        // The heartbeat reports of other masters take this lock, so it is not held while pods are decoded.
+        drop(suspects);
+        for name in outdated {
+            let probes = Vec::from_iter(evidence::select_probes(state, name).into_iter().map(encode_probe));
+            if let Some(suspect) = self.suspects().get_mut(name) {
+                suspect.target.probes = probes;
+            }
         }
         results
     }
@@ -149,12 +238,11 @@ mod tests {
     async fn reachable_at(results: &[(u64, bool)], at_ms: u64) -> Option<bool> {
         let reachability = PodReachabilityTracker::default();
         let start = Instant::now();
-        let suspect =
-            SuspectedDownNode { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
+        let suspect = SuspectedDownNode::new("node", start);
         reachability.suspects().insert("node".into(), suspect);
         for (ms, reachable) in results {
             tokio::time::sleep_until(start + Duration::from_millis(*ms)).await;
-            reachability.exchange(&[pb::PingResult { node: "node".into(), reachable: *reachable }]);
+            reachability.exchange(&[pb::PingResult { node: "node".into(), reachable: *reachable, serving: None }]);
         }
         reachability.suspects()["node"].is_reachable(start + Duration::from_millis(at_ms), GRACE)
     }

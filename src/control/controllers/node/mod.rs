@@ -4,3 +4,4 @@ pub(crate) mod eviction_limiter;
 pub(crate) mod fencing;
 pub(crate) mod node_ipam;
 pub mod node_lifecycle;
+mod pod_health;

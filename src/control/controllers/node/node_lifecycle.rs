@@ -12,7 +12,7 @@
 //! Only the `node_health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
 //!
 //! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
-//! within `REACHABLE_TOLERATION` while the node's pods still respond, nor ever if nothing could replace it.
+//! within `REACHABLE_TOLERATION` while it may still serve (see `pod_health`), nor ever if nothing could replace it.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::kinds::EVICTABLE_SINCE;
@@ -20,6 +20,7 @@ use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
 
+use super::pod_health::{EvictionPolicy, ReadinessPolicy};
 use crate::controllers::keys_of;
 use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
@@ -134,6 +135,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
 
     let out_of_service = is_out_of_service(current);
+    let mut readiness = ReadinessPolicy::new(state, current);
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if plan.writes.is_full() {
             break;
@@ -141,11 +143,14 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         let intent = if out_of_service && pod.header.deletion_ms != 0 {
             force_delete(pod_key, pod, cx)
         } else {
-            sync_pod_readiness(pod_key, pod, current, cx)
+            sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
         };
         if let Some(intent) = intent {
             plan.writes.push(intent);
         }
+    }
+    if let Some(delay) = readiness.requeue_after() {
+        plan.requeue_after(delay);
     }
 
     let mut timers = Timers::load(key, cx);
@@ -154,18 +159,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     Ok(plan)
 }
 
-/// Whether the pod has lost its fencing lease, so that its guard stops it whatever the node's other pods do.
-fn is_fenced_off(node: &Record, pod: &Record) -> bool {
-    fencing_lease::duration(pod).is_some() && NodeHeader::new(node).is_unknown()
-}
-
-/// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
-/// `ContainersReady`.
-fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let node_header = NodeHeader::new(node);
+/// Marks a pod as not ready while it is down, and afterwards restores readiness from `ContainersReady`.
+fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
     let pod_header = PodHeader::new(pod);
-    let is_unreachable = !node_header.is_ready() && node_header.pods_unreachable_since_ms().is_some();
-    let is_down = is_unreachable || is_fenced_off(node, pod);
     if pod_header.is_finished() || pod_header.is_ready() != is_down {
         return None;
     }
@@ -207,7 +203,8 @@ fn evict(
     if taints.is_empty() {
         return;
     }
-    let unreachable_ms = NodeHeader::new(current).pods_unreachable_since_ms().map(corrected_ms);
+    let policy = EvictionPolicy::new(current, timers);
+    let default_toleration_ms = cx.settings.default_toleration_seconds.saturating_mul(1000);
 
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if !PodHeader::new(pod).is_active() {
@@ -226,7 +223,9 @@ fn evict(
             let toleration_ms = toleration_ms(&pod_spec, taint)?;
             let earliest_ms = match taint.key.as_str() {
                 UNREACHABLE | NOT_READY if is_irreplaceable(state, pod, &object) => return None,
-                UNREACHABLE | NOT_READY => earliest_eviction_ms(unreachable_ms, pod, since_ms, toleration_ms, cx),
+                UNREACHABLE | NOT_READY => {
+                    policy.earliest_ms((pod, &object), since_ms, toleration_ms.min(default_toleration_ms), timers)?
+                }
                 _ => since_ms,
             };
             // As in Kubernetes, a new pod gets its whole toleration, so that it is not replaced without pause.
@@ -263,24 +262,6 @@ fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
     PodHeader::new(pod).is_mirror()
         || objects::meta::controller(object).is_some_and(|owner| owner.kind == "DaemonSet")
         || storage::is_pinned(state, pod, &pod.header.node)
-}
-
-/// The earliest time at which a pod may be evicted from a node that failed at `since_ms`, however short its toleration.
-fn earliest_eviction_ms(
-    unreachable_ms: Option<i64>,
-    pod: &Record,
-    since_ms: i64,
-    toleration_ms: i64,
-    cx: &ReconcileContext,
-) -> i64 {
-    // An opted-in pod is evicted promptly in any case: its user prefers failover to waiting.
-    if fencing_lease::duration(pod).is_some() {
-        return since_ms;
-    }
-
-    let while_reachable = since_ms.saturating_add(node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
-    let wait_ms = toleration_ms.min(cx.settings.default_toleration_seconds.saturating_mul(1000));
-    unreachable_ms.map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use state::Key;
 
-use crate::harness::{ControllerTestHarness, deployment};
+use crate::harness::{ControllerTestHarness, deployment, with};
+use crate::node::evidence::Evidence;
 use crate::object::header::PodHeader;
 
 /// Returns two nodes, each with a pod of `web`, which has an HTTP readiness probe, and one of `plain`, which has none.
@@ -59,4 +60,88 @@ fn a_creation_time_in_the_future_does_not_postpone_a_failover() {
     world.step_wall_clock(-48);
     world.silence("node-1", true);
     assert_eq!(after(&mut world, 6), ["evicted"; 2]);
+}
+
+fn observe(world: &mut ControllerTestHarness, node: &str, evidence: Evidence) {
+    world.observe_probes(node, 60_000, Some(true), Some(evidence));
+}
+
+/// Replaces the conditions of a Node or pod with `Ready=False`, as reported by a node whose clock is far behind.
+fn report_not_ready(world: &mut ControllerTestHarness, key: &Key, reason: &str) {
+    let ready =
+        json!({"type": "Ready", "status": "False", "reason": reason, "lastTransitionTime": "2001-01-01T00:00:00Z"});
+    world.put(&with(world.object(key), "status.conditions", json!([ready])), key);
+    world.settle();
+}
+
+#[test]
+fn a_frozen_node_loses_its_endpoints_and_only_the_pods_that_can_be_probed() {
+    for is_announced in [false, true] {
+        let mut world = cluster();
+        if is_announced {
+            world.announce_restart("node-1", Some("instance"));
+        }
+        observe(&mut world, "node-1", Evidence::Frozen);
+        assert_eq!(after(&mut world, 4), ["not ready"; 2]);
+        observe(&mut world, "node-1", Evidence::Missing);
+        assert_eq!(after(&mut world, 2), ["evicted", "not ready"]);
+        observe(&mut world, "node-1", Evidence::Serving);
+        assert_eq!(after(&mut world, 0), ["evicted", "ready"]);
+    }
+}
+
+#[test]
+fn without_evidence_endpoints_go_unless_they_are_the_last() {
+    let mut world = cluster();
+    observe(&mut world, "node-1", Evidence::Missing);
+    assert_eq!(after(&mut world, 60), ["not ready"; 2]);
+
+    let other = pod_on(&world, "node-2", "web");
+    report_not_ready(&mut world, &other, "ContainersNotReady");
+    assert_eq!(after(&mut world, 2), ["ready", "not ready"]);
+
+    observe(&mut world, "node-2", Evidence::Missing);
+    assert_eq!(after(&mut world, 2), ["ready"; 2]);
+}
+
+#[test]
+fn without_evidence_endpoints_stay_after_an_announced_stop_and_return_with_the_node() {
+    let mut world = cluster();
+    observe(&mut world, "node-1", Evidence::Missing);
+    world.observe("node-1", 0, None);
+    assert_eq!(after(&mut world, 0), ["ready"; 2]);
+
+    world.announce_restart("node-1", Some("instance"));
+    world.observe_probes("node-1", 130_000, Some(true), Some(Evidence::Missing));
+    assert_eq!(after(&mut world, 60), ["ready"; 2]);
+}
+
+#[test]
+fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
+    for reason in ["DiskStalled", "DiskFailed", "RuntimeStalled", "ContainerRuntimeNotReady"] {
+        let mut world = cluster();
+        world.create("apps", "deployments", deployment("stuck", 2));
+        world.settle();
+        let stuck = pod_on(&world, "node-1", "stuck");
+        report_not_ready(&mut world, &Key::node("node-1"), reason);
+        world.advance(Duration::from_secs(16));
+        assert!(world.pods().iter().all(|(key, pod)| *key != stuck && PodHeader::new(pod).is_ready()), "{reason}");
+        assert_eq!(after(&mut world, 600), ["ready"; 2], "{reason}");
+
+        let web = pod_on(&world, "node-1", "web");
+        report_not_ready(&mut world, &web, "ContainersNotReady");
+        assert_eq!(after(&mut world, 14), ["not ready", "ready"], "{reason}");
+        assert_eq!(after(&mut world, 2), ["evicted", "ready"], "{reason}");
+    }
+}
+
+#[test]
+fn a_stall_of_all_nodes_evicts_nothing() {
+    let mut world = cluster();
+    let web = pod_on(&world, "node-1", "web");
+    report_not_ready(&mut world, &web, "ContainersNotReady");
+    report_not_ready(&mut world, &Key::node("node-1"), "DiskStalled");
+    world.advance(Duration::from_secs(10));
+    report_not_ready(&mut world, &Key::node("node-2"), "DiskStalled");
+    assert_eq!(after(&mut world, 600), ["not ready", "ready"]);
 }

@@ -101,6 +101,11 @@ impl<'a> NodeHeader<'a> {
         parsed(self.0, node_fields::PODS_UNREACHABLE_SINCE)
     }
 
+    /// Returns what other nodes' probes show about the Node, as the header stores it. It is empty if nothing is known.
+    pub fn evidence(self) -> &'a str {
+        text(self.0, node_fields::EVIDENCE)
+    }
+
     /// Returns the kubelet instance that announced its restart, if the Node's kubelet is restarting.
     pub fn restarting_instance(self) -> Option<&'a str> {
         non_empty(self.0, node_fields::RESTARTING)

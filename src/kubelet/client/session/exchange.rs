@@ -321,9 +321,15 @@ impl<'a> Exchange<'a> {
     }
 
     fn on_ping(&mut self, request: pb::PingRequest) {
-        if self.pings.len() < MAX_PINGS {
+        // Probes are slow, and must leave room for pings.
+        let limit = if request.probe { MAX_PINGS / 4 } else { MAX_PINGS };
+        if self.pings.len() < limit {
             let host = &self.session.host;
-            let ping = async move { pb::PingResponse { id: request.id, results: host.ping(&request.targets).await } };
+            let ping = async move {
+                let pb::PingRequest { id, targets, probe } = request;
+                let results = if probe { host.probe(&targets).await } else { host.ping(&targets).await };
+                pb::PingResponse { id, results }
+            };
             self.pings.push(Box::pin(ping));
         }
     }

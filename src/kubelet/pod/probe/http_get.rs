@@ -135,7 +135,7 @@ pub async fn dial(host: &str, port: u16) -> Result<TcpStream, ProbeError> {
 }
 
 /// Sends one request. Returns the response and its redirect location, if it has one.
-async fn request_once(
+pub(super) async fn request_once(
     url: &HttpProbeUrl,
     headers: &[(String, String)],
     agent: &str,

@@ -6,6 +6,7 @@ mod check;
 mod error;
 mod grpc;
 pub mod http_get;
+pub mod remote;
 
 use std::sync::Arc;
 use std::time::Duration;

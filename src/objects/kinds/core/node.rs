@@ -16,6 +16,8 @@ use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
 /// Node annotation: the time (RFC 3339) since which other nodes get no response from this node's pods.
 pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
+/// Node annotation: what other nodes' probes show about this silent node, `serving`, `frozen` or `missing`.
+pub const EVIDENCE: &str = "hactl.io/evidence";
 /// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
 /// kubelet process.
 pub const RESTARTING: &str = "hactl.io/restarting";
@@ -236,6 +238,8 @@ pub mod node_fields {
     pub const EVICTABLE_SINCE: &str = "given-up";
     /// The time since which the Node's pods are unreachable, in milliseconds since the Unix epoch.
     pub const PODS_UNREACHABLE_SINCE: &str = "pods-unreachable";
+    /// What other nodes' probes show about the silent Node.
+    pub const EVIDENCE: &str = "evidence";
     /// The kubelet instance that announced its restart.
     pub const RESTARTING: &str = "restarting";
 }
@@ -256,9 +260,11 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
             fields.insert(field.into(), since.as_millisecond().to_string());
         }
     }
-    let restarting = meta::annotation(object, RESTARTING);
-    if !restarting.is_empty() {
-        fields.insert(node_fields::RESTARTING.into(), restarting.into());
+    for (field, annotation) in [(node_fields::EVIDENCE, EVIDENCE), (node_fields::RESTARTING, RESTARTING)] {
+        let value = meta::annotation(object, annotation);
+        if !value.is_empty() {
+            fields.insert(field.into(), value.into());
+        }
     }
     if let Some(id) = meta::at(object, &["spec", "providerID"]).and_then(Value::as_str) {
         fields.insert(node_fields::PROVIDER_ID.into(), id.into());

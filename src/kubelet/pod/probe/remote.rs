@@ -1,0 +1,167 @@
+//! Probes the dataplane and the pods of a silent node, to tell a stopped hactl from a frozen machine.
+//!
+//! Any response counts, whatever its status: the probe lacks its headers and comes from an unusual address. Redirects
+//! are not followed, and nothing of a response is reported.
+//!
+//! **Invariant:** only a pod that accepts connections and exceeds its own timeout counts against a node. A
+//! NetworkPolicy may drop the probe, and the dataplane may have stopped together with hactl.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use k8s_openapi::api::core::v1::HTTPGetAction;
+use rpc::pb;
+use rpc::pb::pod_probe::Protocol;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use super::error::ProbeError;
+use super::grpc;
+use super::http_get::{self, HttpProbeRequest};
+use crate::network::ping::Routes;
+
+/// Minimum timeout of a probe. A pod's own timeout does not allow for the way between the nodes.
+const MIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum timeout of a probe. A pod with a longer one never counts against its node.
+const MAX_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a connection or one DNS query.
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(1);
+const DNS_ATTEMPTS: usize = 3;
+const DNS_PORT: u16 = 53;
+/// A DNS header without a question (RFC 1035), which the dataplane rejects without asking an upstream server.
+const EMPTY_QUERY: [u8; 12] = [0; 12];
+
+/// Reports for each target whether one of its processes responds, and omits those with no evidence either way. Takes at
+/// most 11 seconds.
+///
+/// # Errors
+/// If the routing table cannot be read.
+pub async fn probe(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>> {
+    let routes = Routes::read().await?;
+    let mut probes = Vec::new();
+    for target in targets {
+        probes.push(probe_node(target, &routes));
+    }
+    let results = futures::future::join_all(probes).await;
+    Ok(results.into_iter().flatten().collect())
+}
+
+async fn probe_node(target: &pb::PingTarget, routes: &Routes) -> Option<pb::PingResult> {
+    // The pods are in the same subnet as the dataplane.
+    let dataplane: Ipv4Addr = target.dataplane.parse().ok()?;
+    if !routes.lead_to(target, dataplane) {
+        return None;
+    }
+
+    let mut checks = FuturesUnordered::new();
+    checks.push(probe_dataplane(SocketAddr::from((dataplane, DNS_PORT))).boxed());
+    for probe in &target.probes {
+        checks.push(probe_pod(probe).boxed());
+    }
+
+    let mut serving = None;
+    while let Some(result) = checks.next().await {
+        serving = result.or(serving);
+        if serving == Some(true) {
+            break;
+        }
+    }
+    serving.is_some().then(|| pb::PingResult { node: target.node.clone(), reachable: true, serving })
+}
+
+/// Returns `Some(true)` if the DNS server responds. No failure is evidence.
+async fn probe_dataplane(server: SocketAddr) -> Option<bool> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
+    socket.connect(server).await.ok()?;
+
+    let mut response = EMPTY_QUERY;
+    for _ in 0..DNS_ATTEMPTS {
+        socket.send(&EMPTY_QUERY).await.ok()?;
+        if let Ok(received) = timeout(ROUND_TRIP_TIMEOUT, socket.recv(&mut response)).await {
+            return received.is_ok().then_some(true);
+        }
+    }
+    None
+}
+
+/// Returns whether the pod responds, or `None` if there is no evidence either way.
+async fn probe_pod(probe: &pb::PodProbe) -> Option<bool> {
+    let port = u16::try_from(probe.port).ok()?;
+    let own_timeout = Duration::from_secs(probe.timeout_seconds.into());
+    let limit = own_timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+    if let Ok(has_responded) = timeout(limit, send(probe, port)).await {
+        return has_responded.then_some(true);
+    }
+
+    let connection = timeout(ROUND_TRIP_TIMEOUT, http_get::dial(&probe.address, port)).await;
+    let is_accepted = matches!(connection, Ok(Ok(_)));
+    (is_accepted && own_timeout <= limit).then_some(false)
+}
+
+/// Sends the request, and returns whether it ended with a response. The caller applies the timeout.
+async fn send(probe: &pb::PodProbe, port: u16) -> bool {
+    let scheme = match probe.protocol() {
+        Protocol::Http => "HTTP",
+        Protocol::Https => "HTTPS",
+        Protocol::Grpc => {
+            let result = grpc::check(&probe.address, port, &probe.path, 2 * MAX_TIMEOUT).await;
+            return matches!(result, Ok(()) | Err(ProbeError::NotServing(_) | ProbeError::GrpcUnimplemented(_)));
+        }
+    };
+
+    let action =
+        HTTPGetAction { scheme: Some(scheme.to_owned()), path: Some(probe.path.clone()), ..Default::default() };
+    let request = HttpProbeRequest::from_action(&action, port, &probe.address);
+    http_get::request_once(&request.url, &request.headers, http_get::PROBE_USER_AGENT).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    fn pod_probe(protocol: Protocol, address: io::Result<SocketAddr>, timeout_seconds: u32) -> pb::PodProbe {
+        let address = address.expect("an address");
+        pb::PodProbe {
+            protocol: protocol.into(),
+            address: address.ip().to_string(),
+            port: address.port().into(),
+            path: String::new(),
+            timeout_seconds,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_only_the_kernel_accepts_counts_against_the_pod() {
+        let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let protocols = [Protocol::Http, Protocol::Https, Protocol::Grpc];
+        let probes = protocols.map(|protocol| pod_probe(protocol, frozen.local_addr(), 1));
+        assert_eq!(futures::future::join_all(probes.iter().map(probe_pod)).await, [Some(false); 3]);
+    }
+
+    #[tokio::test]
+    async fn a_rejected_connection_is_no_evidence() {
+        let closed = TcpSocket::new_v4().expect("a socket");
+        closed.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+        assert_eq!(probe_pod(&pod_probe(Protocol::Http, closed.local_addr(), 1)).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_redirect_is_a_response_and_is_not_followed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let probe = pod_probe(Protocol::Http, listener.local_addr(), 10);
+        let respond_once = async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            stream.read_u8().await.expect("a request");
+            stream.write_all(b"HTTP/1.1 302 Found\r\nLocation: /a\r\nContent-Length: 0\r\n\r\n").await.expect("sent");
+            stream
+        };
+        let (result, _stream) = tokio::join!(probe_pod(&probe), respond_once);
+        assert_eq!(result, Some(true));
+    }
+}

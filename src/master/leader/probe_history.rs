@@ -1,0 +1,95 @@
+//! Turns the results of the probes that other nodes send to one silent node into [`Evidence`].
+
+use std::time::Duration;
+
+use control::node::evidence::Evidence;
+use tokio::time::Instant;
+
+/// Time without a heartbeat or response after which evidence is missing. Kubernetes' `node-monitor-grace-period`.
+const MISSING_AFTER: Duration = Duration::from_secs(50);
+/// Time for which a result is current. It is longer than the slowest round of probes.
+const RESULT_LIFETIME: Duration = Duration::from_secs(15);
+/// Minimum time between the first and the latest timeout of a frozen node, so that they come from several rounds.
+const MIN_TIMEOUT_SPAN: Duration = Duration::from_secs(5);
+
+/// The results of probing one node.
+#[derive(Debug, Default)]
+pub(super) struct ProbeHistory {
+    /// Since when there has been another node to send probes.
+    probed_since: Option<Instant>,
+    last_response: Option<Instant>,
+    /// The times of the first and the latest timeout since the last response.
+    timeouts: Option<(Instant, Instant)>,
+}
+
+impl ProbeHistory {
+    /// Records that a process responded, or that none did although a pod accepted the connection.
+    pub(super) fn record(&mut self, has_responded: bool, now: Instant) {
+        if has_responded {
+            self.last_response = Some(now);
+            self.timeouts = None;
+        } else {
+            let first = self.current_timeouts(now).map_or(now, |(first, _)| first);
+            self.timeouts = Some((first, now));
+        }
+    }
+
+    fn current_timeouts(&self, now: Instant) -> Option<(Instant, Instant)> {
+        self.timeouts.filter(|(_, latest)| now - *latest <= RESULT_LIFETIME)
+    }
+
+    /// Returns the evidence about a node that has sent no heartbeat for `silence`, or `None` while it is undecided.
+    /// Evidence is missing only after another node has had the time to collect it.
+    pub(super) fn evaluate(&mut self, silence: Duration, has_prober: bool, now: Instant) -> Option<Evidence> {
+        self.probed_since = has_prober.then_some(self.probed_since.unwrap_or(now));
+
+        let response_age = self.last_response.map_or(Duration::MAX, |response| now - response);
+        if response_age <= RESULT_LIFETIME {
+            return Some(Evidence::Serving);
+        }
+        if self.current_timeouts(now).is_some_and(|(first, latest)| latest - first >= MIN_TIMEOUT_SPAN) {
+            return Some(Evidence::Frozen);
+        }
+
+        let was_probed = self.probed_since.is_some_and(|since| now - since >= RESULT_LIFETIME);
+        (was_probed && silence.min(response_age) >= MISSING_AFTER).then_some(Evidence::Missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the evidence after `end` seconds of silence. Each result has its second, as has the first prober.
+    fn evidence_at(results: &[(u64, bool)], prober_from: u64, end: u64) -> Option<Evidence> {
+        let start = Instant::now();
+        let mut history = ProbeHistory::default();
+        let mut evidence = None;
+        for second in 0..=end {
+            let silence = Duration::from_secs(second);
+            for (_, has_responded) in results.iter().filter(|(at, _)| *at == second) {
+                history.record(*has_responded, start + silence);
+            }
+            evidence = history.evaluate(silence, second >= prober_from, start + silence);
+        }
+        evidence
+    }
+
+    #[test]
+    fn a_node_is_frozen_after_repeated_timeouts_without_a_response() {
+        assert_eq!(evidence_at(&[(8, false), (11, false)], 0, 20), None);
+        assert_eq!(evidence_at(&[(8, false), (14, false)], 0, 14), Some(Evidence::Frozen));
+        assert_eq!(evidence_at(&[(8, false), (40, false)], 0, 40), None, "unrelated timeouts");
+        assert_eq!(evidence_at(&[(6, true), (8, false), (14, false)], 0, 14), Some(Evidence::Serving));
+        assert_eq!(evidence_at(&[(6, true), (8, false), (20, false)], 0, 22), Some(Evidence::Frozen));
+    }
+
+    #[test]
+    fn evidence_is_missing_50_seconds_after_the_last_sign_of_life() {
+        assert_eq!(evidence_at(&[], 0, 49), None);
+        assert_eq!(evidence_at(&[], 0, 50), Some(Evidence::Missing));
+        assert_eq!(evidence_at(&[(20, true)], 0, 69), None);
+        assert_eq!(evidence_at(&[(20, true)], 0, 70), Some(Evidence::Missing));
+        assert_eq!(evidence_at(&[], 100, 110), None, "the first node to return has not probed yet");
+    }
+}
