@@ -2,6 +2,7 @@
 //! matching, taints and the deletion of a failed node's pods. It imports no controller.
 
 pub mod evidence;
+pub(crate) mod failover;
 pub mod fencing_lease;
 pub mod node_health;
 pub mod node_lease;

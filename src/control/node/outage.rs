@@ -1,16 +1,17 @@
 //! Explains node outages to the operator: which stateful pods wait for a node that is not Ready, and what releases
 //! them. `hactl why` and `hactl cluster status` print these texts. Nothing here changes the cluster.
 //!
-//! **Invariant:** the out-of-service taint is recommended only for a node without heartbeats whose pods no longer
-//! respond, and always with the warning that the machine must be off.
+//! **Invariant:** the out-of-service taint is never recommended for a silent node whose pods may still serve, and
+//! always with the warning that the machine must be off.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use state::{Key, Record, State};
 
+use crate::node::evidence::Evidence;
 use crate::node::taints::OUT_OF_SERVICE;
-use crate::node::{fencing_lease, node_health};
+use crate::node::{failover, fencing_lease, node_health};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{query, record};
 use crate::storage::{self, SharingMode};
@@ -32,8 +33,12 @@ fn has_out_of_service_taint(node: &Record) -> bool {
 enum OutageState {
     /// The kubelet runs and reports a problem.
     NotReady,
-    /// The kubelet sends no heartbeats, but the pods respond or cannot be checked.
+    /// The kubelet sends no heartbeats, but a pod or the dataplane responds.
     KubeletSilent,
+    /// The kubelet sends no heartbeats, and there is no evidence either way about the pods.
+    NoEvidence,
+    /// The kernel responds, but no process does.
+    Frozen,
     /// Neither the kubelet nor the pods respond.
     Unreachable,
     /// The operator has declared the machine shut down.
@@ -47,21 +52,52 @@ impl OutageState {
             NodeReadiness::Ready => None,
             _ if has_out_of_service_taint(node) => Some(Self::OutOfService),
             NodeReadiness::NotReady => Some(Self::NotReady),
-            NodeReadiness::Unknown if header.pods_unreachable_since_ms().is_none() => Some(Self::KubeletSilent),
+            NodeReadiness::Unknown if header.pods_unreachable_since_ms().is_none() => Some(match Evidence::of(node) {
+                Some(Evidence::Serving) => Self::KubeletSilent,
+                Some(Evidence::Frozen) => Self::Frozen,
+                Some(Evidence::Missing) | None => Self::NoEvidence,
+            }),
             NodeReadiness::Unknown => Some(Self::Unreachable),
         }
     }
 
+    /// Returns whether a stateful pod waits for the node, as opposed to still serving there.
+    fn holds_up(self, pod: &Record) -> bool {
+        let header = PodHeader::new(pod);
+        match self {
+            Self::NotReady => !header.is_active() || !header.is_ready(),
+            Self::KubeletSilent | Self::NoEvidence => !header.is_active() || pod.header.node.is_empty(),
+            Self::Frozen | Self::Unreachable | Self::OutOfService => true,
+        }
+    }
+
     /// Describes the node's state, as the rest of a sentence that begins with the node's name.
-    fn describe(self, node: &str) -> String {
+    fn describe(self, state: &State, node: &str) -> String {
+        const START: &str = "Start hactl on that machine (`systemctl restart hactl`), or check that it reaches the \
+                             masters' API (by default port 6443)";
+        let has_ready_node = || state.list("", "nodes", None).any(|(_, other)| NodeHeader::new(other).is_ready());
         match self {
             Self::NotReady => format!("is not ready: `kubectl describe node {node}` says more"),
-            Self::KubeletSilent => {
-                "is not ready: its hactl is silent, but as far as other nodes can tell its pods still run. \
-                 Start hactl on that machine (`systemctl start hactl`), or check that it reaches the masters"
+            Self::KubeletSilent | Self::NoEvidence if !has_ready_node() => {
+                format!("is not ready: its hactl is silent, and no other node is ready to check its pods. {START}")
+            }
+            Self::KubeletSilent => format!(
+                "is not ready: its hactl is stopped, hangs or cannot reach the masters. Other processes there \
+                 respond, so its pods still run. {START}"
+            ),
+            Self::NoEvidence => format!(
+                "is not ready: its hactl is silent, and other nodes cannot tell whether only hactl has stopped or the \
+                 machine is frozen or off. {START}"
+            ),
+            Self::Frozen => {
+                "is not ready: the machine is frozen. Its kernel answers, but neither its hactl nor its pods do. \
+                 Check its memory and storage, or reboot it"
                     .to_owned()
             }
-            Self::Unreachable => "is not ready: neither its hactl nor its pods answer".to_owned(),
+            Self::Unreachable => {
+                "is not ready: neither its hactl nor its pods answer, so the machine is probably off or disconnected"
+                    .to_owned()
+            }
             Self::OutOfService => {
                 format!(
                     "is not ready and marked out of service. When the machine is back, run {}",
@@ -131,6 +167,20 @@ impl WaitReason {
                  {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
                 untaint_command(node)
             )),
+            (Self::Unconfirmed, OutageState::Frozen | OutageState::NotReady) => Some(format!(
+                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. \
+                 Repair or reboot the machine. Or switch it off, and only when it is really off (otherwise two pods \
+                 may write the same data), run `kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. \
+                 When the machine is back, run {}",
+                untaint_command(node)
+            )),
+            (Self::Unconfirmed, OutageState::KubeletSilent | OutageState::NoEvidence) => Some(format!(
+                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped, \
+                 which hactl on {node} must confirm: run `systemctl restart hactl` there"
+            )),
+            (Self::LocalVolume, OutageState::Frozen | OutageState::NotReady) => {
+                Some(format!("A pod with a local volume cannot move: it resumes when {node} is repaired"))
+            }
             _ => None,
         }
     }
@@ -178,15 +228,16 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
                     None => "Its volume is on".to_owned(),
                 },
             };
-            let advice = reason.and_then(|reason| reason.advice(node, outage));
+            let advice = reason.filter(|_| outage.holds_up(pod)).and_then(|reason| reason.advice(node, outage));
             let advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
-            Some(format!("{subject} node {node}, which {}.{advice}", outage.describe(node)))
+            Some(format!("{subject} node {node}, which {}.{advice}", outage.describe(state, node)))
         },
     )
 }
 
-/// Lists, for `hactl cluster status`, the nodes that are not Ready, restarting or out of service, and the stateful pods
-/// that wait for them. The output is limited; nodes that need a decision of the operator come first.
+/// Lists, for `hactl cluster status`, the nodes that are not Ready, restarting or out of service, the stateful pods
+/// that wait for them, and other blocked failovers. The output is limited; nodes that need
+/// a decision of the operator come first.
 pub fn describe_node_problems(state: &State) -> Vec<String> {
     let mut nodes = Vec::from_iter(state.list("", "nodes", None).filter(|(_, node)| {
         let header = NodeHeader::new(node);
@@ -205,7 +256,8 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
         match OutageState::from_node(node) {
             Some(outage) => {
                 let reported = not_ready_message(node).filter(|_| outage == OutageState::NotReady);
-                let status = reported.map_or_else(|| outage.describe(name), |why| format!("is not ready: {why}"));
+                let status =
+                    reported.map_or_else(|| outage.describe(state, name), |why| format!("is not ready: {why}"));
                 problems.push(format!("node {name} {status}"));
                 problems.extend(waiting_pods(state, name, outage, &pending));
             }
@@ -226,6 +278,8 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
             nodes.len() - MAX_NODES
         ));
     }
+    problems.extend(failover::halted_evictions(state));
+    problems.extend(failover::blocked_replacements(state));
     problems
 }
 
@@ -237,8 +291,8 @@ fn not_ready_message(node: &Record) -> Option<String> {
 /// Returns one line for each reason for which pods wait for this node.
 fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key, &Record)]) -> Vec<String> {
     let mut waiting = Vec::new();
-    waiting
-        .extend(pods_on(state, node).filter_map(|(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
+    let held_up = pods_on(state, node).filter(|(_, pod)| outage.holds_up(pod));
+    waiting.extend(held_up.filter_map(|(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
     waiting.extend(pending.iter().filter_map(|&(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
     let line = |reason: WaitReason| {
         let advice = reason.advice(node, outage)?;

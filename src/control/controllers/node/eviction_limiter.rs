@@ -18,8 +18,8 @@ use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::node::placement;
 use crate::node::timers::Timers;
+use crate::node::{failover, placement};
 use crate::object::header::NodeHeader;
 use crate::object::{event, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -83,8 +83,7 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
     }
     let any_ready = zones.values().any(|(ready, _)| *ready > 0);
     for (ready, failed) in zones.into_values() {
-        let is_halted =
-            !any_ready || (ready > 0 && failed.len() >= 3 && failed.len() * 100 >= (ready + failed.len()) * 55);
+        let is_halted = failover::is_halted(any_ready, ready, failed.len());
         // Nodes whose pods still respond have a rate limit of their own, so that they do not delay the failover of a
         // dead machine.
         let (unreachable, others): (Vec<&KeyedNode<'_>>, Vec<_>) =

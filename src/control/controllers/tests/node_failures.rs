@@ -145,3 +145,49 @@ fn a_stall_of_all_nodes_evicts_nothing() {
     report_not_ready(&mut world, &Key::node("node-2"), "DiskStalled");
     assert_eq!(after(&mut world, 600), ["not ready", "ready"]);
 }
+
+#[track_caller]
+fn assert_status(world: &ControllerTestHarness, parts: &[&str]) {
+    let lines = crate::node::outage::describe_node_problems(&world.state);
+    assert!(lines.iter().any(|line| parts.iter().all(|part| line.contains(*part))), "{parts:?}: {lines:#?}");
+}
+
+#[test]
+fn the_status_says_what_is_known_of_a_silent_node_and_that_evictions_are_halted() {
+    let mut world = cluster();
+    for (evidence, expected) in [
+        (Evidence::Missing, "other nodes cannot tell"),
+        (Evidence::Frozen, "the machine is frozen. Its kernel answers"),
+        (Evidence::Serving, "its pods still run"),
+    ] {
+        observe(&mut world, "node-1", evidence);
+        assert_status(&world, &["node node-1 is not ready", expected]);
+    }
+
+    world.observe("node-2", 60_000, None);
+    assert_status(&world, &["node node-1", "no other node is ready", "port 6443"]);
+    assert_status(&world, &["evictions are halted on node-1, node-2"]);
+}
+
+#[test]
+fn the_status_names_a_replacement_that_fits_on_no_node_until_it_does() {
+    let mut world = cluster();
+    world.change(&Key::node("node-2"), "spec.unschedulable", true.into());
+    world.silence("node-1", true);
+    world.advance(Duration::from_secs(10));
+    assert_status(&world, &["the replacement of pod default/web-", "on node node-1 is blocked", "`hactl why web-"]);
+
+    world.change(&Key::node("node-2"), "spec.unschedulable", false.into());
+    world.advance(Duration::from_secs(10));
+    assert_eq!(crate::node::outage::describe_node_problems(&world.state).len(), 1);
+}
+
+#[test]
+fn the_status_names_a_replacement_that_a_quota_rejects() {
+    let mut world = cluster();
+    world.create("", "resourcequotas", crate::harness::named("quota", json!({"hard": {"pods": "2"}})));
+    world.settle();
+    world.silence("node-1", true);
+    world.advance(Duration::from_secs(10));
+    assert_status(&world, &["is blocked", "exceeded quota", "`kubectl edit resourcequota -n default`"]);
+}
