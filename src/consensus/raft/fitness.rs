@@ -45,6 +45,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct MemberHealth {
     /// See [`RaftMemberHandle::quarantined`].
     pub quarantined: Option<String>,
+    /// The description and the remedy, if the member's disk was rolled back and it has not caught up yet.
+    pub rolled_back: Option<String>,
     /// See [`RaftMemberHandle::disk_problem`].
     pub disk_problem: Option<String>,
     /// Whether each of the last three syncs of the log took more than a second.
@@ -229,6 +231,7 @@ impl RaftMemberHandle {
         let inner = self.supervisor.current();
         MemberHealth {
             quarantined: self.quarantined(),
+            rolled_back: inner.rollback.problem(),
             disk_problem: self.disk_problem(),
             is_disk_slow: inner.disk.log.fastest_sync() > SUSTAINED_SYNC_LIMIT,
             cut_off: inner.fitness.is_cut_off().then(|| inner.member.peer_address.clone()),

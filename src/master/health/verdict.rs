@@ -40,23 +40,25 @@ impl Verdict {
         let stalled_disk = conditions.of(Problem::Disk).find(|condition| condition.reason == DISK_STALLED);
         let disk = member.disk_problem.clone().or_else(|| stalled_disk.map(|condition| condition.message.clone()));
 
-        // A sick disk also stops loops and replication. Only the cause is reported.
+        // A sick disk also stops loops and replication, and a rolled-back member rejects its leader. Only the cause
+        // is reported.
         let loops = message(Problem::Loop).filter(|_| disk.is_none());
-        let peers = peer_problem(&member).filter(|_| disk.is_none());
+        let peers = peer_problem(&member).filter(|_| disk.is_none() && member.rolled_back.is_none());
         let slow_disk = (member.is_disk_slow && disk.is_none()).then(|| SLOW_DISK.to_owned());
+        let state = member.quarantined.or(member.rolled_back);
 
         let liveness = vec![check("loops", loops.as_deref())];
         let readiness = vec![
             HealthCheckResult { name: "leader", failure: leadership.leader.is_none().then(|| NO_LEADER.to_owned()) },
             HealthCheckResult { name: "caught-up", failure: (!leadership.serving).then(|| NOT_CAUGHT_UP.to_owned()) },
-            check("state", member.quarantined.as_deref()),
+            check("state", state.as_deref()),
             check("disk", disk.as_deref()),
             check("peers", peers.as_deref()),
             check("loops", loops.as_deref()),
         ];
 
         // A master without a leader must be able to become one, so only its own faults count against leading.
-        let own_faults = [member.quarantined, disk, slow_disk, loops, message(Problem::Clock)];
+        let own_faults = [state, disk, slow_disk, loops, message(Problem::Clock)];
         let may_lead = own_faults.iter().all(Option::is_none);
 
         let mut problems = Vec::from_iter((!leadership.serving).then(|| NOT_SERVING.to_owned()));
@@ -121,6 +123,12 @@ mod tests {
         expect(healthy(), &[hung], "live", Some(DISK_STALLED));
         expect(MemberHealth { cut_off: address(), ..healthy() }, &[hung, wedged], "live", Some(DISK_STALLED));
         expect(MemberHealth { disk_problem: Some("full".into()), ..healthy() }, &[], "live", Some("full"));
+        expect(
+            MemberHealth { rolled_back: Some("old".into()), cut_off: address(), ..healthy() },
+            &[],
+            "live",
+            Some("old"),
+        );
         expect(MemberHealth { is_disk_slow: true, ..healthy() }, &[], "live serve", Some("slow disk"));
         expect(MemberHealth { cut_off: address(), ..healthy() }, &[], "live lead", Some("port 6444"));
         expect(MemberHealth { unreachable_leader: address(), ..healthy() }, &[], "live lead", Some("port 6444"));
