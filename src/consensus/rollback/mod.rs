@@ -20,6 +20,7 @@ mod transport;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::alias::WatchReceiverOf;
@@ -30,6 +31,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use replica::MemberId;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::log::RaftLogStore;
@@ -37,7 +39,7 @@ use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta, StoredMembers
 use crate::raft::wire;
 use crate::state_machine::PublishedState;
 use crate::storage::{BlockingExecutor, StorageBackend};
-use crate::{Config, Error};
+use crate::{Config, Error, RaftMemberHandle};
 use report::{Acknowledged, Report, ReportFile};
 use rules::{Phase, Position};
 
@@ -48,6 +50,25 @@ const PROBLEM: &str = "was rolled back: its disk holds less than it once acknowl
     catches up by itself once the other masters form a majority: start those that are down. If they are permanently \
     lost, stop this master and run `hactl cluster recover --from-this-member` on an intact one. If they run and this \
     lasts, run `hactl cluster replace` on this machine";
+/// Time for which a member reports a rollback from which it has recovered.
+const NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
+
+impl RaftMemberHandle {
+    /// Describes a rollback from which this member has recovered within the last day, unless it has restarted since.
+    /// The text follows the member's name.
+    pub fn rollback_notice(&self) -> Option<String> {
+        let inner = self.supervisor.current();
+        let recovered_at = *inner.rollback.recovered_at.lock();
+        let age = recovered_at?.elapsed();
+        (age < NOTICE_PERIOD).then(|| {
+            format!(
+                "was rolled back, and caught up with the other masters {} min ago. If nobody restored its disk from an \
+             image, check that the disk does not lose synced writes",
+                age.as_secs() / 60
+            )
+        })
+    }
+}
 
 /// Returns false under the injected bugs that lose synced data, which the simulation must see unrepaired.
 pub fn is_enabled() -> bool {
@@ -69,6 +90,7 @@ pub struct Guard {
     table: Mutex<Table>,
     table_changed: Notify,
     phase: watch::Sender<Phase>,
+    recovered_at: Mutex<Option<Instant>>,
     file: Mutex<ReportFile>,
     executor: BlockingExecutor,
 }
@@ -125,6 +147,7 @@ impl Guard {
             table: Mutex::new(Table { rows: rows(&stored).collect(), led_term: None }),
             table_changed: Notify::new(),
             phase: watch::Sender::new(if stored.rolled_back { Phase::Waiting } else { Phase::Intact }),
+            recovered_at: Mutex::default(),
             file: Mutex::new(file),
             executor,
         });

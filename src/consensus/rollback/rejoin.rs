@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::VoteRequest;
 use replica::MemberId;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::Guard;
@@ -100,6 +101,7 @@ impl Rejoin {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             tracing::info!("this master has caught up after its rollback, and votes again");
+            *self.guard.recovered_at.lock() = Some(Instant::now());
             self.guard.phase.send_replace(Phase::Intact);
         }
     }

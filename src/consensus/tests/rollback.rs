@@ -57,6 +57,9 @@ async fn a_rolled_back_member_catches_up_and_leads_again() {
         cluster.start(victim).await.expect("starts");
 
         cluster.heals_with("late").await;
+        for (id, member) in &cluster.members {
+            assert_eq!(member.rollback_notice().is_some(), *id == victim, "member {id}");
+        }
         cluster.members[&victim].request_leader_transfer(victim).await.expect("leads");
     }
 }

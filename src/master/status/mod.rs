@@ -130,6 +130,7 @@ impl Reporter {
             signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
             certificates,
             task_problems: self.task_problems(),
+            notices: Vec::from_iter(self.consensus.rollback_notice()),
             ..Default::default()
         };
         match self.consensus.status().await {
@@ -268,6 +269,9 @@ impl Reporter {
             automatic_snapshots: Some(crate::snapshot::auto::status(&self.config, &self.replica.local_state())),
             ..Default::default()
         };
+        for status in response.members.iter().filter_map(|member| member.status.as_ref()) {
+            response.notices.extend(status.notices.iter().map(|notice| format!("master {} {notice}", status.name)));
+        }
         if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
             response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
         }
