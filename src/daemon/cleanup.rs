@@ -16,7 +16,7 @@ use crate::error::{DataDirError, ErrorContextExt, Result};
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
-const KEY_FILES: [&str; 22] = [
+const KEY_FILES: [&str; 23] = [
     "pki/seal.key",
     "pki/issuers.sealed",
     "pki/next-issuers.sealed",
@@ -31,6 +31,7 @@ const KEY_FILES: [&str; 22] = [
     "pki/api.pem",
     "pki/node.key",
     "pki/node.pem",
+    "pki/skipped-time.json",
     "kubelet/key",
     "kubelet/saved",
     "kubelet/saved.damaged",

@@ -1,7 +1,8 @@
 //! Decides for how long an expired node certificate is still accepted for its renewal.
 //!
 //! Time that a master has skipped, because its clock was set forward or it was stopped, does not count. Otherwise the
-//! correction of a clock that was months behind would lock out every node.
+//! correction of a clock that was months behind would lock out every node. This exception is short, because a
+//! master that was stopped while the others ran cannot tell a current certificate from one that was replaced long ago.
 //!
 //! **Invariant:** a certificate whose grace period had ended before the skipped time stays rejected.
 
@@ -11,6 +12,8 @@ use super::CertificateValidity;
 
 /// A master that renews its own certificate this many seconds late has skipped time.
 const MIN_SKIPPED_SECONDS: i64 = 24 * 3600;
+/// Seconds after the skipped time for which it does not count, unless the grace period is shorter.
+const MAX_EXCEPTION_SECONDS: i64 = 24 * 3600;
 
 /// The latest period that a master has skipped, in Unix seconds. The default is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -50,9 +53,13 @@ impl GracePeriod {
     /// Returns true if an expired certificate can be renewed at the Unix time `now`.
     pub fn covers(&self, certificate: CertificateValidity, now: i64) -> bool {
         let SkippedTime { start, end } = self.skipped;
-        let skipped = if certificate.not_before <= start { end.min(now).saturating_sub(start).max(0) } else { 0 };
+        let length = i64::try_from(self.length.as_secs()).unwrap_or(i64::MAX);
+        let is_recent = now.saturating_sub(end) < length.min(MAX_EXCEPTION_SECONDS);
+        let applies = is_recent && certificate.not_before <= start;
+
+        let skipped = if applies { end.min(now).saturating_sub(start).max(0) } else { 0 };
         let expired_for = now.saturating_sub(skipped).saturating_sub(certificate.not_after);
-        expired_for < i64::try_from(self.length.as_secs()).unwrap_or(i64::MAX)
+        expired_for < length
     }
 }
 
@@ -77,6 +84,7 @@ mod tests {
             ("after the period", punctual, 100, 221, false),
             ("in use before the jump", forward, 41, 1000, true),
             ("too old before the jump", forward, 39, 1000, false),
+            ("the exception has ended", forward, 100, 1001, false),
             ("the period resumes", forward, 100, 1061, false),
             ("issued after the jump", forward, 1000, 1121, false),
             ("the jump was undone", back, 100, 221, false),
@@ -84,5 +92,8 @@ mod tests {
             let grace = GracePeriod { length: Duration::from_secs(30 * 24 * 3600), skipped };
             assert_eq!(grace.covers(issued_on(issued), today * DAY), expected, "{what}");
         }
+
+        let no_grace = GracePeriod { length: Duration::ZERO, skipped: forward };
+        assert!(!no_grace.covers(issued_on(100), 1000 * DAY));
     }
 }
