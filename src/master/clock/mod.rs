@@ -1,8 +1,8 @@
 //! What a master knows about the wall clocks of the cluster, and whether its own is wrong.
 //!
 //! A clock is wrong if the clocks of a majority of the voters agree with each other and it differs from each of them.
-//! A master with a wrong clock refuses to sign for others, and uses the majority's time for its own certificates and
-//! for the API. `monitor` takes the readings.
+//! A master with a wrong clock leaves renewals and ServiceAccount tokens to the others. It uses the majority's time
+//! for its own certificates, for joins and for the API. `monitor` takes the readings.
 //!
 //! **Invariant:** without such a majority no clock counts as wrong, so clocks never disqualify all masters.
 
@@ -73,7 +73,7 @@ impl Survey {
 }
 
 fn describe(error: ClockOffset) -> String {
-    format!("{WRONG_CLOCK} {error} those of the other masters, so it neither leads nor signs: {}", clock::ADVICE)
+    format!("{WRONG_CLOCK} {error} those of the other masters, so it avoids leading: {}", clock::ADVICE)
 }
 
 #[derive(Debug, Default)]

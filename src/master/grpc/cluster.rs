@@ -138,7 +138,6 @@ impl Cluster for ClusterService {
         if !request.master && !request.node {
             return Err(invalid_argument("specify the token's roles: master, node or both"));
         }
-        self.trust.clocks.check_signing()?;
         let ttl = if request.ttl_seconds == 0 { DEFAULT_TOKEN_TTL_SECONDS } else { request.ttl_seconds };
         if ttl > MAX_TOKEN_TTL_SECONDS {
             return Err(invalid_argument("a token's TTL must be at most one year"));
@@ -149,7 +148,7 @@ impl Cluster for ClusterService {
         }
         let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
         let token = JoinToken::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
-        let expires = unix_now() + i64::try_from(ttl).unwrap_or(i64::MAX);
+        let expires = self.trust.clocks.now().as_second() + i64::try_from(ttl).unwrap_or(i64::MAX);
         let stored = records::JoinTokenRecord {
             id: token.id.clone(),
             hash: token.hashed(),
@@ -172,7 +171,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::ListTokensResponse>, Status> {
         require_admin(&request)?;
         let state = linearizable_read(&self.replica).await?;
-        let now = unix_now();
+        let now = self.trust.clocks.now().as_second();
         let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
         let tokens = records::tokens(&state)
             .into_iter()

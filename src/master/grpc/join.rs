@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
-use rpc::pki::{ApiServerSubject, NodeSubject, PeerSubject, unix_now};
+use rpc::pki::{ApiServerSubject, NodeSubject, PeerSubject};
 use rpc::token;
 use state::{Command, CommandRejection, Key, Precondition, State};
 use tonic::Status;
@@ -48,12 +48,11 @@ pub struct Registrar {
 impl Registrar {
     /// Validates a join request, registers the machine and issues its certificates.
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
-        self.trust.clocks.check_signing()?;
         let state = linearizable_read(&self.replica).await?;
         let token = self.check_token(&state, request)?;
         if token.instance_identity {
             let verifier = self.instance_verifier.as_ref();
-            join_checks::admit_instance(verifier, &self.replica, &token, request, Timestamp::now()).await?;
+            join_checks::admit_instance(verifier, &self.replica, &token, request, self.now()).await?;
         }
         let config = &self.config;
         if request.epoch > config.epoch {
@@ -71,7 +70,7 @@ impl Registrar {
             settings: shared_settings(&config.settings),
             ..Default::default()
         };
-        join_receipts::prune(&self.replica, Timestamp::now()).await?;
+        join_receipts::prune(&self.replica, self.now()).await?;
 
         for _ in 0..MAX_ATTEMPTS {
             match self.try_register(request, &mut response).await? {
@@ -127,7 +126,7 @@ impl Registrar {
         }
 
         command.preconditions.push(Precondition::exists(records::token_key(&token.id)));
-        command.time_ms = Timestamp::now().as_millisecond();
+        command.time_ms = self.now().as_millisecond();
         command.system = true;
         Ok(records::propose(&self.replica, command).await?.rejection)
     }
@@ -177,11 +176,16 @@ impl Registrar {
             api_error,
             tunnel_error: String::new(),
             tunnel_probe_missed: false,
-            unix_ms: Timestamp::now().as_millisecond(),
+            unix_ms: self.now().as_millisecond(),
             cluster_id: config.cluster_id.clone(),
             settings: shared_settings(&config.settings),
             node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
         })
+    }
+
+    /// Returns the cluster's time. A joining machine knows only this master, so a wrong clock must not turn it away.
+    fn now(&self) -> Timestamp {
+        self.trust.clocks.now()
     }
 
     /// Returns the stored token if it allows the request.
@@ -196,7 +200,7 @@ impl Registrar {
         if stored.hash != token::hash(&request.token_id, &request.token_secret) {
             return Err(denied("the token's secret is wrong, so it was not copied whole"));
         }
-        if stored.expires <= unix_now() {
+        if stored.expires <= self.now().as_second() {
             return Err(denied("the token has expired"));
         }
         let name = if request.master { &request.member_name } else { &request.name };
@@ -317,7 +321,7 @@ impl Registrar {
             let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
             command = node_registration(&self.sessions, state, &request.name, &uid, taint).await?;
         }
-        join_receipts::record(state, token, &join, &uid, Timestamp::now(), &mut command)?;
+        join_receipts::record(state, token, &join, &uid, self.now(), &mut command)?;
 
         let name =
             NodeSubject { cluster_id: self.config.cluster_id.clone(), name: request.name.clone(), uid: uid.clone() };
@@ -325,7 +329,7 @@ impl Registrar {
         response.node_certificate_pem = self
             .trust
             .signing_cas()
-            .issue_node(&request.node_csr_pem, &name, ttl, unix_now())
+            .issue_node(&request.node_csr_pem, &name, ttl, self.now().as_second())
             .map_err(invalid_argument)?;
         response.node_uid = uid;
         Ok(command)
@@ -350,8 +354,8 @@ impl Registrar {
             removed: false,
             joiner: nonce_fingerprint(request),
         };
-        let now = unix_now();
-        let (id, command) = records::registration(state, &record, Timestamp::now());
+        let now = self.now().as_second();
+        let (id, command) = records::registration(state, &record, self.now());
         let peer = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
         let api = ApiServerSubject {
             member: id,
