@@ -30,6 +30,8 @@ use crate::storage::records;
 
 const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
+/// Number of expired join tokens that are kept, because they may only look expired by a clock that is ahead.
+const EXPIRED_TOKENS_KEPT: usize = 16;
 
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
 pub struct ClusterService {
@@ -312,15 +314,32 @@ impl ClusterService {
     }
 
     async fn delete_expired_tokens(&self) -> Result<(), Status> {
-        let now = unix_now();
-        let expired: Vec<String> = records::tokens(&self.replica.local_state())
-            .into_iter()
-            .filter(|token| token.expires <= now)
-            .map(|token| token.id)
-            .collect();
+        let tokens = records::tokens(&self.replica.local_state());
+        let expired = tokens_to_delete(tokens, self.trust.clocks.now().as_second());
         if expired.is_empty() {
             return Ok(());
         }
         records::delete_tokens(&self.replica, &expired, Timestamp::now()).await
+    }
+}
+
+/// Returns the IDs of the tokens that have expired at the Unix time `now`, except those that expired last.
+fn tokens_to_delete(mut tokens: Vec<records::JoinTokenRecord>, now: i64) -> Vec<String> {
+    tokens.retain(|token| token.expires <= now);
+    tokens.sort_by_key(|token| std::cmp::Reverse(token.expires));
+    tokens.into_iter().skip(EXPIRED_TOKENS_KEPT).map(|token| token.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_ahead_does_not_delete_the_latest_tokens() {
+        let token = |expires: i64| records::JoinTokenRecord { id: expires.to_string(), expires, ..Default::default() };
+        let tokens = Vec::from_iter((1..=18).map(token));
+
+        assert!(tokens_to_delete(tokens.clone(), 16).is_empty());
+        assert_eq!(tokens_to_delete(tokens, i64::MAX), ["2", "1"]);
     }
 }

@@ -82,7 +82,7 @@ impl CloudAdapter {
             let expires = now.as_second() + TOKEN_TTL_SECONDS;
             if stale
                 .remove(&token.id)
-                .is_none_or(|has| has.names != names || expires - has.expires > TOKEN_TTL_SECONDS / 2)
+                .is_none_or(|has| has.names != names || (expires - has.expires).abs() > TOKEN_TTL_SECONDS / 2)
             {
                 let hash = token.hashed();
                 let description = format!("for new machines of {owner}");
