@@ -7,15 +7,15 @@ use tonic::Status;
 
 use crate::snapshot::capture::Capturer;
 use crate::snapshot::key::{self, AuthenticationKey};
-use crate::snapshot::source::SnapshotPartStream;
+use crate::snapshot::source::{DOWNLOAD_SLOT, SnapshotPartStream};
 use crate::storage::records::{self, SnapshotKeys};
 
 /// Streams a new snapshot file to an administrator.
 ///
 /// # Errors
-/// Fails without a leader or a recovery key, and while this master is saving another snapshot.
+/// Fails without a leader or a recovery key, and while this master is sending another snapshot.
 pub async fn save(capturer: &Capturer) -> Result<SnapshotPartStream, Status> {
-    let source = capturer.capture().await?;
+    let source = capturer.capture(&DOWNLOAD_SLOT).await?;
     tracing::info!(revision = source.header.revision, "saving a snapshot");
     Ok(source.stream())
 }

@@ -25,6 +25,7 @@ use state::State;
 use tokio::time::Instant;
 
 use super::SnapshotFileHeader;
+use super::source::AUTOMATIC_SLOT;
 use super::target::AutoSnapshotConfig;
 use crate::Error;
 use crate::config::Config;
@@ -190,7 +191,8 @@ impl Saver {
         schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
         drop(pending);
 
-        let source = self.capturer.capture().await.map_err(|status| Error::Rejected(status.message().to_owned()))?;
+        let captured = self.capturer.capture(&AUTOMATIC_SLOT).await;
+        let source = captured.map_err(|status| Error::Rejected(status.message().to_owned()))?;
         let created = source.header.created;
 
         let _pending = self.begin(schedule);

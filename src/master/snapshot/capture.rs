@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use replica::Replica;
 use rpc::pki::unix_now;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::source::{SNAPSHOT_SEMAPHORE, SnapshotFileInputs};
+use super::source::SnapshotFileInputs;
 use super::{SnapshotManifest, content};
 use crate::config::Config;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 use crate::storage::records;
 
-/// Maximum wait for the snapshot that is being saved, which may be an automatic one that the caller knows nothing of.
+/// Maximum wait for the snapshot that is being saved.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Collects the contents of snapshot files.
@@ -30,10 +31,10 @@ impl Capturer {
     /// Captures the state with a linearizable read, together with the CAs and encryption keys.
     ///
     /// # Errors
-    /// Fails without a leader or a recovery key, and if another snapshot keeps this master busy.
-    pub async fn capture(&self) -> Result<SnapshotFileInputs, Status> {
+    /// Fails without a leader or a recovery key, and if another snapshot keeps `slot` busy.
+    pub async fn capture(&self, slot: &'static Semaphore) -> Result<SnapshotFileInputs, Status> {
         let busy = || Status::unavailable("this master is saving a snapshot already; try again when it is done");
-        let permit = tokio::time::timeout(BUSY_TIMEOUT, SNAPSHOT_SEMAPHORE.acquire()).await;
+        let permit = tokio::time::timeout(BUSY_TIMEOUT, slot.acquire()).await;
         let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let keys = records::snapshot_keys(&state).ok_or_else(|| {

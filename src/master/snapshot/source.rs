@@ -16,8 +16,10 @@ use super::{SnapshotFileHeader, SnapshotManifest, content};
 const PART_BYTES: usize = 256 << 10;
 const MAX_BUFFERED_PARTS: usize = 4;
 
-/// Allows one snapshot at a time per process, because writing one occupies a CPU core and pins a version of the state.
-pub(super) static SNAPSHOT_SEMAPHORE: Semaphore = Semaphore::const_new(1);
+/// Allows one download at a time per process, because writing one occupies a CPU core and pins a version of the state.
+pub(crate) static DOWNLOAD_SLOT: Semaphore = Semaphore::const_new(1);
+/// The same for automatic snapshots. It is separate, so that a destination that hangs does not prevent a download.
+pub(super) static AUTOMATIC_SLOT: Semaphore = Semaphore::const_new(1);
 
 /// A snapshot file as a stream of gRPC messages.
 pub type SnapshotPartStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
@@ -35,7 +37,8 @@ impl SnapshotFileInputs {
     /// Creates a snapshot source from a given state, with an empty manifest.
     #[cfg(test)]
     pub fn from_state(state: State, header: SnapshotFileHeader) -> Self {
-        let permit = SNAPSHOT_SEMAPHORE.try_acquire().expect("one at a time");
+        static TEST_SLOTS: Semaphore = Semaphore::const_new(Semaphore::MAX_PERMITS);
+        let permit = TEST_SLOTS.try_acquire().expect("a free slot");
         Self { header, state: Arc::new(state), manifest: SnapshotManifest::default(), _permit: permit }
     }
 

@@ -67,6 +67,29 @@ fn by_default_every_master_keeps_a_snapshot() {
 }
 
 #[test]
+fn a_hung_destination_is_reported_and_does_not_prevent_a_manual_snapshot() {
+    // The kernel accepts connections, and nothing ever responds.
+    let bucket = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let endpoint = format!("http://{}", bucket.local_addr().expect("an address"));
+    let environment = [
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", "test"),
+        ("AWS_REGION", "us-east-1"),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+    ];
+    let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
+    let settings = ["--snapshot-interval", "1s", "--snapshot-dir", "s3://backups/hung"];
+    let local = LocalTestCluster::up_with_environment(LocalTestCluster::fresh(), 1, 0, &settings, environment);
+
+    eventually("the status says so", || {
+        let status = local.ok(&["cluster", "status", "-o", "json"]);
+        if status.contains("s3://backups/hung: it does not respond") { Ok(()) } else { Err(status) }
+    });
+    local.ok(&["cluster", "snapshot", "save", &local.dir().join("manual.snapshot").display().to_string()]);
+}
+
+#[test]
 fn a_failed_automatic_snapshot_is_shown_in_the_status() {
     let dir = tempfile::tempdir().expect("dir");
     let directory = dir.path().join("backups");
