@@ -172,6 +172,10 @@ impl Drop for ClonedMasterProcess {
 async fn a_cloned_data_dir_is_rejected() {
     let local = LocalTestCluster::up(3, 0);
     let original = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
+    // The temporary file of its first automatic snapshot must not vanish while `cp` runs.
+    eventually("its snapshot is saved", || {
+        local.log(&original).contains("automatic snapshot saved").then_some(()).ok_or("not yet")
+    });
     let clone = copy_data_dir(&local, &original, "clone");
     let elsewhere = ["--listen-api", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"];
     let error = run_rejected(&clone, &elsewhere);
