@@ -12,7 +12,7 @@ mod verdict;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::health::{Progress, Registry, Stall};
+use base::health::{Pending, Progress, Registry, Stall};
 use base::task::Supervisor;
 use consensus::{DISK_STALL_LIMIT, RaftMemberHandle};
 
@@ -91,12 +91,53 @@ async fn publish_verdict(consensus: Arc<RaftMemberHandle>, health: Registry<Prob
     }
 }
 
-/// Runs `work` with each poll as one piece of work in `progress`. A step that blocks or spins therefore stalls, and a
-/// wait for an event, a webhook or a quorum does not.
+/// Runs a loop with each poll, and each wait between two polls, as one piece of work in `progress`. It therefore stalls
+/// if it blocks, spins or waits for something that never happens.
+///
+/// An idle loop needs a timer well below [`LOOP_LIMIT`]. A wait for a quorum is no stall, because proposals time out.
 pub(crate) fn track_steps<F: Future>(progress: Progress, work: F) -> impl Future<Output = F::Output> {
     let mut work = Box::pin(work);
+    let mut waiting = None::<Pending>;
     std::future::poll_fn(move |context| {
-        let _pending = progress.begin();
-        work.as_mut().poll(context)
+        let _polling = progress.begin();
+        waiting.take();
+
+        let poll = work.as_mut().poll(context);
+        if poll.is_pending() {
+            waiting.replace(progress.begin());
+        }
+        poll
     })
+}
+
+/// Runs `work` whose waits [`track_steps`] must not count, because a setting or another server decides their length.
+pub(crate) async fn allow_long_waits<F: Future>(work: F) -> F::Output {
+    let mut work = Box::pin(work);
+    loop {
+        if let Ok(output) = tokio::time::timeout(LOOP_LIMIT / 2, work.as_mut()).await {
+            return output;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    async fn stalls(work: impl Future<Output = ()> + Send + 'static) -> bool {
+        let progress = Progress::default();
+        tokio::spawn(track_steps(progress.clone(), work));
+        tokio::time::sleep(3 * LOOP_LIMIT).await;
+        progress.age() > LOOP_LIMIT
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loop_stalls_if_it_never_wakes_up() {
+        assert!(stalls(pending::<()>()).await);
+        assert!(!stalls(allow_long_waits(pending::<()>())).await);
+        assert!(!stalls(run_canary(Progress::default())).await);
+        assert!(!stalls(async {}).await);
+    }
 }

@@ -53,6 +53,7 @@ pub use reachability::PodReachabilityTracker;
 pub use tasks::Task;
 
 use crate::StoreLimits;
+use crate::health::allow_long_waits;
 
 /// The dependencies of the loops that run on the leader. Each loop gets a clone.
 #[derive(Clone)]
@@ -95,7 +96,7 @@ impl LeaderContext {
         let state = self.replica.local_state();
         let mut context = self.context();
         let admitted = poll_in_place(admission::admit_all(intents, component, &state, &mut context));
-        let admitted = admitted.await;
+        let admitted = allow_long_waits(admitted).await;
         admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));
         admitted
     }

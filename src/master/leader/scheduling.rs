@@ -24,6 +24,7 @@ const COMPONENT: &str = "default-scheduler";
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay after a scheduler panic that cannot be attributed to an object.
 const PANIC_DELAY: Duration = Duration::from_secs(1);
+/// Also the longest wait of an idle scheduler, which [`crate::health::track_steps`] limits.
 const DESCHEDULE_INTERVAL: Duration = Duration::from_secs(15);
 /// While this many pods of a namespace are backing off from a panic, none of its pods is scheduled. Each panic costs a
 /// rebuild of the scheduler's cache, for which all namespaces wait.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
-use crate::health::track_steps;
+use crate::health::{allow_long_waits, track_steps};
 
 /// Delay before all loops start again if one has returned while its term continues.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl LeaderContext {
         );
         let mut loops = JoinSet::new();
         let controllers = |leader, term, term_ended| controllers::run(ALL, leader, term, term_ended);
-        let autoscaling = |leader, term, _| autoscaling::run(leader, term);
+        let autoscaling = |leader, term, _| allow_long_waits(autoscaling::run(leader, term));
         loops.spawn(self.clone().supervise(tasks, "controllers", term, term_ended, controllers));
         loops.spawn(self.clone().supervise(tasks, "scheduling", term, term_ended, scheduling::run));
         loops.spawn(self.clone().supervise(tasks, "autoscaling", term, term_ended, autoscaling));
