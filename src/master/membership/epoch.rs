@@ -7,8 +7,8 @@
 //!   log/, state/  ─▶ recover ─┘
 //! ```
 //!
-//! **Invariant:** a new epoch is higher than all earlier ones, even if the same snapshot is restored twice. Nodes and
-//! masters follow the highest epoch and reject all others.
+//! **Invariant:** a new epoch is higher than all that this machine knows. If the clocks were right, it is higher than
+//! all earlier ones, even if the same snapshot is restored twice. Nodes and masters follow the highest epoch.
 
 use std::path::{Path, PathBuf};
 
@@ -42,6 +42,12 @@ const RECOVERY_MARKER_FILE: &str = "recovery.json";
 /// `epoch + 1` if the clock is behind.
 fn next_epoch(epoch: u64, now: i64) -> u64 {
     (epoch + 1).max(u64::try_from(now).unwrap_or(0))
+}
+
+/// Returns the epoch for a snapshot of the epoch `saved` that is `age` seconds old. The age keeps two restores apart
+/// if `saved` is in the future, because it began while a clock was ahead.
+fn restored_epoch(saved: u64, age: u64, known: u64, now: i64) -> u64 {
+    next_epoch(saved.max(known), now).max(saved.saturating_add(age))
 }
 
 /// Options for restoring a master from a snapshot file.
@@ -103,7 +109,8 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     }
     let now = jiff::Timestamp::now();
     let seconds = now.as_second();
-    let epoch = next_epoch(header.epoch.max(options.known_epoch), seconds);
+    let age = u64::try_from(seconds.saturating_sub(header.created)).unwrap_or(0);
+    let epoch = restored_epoch(header.epoch, age, options.known_epoch, seconds);
     let bundles = CaBundles {
         peer: manifest.peer_issuer_pem,
         node: manifest.node_issuer_pem,
@@ -151,7 +158,6 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     }
 
     // A second restore of the same file must not reuse the revisions of the first.
-    let age = u64::try_from(seconds.saturating_sub(header.created)).unwrap_or(0);
     let ahead = state::EPOCH_REVISION_BUMP + age.saturating_mul(MAX_REVISIONS_PER_SECOND);
     let at = RaftEntryId { term: state.applied().term + 1, index: state.applied().index + 1 };
     state.discard_history(0);
@@ -381,5 +387,12 @@ mod tests {
         assert_eq!(next_epoch(1, 1_700_000_000), 1_700_000_000);
         assert_eq!(next_epoch(1_700_000_000, 1_700_000_000), 1_700_000_001, "within a second");
         assert_eq!(next_epoch(1_700_000_000, -5), 1_700_000_001, "the clock is behind");
+    }
+
+    #[test]
+    fn restores_stay_ordered_after_an_epoch_from_the_future() {
+        assert_eq!(restored_epoch(500, 100, 0, 1000), 1000, "the clocks were right");
+        assert_eq!(restored_epoch(500, 100, 9000, 1000), 9001, "a node has shown the later epoch");
+        assert!(restored_epoch(9000, 100, 0, 1000) < restored_epoch(9000, 160, 0, 1060), "the same file twice");
     }
 }

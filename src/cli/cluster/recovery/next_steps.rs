@@ -155,12 +155,12 @@ pub async fn wait_for_nodes(data_dir: &Path, installation: &Installation, api: &
     let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).with_local_master();
     let own_node = installation.node.as_ref().map(|node| node.name.as_str());
     let progress = ProgressLine::start("waiting for this master and the nodes");
-    let mut absent = absent_nodes(&wait_for_leader(&access, installation.epoch).await?, own_node);
+    let mut absent = absent_nodes(&wait_for_leader(data_dir, &access, installation.epoch).await?, own_node);
 
     let since = Instant::now();
     while !absent.is_empty() && since.elapsed() < RECONNECT_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        absent = absent_nodes(&wait_for_leader(&access, installation.epoch).await?, own_node);
+        absent = absent_nodes(&wait_for_leader(data_dir, &access, installation.epoch).await?, own_node);
     }
     progress.done("done");
 
@@ -171,9 +171,12 @@ pub async fn wait_for_nodes(data_dir: &Path, installation: &Installation, api: &
 }
 
 /// Returns the cluster's status once it has a leader in `epoch`.
-async fn wait_for_leader(access: &KubeconfigFlags, epoch: u64) -> Result<pb::ClusterStatusResponse> {
+async fn wait_for_leader(data_dir: &Path, access: &KubeconfigFlags, epoch: u64) -> Result<pb::ClusterStatusResponse> {
     let since = Instant::now();
     loop {
+        let known = master::known_epoch(data_dir)?;
+        ensure!(known <= epoch, "another machine follows epoch {known}, which is later than {epoch}");
+
         if let Ok(status) = admin::fetch_status(access).await
             && status.leader != 0
             && status.epoch >= epoch

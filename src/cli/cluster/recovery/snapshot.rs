@@ -34,6 +34,8 @@ const CLOCK_TOLERANCE_SECONDS: i64 = 60;
 /// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
 const START_FAILED: &str = "the restore succeeded (do not repeat it), but the master does not start";
+const SUPERSEDED: &str = "the restored master has stopped, because a clock is wrong, or was during an earlier restore \
+    or recovery. Run the same command again with --yes, which now begins a high enough epoch";
 /// Warning about restoring a snapshot that was saved under other certificate authorities than the cluster has now.
 const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and \
     kubeconfigs may be \
@@ -434,13 +436,17 @@ impl SnapshotRestoreArgs {
             }
             next_steps::print_node_command(&data_dir, &installation);
         };
+        let start_failure = || match master::known_epoch(&data_dir) {
+            Ok(known) if known > installation.epoch => SUPERSEDED,
+            _ => START_FAILED,
+        };
         let announce = async {
             println!();
             print_next_steps();
-            next_steps::wait_for_nodes(&data_dir, &installation, &advertise_api).await.context(START_FAILED)
+            next_steps::wait_for_nodes(&data_dir, &installation, &advertise_api).await.with_context(start_failure)
         };
         let started = if self.start || was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
-        if started.inspect_err(|_| print_next_steps()).context(START_FAILED)? {
+        if started.inspect_err(|_| print_next_steps()).with_context(start_failure)? {
             return announce.await;
         }
         if self.start {
