@@ -134,16 +134,25 @@ pub fn print_delete_command(data_dir: &Path, names: &str) {
     println!("  hactl delete node {names} --data-dir {}", data_dir.display());
 }
 
-/// Prints what to do about the nodes that do not connect to the master at `api`. `names` is separated by spaces, and is
-/// `None` if the master has not started yet.
-pub fn print_absent_node_commands(data_dir: &Path, api: &str, names: Option<&str>) {
-    match names {
-        Some(names) => println!("\nThese nodes have not connected: {names}"),
-        None => println!("\nOnce this master runs, `hactl cluster status` names the nodes that have not connected."),
+/// Returns the names of the nodes in `state` other than `own_node`.
+pub fn other_nodes(state: &state::State, own_node: Option<&str>) -> Vec<String> {
+    let names = state.list("", "nodes", None).map(|(key, _)| key.name.clone());
+    names.filter(|name| Some(name.as_str()) != own_node).collect()
+}
+
+/// Prints what to do about those of `nodes` that will not connect to the master at `api`, which has not started yet.
+pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
+    if !nodes.is_empty() {
+        println!("\nOnce this master runs, `hactl cluster status` names the nodes that have not connected.");
+        print_absent_node_commands(data_dir, api, nodes);
+        println!("This lists all other nodes: leave out each one whose machine still exists.");
     }
+}
+
+fn print_absent_node_commands(data_dir: &Path, api: &str, nodes: &[String]) {
     println!("On each of them that still exists:");
     println!("  hactl cluster set-address --master {api}");
-    print_delete_command(data_dir, names.unwrap_or("NAME"));
+    print_delete_command(data_dir, &nodes.join(" "));
 }
 
 /// Waits until the master of a new epoch, at `api`, is leader and the other machines' nodes have connected. Prints the
@@ -165,7 +174,8 @@ pub async fn wait_for_nodes(data_dir: &Path, installation: &Installation, api: &
     progress.done("done");
 
     if !absent.is_empty() {
-        print_absent_node_commands(data_dir, api, Some(absent.join(" ").as_str()));
+        println!("\nThese nodes have not connected: {}", absent.join(" "));
+        print_absent_node_commands(data_dir, api, &absent);
     }
     Ok(())
 }

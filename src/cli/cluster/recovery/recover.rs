@@ -75,6 +75,8 @@ impl ClusterRecoverArgs {
             }
             Err(error) => return Err(error),
         };
+        let own_node = installation.node.as_ref().map(|node| node.name.as_str());
+        let other_nodes = next_steps::other_nodes(&survey.state, own_node);
         recover(&data_dir, installation, &role, survey, lifetimes).await?;
         drop(lock);
         let started = if was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
@@ -87,7 +89,7 @@ impl ClusterRecoverArgs {
             let installation = Installation::load(&data_dir)?;
             return next_steps::wait_for_nodes(&data_dir, &installation, &role.advertise_api).await.context(failed);
         }
-        next_steps::print_absent_node_commands(&data_dir, &role.advertise_api, None);
+        next_steps::print_expected_nodes(&data_dir, &role.advertise_api, &other_nodes);
         Ok(())
     }
 

@@ -353,8 +353,7 @@ impl SnapshotRestoreArgs {
         let present_node = current.as_ref().and_then(|current| current.node.as_ref());
         let node_name = present_node.map(|node| node.name.clone()).or_else(|| self.node.then(|| name.clone()));
         let saved = opened.header.clone();
-        let has_other_nodes =
-            opened.state.list("", "nodes", None).any(|(key, _)| Some(&key.name) != node_name.as_ref());
+        let other_nodes = next_steps::other_nodes(&opened.state, node_name.as_deref());
         let options = epoch::SnapshotRestoreOptions {
             data_dir: data_dir.clone(),
             kubeconfig: data_dir.join(ADMIN_KUBECONFIG),
@@ -466,9 +465,7 @@ impl SnapshotRestoreArgs {
         }
         next_steps::print_start_command(&data_dir);
         print_next_steps();
-        if has_other_nodes {
-            next_steps::print_absent_node_commands(&data_dir, &advertise_api, None);
-        }
+        next_steps::print_expected_nodes(&data_dir, &advertise_api, &other_nodes);
         Ok(())
     }
 
