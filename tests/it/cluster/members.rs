@@ -328,7 +328,13 @@ fn the_replacement_of_a_master_that_was_a_node_is_a_node() {
         serde_json::from_slice(&std::fs::read(local.dir().join(name).join("hactl.json")).expect("read")).expect("JSON")
     };
     let manifest = local.dir().join("node.json");
-    let node = serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": victim}});
+    let node = serde_json::json!({
+        "apiVersion": "v1", "kind": "Node", "metadata": {"name": victim, "labels": {"disk": "ssd"}},
+        "spec": {"taints": [
+            {"key": "dedicated", "effect": "NoSchedule"},
+            {"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"},
+        ]},
+    });
     std::fs::write(&manifest, node.to_string()).expect("write");
     local.kubectl(&["create", "-f", manifest.to_str().expect("a path")]);
 
@@ -348,4 +354,7 @@ fn the_replacement_of_a_master_that_was_a_node_is_a_node() {
     assert!(output.status.success(), "{output:?}");
     let uid = local.kubectl(&["get", "node", &victim, "-o", "jsonpath={.metadata.uid}"]);
     assert_eq!(installation("new")["node"]["uid"], uid.trim(), "{output:?}");
+
+    let kept = local.kubectl(&["get", "node", &victim, "-o", "jsonpath={.metadata.labels.disk} {.spec.taints[*].key}"]);
+    assert!(kept.starts_with("ssd") && kept.contains("dedicated") && !kept.contains("out-of-service"), "{kept}");
 }

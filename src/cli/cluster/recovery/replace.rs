@@ -10,18 +10,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{self, ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
+use daemon::installation::{self, ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, systemd};
-use k8s_openapi::api::core::v1::Node;
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 
 use super::next_steps;
+use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::client::{admin, api};
 use crate::cli::cluster::{init, join, node_role, readiness};
 use crate::cli::flags::{self, DataDirFlag};
 use crate::cli::output::{ProgressLine, note, print_warning};
@@ -29,8 +28,6 @@ use crate::cli::output::{ProgressLine, note, print_warning};
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 const TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the check that the cluster knows this machine's node may take.
-const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The data directory entries that make up a member's database, including its quarantine marker.
 pub(crate) const DATABASE_ENTRIES: [&str; 7] =
     ["log", "log.acknowledged", "log.synced", "state", "members", "snapshots", "quarantine"];
@@ -270,7 +267,7 @@ impl ReplaceMasterArgs {
         if let Some(node) = &installation.node {
             let name = &node.name;
             let address = &join.address;
-            match is_registered(data_dir, address, node).await {
+            match node_role::is_registered(data_dir, address, node).await {
                 Ok(true) => {}
                 Ok(false) => print_warning(format!(
                     "the cluster does not know this machine's node {name}, so it is rejected and gets no \
@@ -386,16 +383,6 @@ pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &Installat
         );
     }
     Ok(())
-}
-
-/// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the
-/// node.
-pub(crate) async fn is_registered(data_dir: &Path, address: &str, node: &InstalledNodeConfig) -> Result<bool> {
-    let mut config = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).config().await?;
-    config.cluster_url = format!("https://{address}").parse()?;
-    let nodes = api::untyped_api::<Node>(api::client(config)?);
-    let found = tokio::time::timeout(NODE_CHECK_TIMEOUT, nodes.get_opt(&node.name)).await.context("no response")??;
-    Ok(found.is_some_and(|found| found.metadata.uid.as_ref() == Some(&node.uid)))
 }
 
 /// Fails if this machine's master is running and healthy. If its health cannot be determined, the replacement is
