@@ -23,6 +23,9 @@ use crate::problem::Problem;
 const DISK_STALLED: &str = "DiskStalled";
 const VERDICT_INTERVAL: Duration = Duration::from_millis(500);
 const CANARY_INTERVAL: Duration = Duration::from_secs(1);
+/// A master may not lead once the main runtime's canary was late at this many verdicts in a row. A pause of the whole
+/// process counts only once.
+const MAX_LATE_ROUNDS: u32 = 3;
 /// Limit for one step of a loop, and for the wait for a thread. It is long, because a restart may follow.
 const LOOP_LIMIT: Duration = Duration::from_secs(25);
 /// Limit for the wait of `apply` for the state database, which may be in a flush of many syncs.
@@ -46,12 +49,12 @@ pub fn spawn(
 
     let main_runtime = Progress::default();
     health.watch("main-runtime", &main_runtime, loop_stall("its API server"));
-    tasks.essential("canary", run_canary(main_runtime));
+    tasks.essential("canary", run_canary(main_runtime.clone()));
 
     // `apply` runs on this thread too.
     let consensus_thread = Progress::default();
     health.watch("consensus-thread", &consensus_thread, loop_stall("its consensus thread"));
-    let publish = publish_verdict(consensus.clone(), health.clone(), consensus_thread);
+    let publish = publish_verdict(consensus.clone(), health.clone(), consensus_thread, main_runtime);
     tasks.on(consensus.runtime()).essential("verdict", publish);
 }
 
@@ -75,8 +78,14 @@ async fn run_canary(progress: Progress) {
 }
 
 /// Passes the verdict to consensus. It is also the canary of the consensus thread.
-async fn publish_verdict(consensus: Arc<RaftMemberHandle>, health: Registry<Problem>, progress: Progress) {
+async fn publish_verdict(
+    consensus: Arc<RaftMemberHandle>,
+    health: Registry<Problem>,
+    progress: Progress,
+    main_runtime: Progress,
+) {
     let storage = health.about("storage");
+    let mut late_rounds = 0_u32;
     loop {
         let _pending = progress.begin();
 
@@ -86,7 +95,11 @@ async fn publish_verdict(consensus: Arc<RaftMemberHandle>, health: Registry<Prob
             None => storage.clear(Problem::Disk),
         }
 
-        consensus.set_may_lead(Verdict::current(&consensus, &health).may_lead);
+        // A hand-over is cheap, so it does not wait for the condition, which can cause a restart.
+        let is_late = main_runtime.age() > 2 * CANARY_INTERVAL;
+        late_rounds = if is_late { late_rounds.saturating_add(1) } else { 0 };
+
+        consensus.set_may_lead(late_rounds < MAX_LATE_ROUNDS && Verdict::current(&consensus, &health).may_lead);
         tokio::time::sleep(VERDICT_INTERVAL).await;
     }
 }
