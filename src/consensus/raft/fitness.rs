@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::RaftMemberHandle;
 use crate::raft::leadership::LastLeaderContact;
+use crate::raft::starvation::TimerDelays;
 use crate::raft::timers::AdaptiveTimers;
 use crate::raft::wire::FitnessReport;
 use crate::state_machine::PublishedState;
@@ -36,7 +37,7 @@ const SYNCS_PER_FLUSH: u32 = 10;
 const ISOLATION_LIMIT: Duration = Duration::from_secs(3);
 /// Time after a hand-over during which a member starts no other, and leaves elections to the other members.
 const HANDOVER_COOLDOWN: Duration = Duration::from_secs(5);
-/// Time for which a leader that its followers could not reach does not succeed another such leader.
+/// Time for which a leader that was unreachable or starved does not succeed another such leader.
 const UNREACHABLE_COOLDOWN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -92,6 +93,7 @@ pub struct Observations {
     unreachable_at: Option<Instant>,
     /// The term and the peer address of a leader that this member cannot reach.
     unreachable_leader: Option<(Term, String)>,
+    timer_delays: TimerDelays,
     followers: BTreeMap<MemberId, (Instant, FitnessReport)>,
 }
 
@@ -103,6 +105,7 @@ impl Default for Observations {
             handed_over_at: None,
             unreachable_at: None,
             unreachable_leader: None,
+            timer_delays: TimerDelays::default(),
             followers: BTreeMap::new(),
         }
     }
@@ -164,6 +167,16 @@ impl Fitness {
         self.contact.age().is_some_and(|age| age < self.timers.election_timeout())
     }
 
+    /// Records how late a periodic timer on the consensus thread was.
+    pub fn record_timer_delay(&self, delay: Duration) {
+        self.observed.lock().timer_delays.record(delay);
+    }
+
+    /// Returns whether the consensus thread gets too little CPU time for a leader.
+    pub fn is_starved(&self) -> bool {
+        self.observed.lock().timer_delays.is_starved(self.timers.lease)
+    }
+
     /// Records that this member leads now.
     pub fn record_leading(&self) {
         self.observed.lock().led_at = Instant::now();
@@ -197,12 +210,14 @@ impl Fitness {
     /// Returns this member's report for a heartbeat response.
     pub fn report(&self) -> FitnessReport {
         let unreachable_at = self.observed.lock().unreachable_at;
+        let is_responsive = self.observed.lock().timer_delays.is_responsive(self.timers.lease);
         FitnessReport {
             is_unfit: !self.is_fit(),
             sync_ms: millis(self.disk_wait().max(self.disk.log.last_sync())),
             since_sync_ms: millis(self.disk.log.since_sync()),
             cannot_reach_leader: self.unreachable_leader().is_some(),
             was_unreachable: unreachable_at.is_some_and(|at| at.elapsed() < UNREACHABLE_COOLDOWN),
+            is_responsive,
         }
     }
 

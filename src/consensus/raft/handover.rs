@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use replica::MemberId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::raft::fitness::Fitness;
 use crate::raft::leadership::wait_for_term;
@@ -40,6 +40,8 @@ enum Cause {
     Disk,
     /// The master's verdict forbids it to lead.
     Unhealthy,
+    /// It gets too little CPU time.
+    Starved,
 }
 
 /// What a leader knows about itself and its followers.
@@ -47,6 +49,7 @@ struct View {
     /// The number of voters, including the leader.
     voters: usize,
     may_lead: bool,
+    is_starved: bool,
     /// See [`Fitness::better_sync`].
     better_sync: Option<Duration>,
     /// The other voters that respond, the most up-to-date first.
@@ -69,10 +72,15 @@ impl View {
             return self.is_majority(is_faster).then_some((to, Cause::Disk));
         }
 
-        if self.may_lead {
+        if !self.may_lead {
+            return Some((self.first_fit(|report| !report.cannot_reach_leader)?, Cause::Unhealthy));
+        }
+
+        if !self.is_starved || !self.is_majority(|report| report.is_responsive) {
             return None;
         }
-        Some((self.first_fit(|report| !report.cannot_reach_leader)?, Cause::Unhealthy))
+        // The load of leading may starve every leader, so each member gets only one try.
+        Some((self.first_fit(|report| report.is_responsive && !report.was_unreachable)?, Cause::Starved))
     }
 
     fn is_majority(&self, holds: impl Fn(&FitnessReport) -> bool) -> bool {
@@ -97,14 +105,23 @@ fn observe(raft: &RaftHandle, fitness: &Fitness, may_lead: bool) -> Option<View>
     let mut voters: Vec<MemberId> = metrics.membership_config.voter_ids().collect();
     voters.sort_by_key(|id| std::cmp::Reverse(replication.get(id).and_then(|matched| matched.map(|id| id.index))));
     let followers = voters.iter().filter_map(|id| Some((*id, fitness.follower(*id)?))).collect();
-    Some(View { voters: voters.len(), may_lead, better_sync: fitness.better_sync(), followers })
+    Some(View {
+        voters: voters.len(),
+        may_lead,
+        is_starved: fitness.is_starved(),
+        better_sync: fitness.better_sync(),
+        followers,
+    })
 }
 
 /// Hands over leadership whenever another member would do better, until openraft stops.
 pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
     let mut unfit_checks = 0_u32;
     while is_running(&raft) {
-        sleep(CHECK_INTERVAL).await;
+        let due = Instant::now() + CHECK_INTERVAL;
+        sleep_until(due).await;
+        fitness.record_timer_delay(due.elapsed());
+
         let leads = fitness.leadership.borrow().leading.is_some();
         if leads {
             fitness.record_leading();
@@ -119,7 +136,7 @@ pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
         let view = observe(&raft, &fitness, unfit_checks < UNFIT_CHECKS);
         let Some((to, cause)) = view.and_then(|view| view.successor()) else { continue };
 
-        fitness.record_handover(cause == Cause::Unreachable);
+        fitness.record_handover(matches!(cause, Cause::Unreachable | Cause::Starved));
         if raft.trigger().transfer_leader(to).await.is_err() {
             return;
         }
@@ -180,6 +197,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_starved_leader_hands_over_only_if_it_alone_is_starved() {
+        let busy = FitnessReport::default();
+        let responsive = FitnessReport { is_responsive: true, ..busy };
+        let tried = FitnessReport { was_unreachable: true, ..responsive };
+
+        for (is_starved, reports, expected) in [
+            (false, [responsive, responsive], None),
+            (true, [tried, responsive], Some((3, Cause::Starved))),
+            (true, [busy, responsive], None),
+            (true, [tried, tried], None),
+        ] {
+            let followers = (2..).zip(reports).collect();
+            let view = View { voters: 3, may_lead: true, is_starved, better_sync: None, followers };
+            assert_eq!(view.successor(), expected, "{reports:?}");
+        }
+    }
+
+    #[test]
     fn a_leader_hands_over_only_to_a_member_that_would_do_better() {
         let fit = FitnessReport::default();
         let unfit = FitnessReport { is_unfit: true, ..fit };
@@ -202,7 +237,8 @@ mod tests {
             ("unreachable", true, None, vec![tried, blocked], Some((3, Cause::Unreachable))),
             ("every leader was unreachable", true, None, vec![tried, tried], None),
         ] {
-            let view = View { voters: 3, may_lead, better_sync, followers: (2..).zip(reports).collect() };
+            let followers = (2..).zip(reports).collect();
+            let view = View { voters: 3, may_lead, is_starved: false, better_sync, followers };
             assert_eq!(view.successor(), expected, "{case}");
         }
     }

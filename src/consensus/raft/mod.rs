@@ -16,6 +16,7 @@ pub(crate) mod network;
 pub(crate) mod peer_disks;
 pub(crate) mod peers;
 pub(crate) mod reads;
+mod starvation;
 pub(crate) mod tasks;
 pub(crate) mod timers;
 pub mod transport;

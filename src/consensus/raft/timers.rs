@@ -73,7 +73,7 @@ pub struct AdaptiveTimers {
     pub clock: Arc<RaftClock>,
     id: u64,
     /// The configured leader lease.
-    lease: Duration,
+    pub lease: Duration,
     /// The longest round-trip time that the configured timers tolerate without scaling.
     tolerated: Duration,
     state: Mutex<TimerState>,

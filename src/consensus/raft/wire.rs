@@ -136,9 +136,12 @@ pub struct FitnessReport {
     /// Whether its requests to the leader do not complete.
     #[prost(bool, tag = "4")]
     pub cannot_reach_leader: bool,
-    /// Whether it has recently given up leadership because its followers could not reach it.
+    /// Whether it has recently given up leadership because its followers could not reach it, or it was starved.
     #[prost(bool, tag = "5")]
     pub was_unreachable: bool,
+    /// Whether its consensus thread is known to get enough CPU time.
+    #[prost(bool, tag = "6")]
+    pub is_responsive: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
