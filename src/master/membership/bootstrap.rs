@@ -258,7 +258,8 @@ pub fn join_instance<'a>(
             let mut servers = vec![server("hactl", &master.advertise_api)];
             servers.extend(response.api_addresses.iter().map(|address| server(&format!("hactl-{address}"), address)));
             write_kubeconfig(&options.data_dir, &master.kubeconfig, &servers, &CertificateLifetimes::default())?;
-        } else {
+        } else if options.epoch == 0 {
+            // Otherwise this is a master that adds a node, and its bundles must keep matching its keys.
             dir.write_bundles(&bundles)?;
         }
         if options.node.is_some() {

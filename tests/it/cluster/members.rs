@@ -358,3 +358,29 @@ fn the_replacement_of_a_master_that_was_a_node_is_a_node() {
     let kept = local.kubectl(&["get", "node", &victim, "-o", "jsonpath={.metadata.labels.disk} {.spec.taints[*].key}"]);
     assert!(kept.starts_with("ssd") && kept.contains("dedicated") && !kept.contains("out-of-service"), "{kept}");
 }
+
+#[test]
+fn a_running_master_becomes_a_node_without_a_token() {
+    let local = LocalTestCluster::up(1, 0);
+    local.kubectl(&["create", "configmap", "kept"]);
+    let address = local.address("master-1");
+    let join = |name: &str| {
+        let data_dir = local.dir().join(name).display().to_string();
+        let engine = "--docker-host=unix:///nonexistent/docker.sock";
+        local.hactl(&["cluster", "join", &address, "--node", engine, "--data-dir", &data_dir])
+    };
+    let stranger = join("stranger");
+    assert!(text(&stranger.stderr).contains("--token is required"), "{stranger:?}");
+
+    let joined = join("master-1");
+    assert!(joined.status.success(), "{joined:?}");
+    eventually("its kubelet reports", || {
+        let nodes = text(&local.hactl(&["get", "nodes", "-o", "json"]).stdout);
+        if nodes.contains("kubernetes.io/arch") { Ok(()) } else { Err(nodes) }
+    });
+    assert!(local.ok(&["get", "cm"]).contains("kept"));
+
+    let again = join("master-1");
+    assert!(text(&again.stderr).contains("is the node master-1 already"), "{again:?}");
+    crate::support::leave_cluster(&local.dir().join("master-1"));
+}
