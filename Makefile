@@ -135,6 +135,8 @@ test-wireguard: rocksdb
 # Only a debug build contains the planted bugs.
 test-simulation: test-programs
 	$(CHAOS) sim --seeds 100 --duration 60s --jobs 2
+	$(CHAOS) sim --seeds 20 --duration 60s --jobs 2 --faults sick-master,kill,power,halves,transfer,snapshot,relieve
+	$(CARGO_TEST) --test sim -- --ignored
 	$(CARGO_TEST) --lib --test systemd -- --ignored
 	HACTL_EVERY_STEP=1 $(CARGO_TEST) --test it killed_at_any_step
 

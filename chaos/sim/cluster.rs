@@ -455,6 +455,16 @@ impl SimCluster {
         ran
     }
 
+    /// Cuts a master's power and starts it on `image`, an earlier [`SimulatedDisk::image`] of its disk.
+    pub async fn roll_back(self: &Arc<Self>, id: u64, image: SimulatedDisk) {
+        self.cut_power(id);
+        self.trace.log(format_args!("m{id}'s disk is rolled back"));
+        if let Some(machine) = self.machines().get_mut(&id) {
+            machine.disk = image;
+        }
+        self.start(id).await;
+    }
+
     /// Stops a master gracefully. Returns whether it was running.
     pub async fn stop(&self, id: u64) -> bool {
         let Some(process) = self.process(id) else { return false };

@@ -107,6 +107,7 @@ fn version_query(
             let cluster = cluster.clone();
             async move {
                 let limit = Instant::now() + RPC_TIMEOUT;
+                tokio::time::timeout_at(limit, cluster.net.wait_for_port(id, other)).await.ok()?.ok()?;
                 tokio::time::timeout_at(limit, cluster.net.deliver(id, other, "status", 0)).await.ok()?.ok()?;
                 let version = cluster.process(other)?.version;
                 tokio::time::timeout_at(limit, cluster.net.deliver(other, id, "status", 0)).await.ok()?.ok()?;
@@ -242,7 +243,9 @@ impl SimControlPlane {
             masters.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
             let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id);
             let Some(process) = leader.and_then(|leader| cluster.process(leader)) else { continue };
-            if leader.is_some_and(|leader| cluster.net.is_blocked(id, leader)) {
+            if leader
+                .is_some_and(|leader| cluster.net.is_blocked(id, leader) || cluster.net.is_call_blocked(id, leader))
+            {
                 continue;
             }
             let connected = self.sessions.nodes();
@@ -266,6 +269,7 @@ impl SimControlPlane {
             return Some(self.heartbeats.reachability().exchange(&results));
         }
         let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id)?;
+        cluster.net.wait_for_port(id, leader).await.ok()?;
         cluster.net.deliver(id, leader, "ping results", 0).await.ok()?;
         let process = cluster.process(leader).filter(|process| leads(&process.replica))?;
         let targets = process.control_plane.heartbeats.reachability().exchange(&results);

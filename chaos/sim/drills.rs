@@ -1,7 +1,7 @@
 //! Scripted failures of an otherwise calm cluster. They check what random faults cannot: deadlines, and outages of
 //! minutes.
 //!
-//! A drill replaces the random faults and the client workloads. All invariants are checked while it runs.
+//! A drill replaces the random faults and most client workloads. All invariants are checked while it runs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +18,8 @@ use state::Key;
 use tokio::time::sleep;
 
 use super::cluster::SimCluster;
+use super::faults::lasting::LastingFault;
+use super::master_drills;
 use super::nodes;
 use super::stability::SimFaultTarget;
 use super::workloads::steady::{self, FENCED, STATEFUL, STATELESS};
@@ -28,62 +30,105 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to wait after an outage; long enough for any eviction that it may have triggered.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
-/// A scripted failure scenario for the simulation. It needs three masters and three nodes.
+/// A scripted failure scenario for the simulation. It needs three masters.
 pub struct Drill {
     /// The name by which the drill is selected and reported.
     pub name: &'static str,
     /// A one-line description of the drill.
     pub about: &'static str,
-    /// Runs the drill against the node with the given id, which runs a pod of every application. An error names the
-    /// violated guarantee.
-    run: DrillFn,
+    script: Script,
+}
+
+#[derive(Clone, Copy)]
+enum Script {
+    /// Runs against the node with the given id, which runs a pod of every application. An error names the violated
+    /// guarantee.
+    Node(DrillFn),
+    /// See [`master_drills::sick_master`].
+    SickMaster(LastingFault),
+    /// See [`master_drills::rollback_election`].
+    RollbackElection,
 }
 
 type DrillFn = for<'a> fn(&'a Arc<SimCluster>, u64) -> BoxFuture<'a, Result<(), String>>;
+
+const fn sick_master(name: &'static str, about: &'static str, fault: LastingFault) -> Drill {
+    Drill { name, about, script: Script::SickMaster(fault) }
+}
 
 /// All drills of `chaos sim --drill`.
 pub const ALL: &[Drill] = &[
     Drill {
         name: "machine-failure",
         about: "stateless and opted-in pods move within 15 s; a default StatefulSet pod waits for the out-of-service taint",
-        run: |world, node| Box::pin(machine_failure(world, node)),
+        script: Script::Node(|world, node| Box::pin(machine_failure(world, node))),
     },
     Drill {
         name: "leader-failure",
         about: "the same, when the leader dies with the machine",
-        run: |world, node| Box::pin(leader_failure(world, node)),
+        script: Script::Node(|world, node| Box::pin(leader_failure(world, node))),
     },
     Drill {
         name: "planned-restart",
         about: "every pod survives a restart of 60 s, opted-in ones too; afterwards failover takes 15 s again",
-        run: |world, node| Box::pin(planned_restart(world, node)),
+        script: Script::Node(|world, node| Box::pin(planned_restart(world, node))),
     },
     Drill {
         name: "failed-restart",
         about: "a machine is cut off during a restart: stateless pods move within 15 s, opted-in ones after their extended lease",
-        run: |world, node| Box::pin(failed_restart(world, node)),
+        script: Script::Node(|world, node| Box::pin(failed_restart(world, node))),
     },
     Drill {
         name: "kubelet-outage",
         about: "a kubelet is down for 4 minutes, and only its opted-in pod moves",
-        run: |world, node| Box::pin(kubelet_outage(world, node)),
+        script: Script::Node(|world, node| Box::pin(kubelet_outage(world, node))),
     },
     Drill {
         name: "master-outage",
         about: "the quorum is lost for 2 minutes, then all masters are down, and they return before one kubelet does",
-        run: |world, node| Box::pin(master_outage(world, node)),
+        script: Script::Node(|world, node| Box::pin(master_outage(world, node))),
+    },
+    sick_master("disk-hung", "a master's disk completes no write", LastingFault::DiskHung),
+    sick_master("disk-slow", "each sync of a master's log takes 3 s", LastingFault::DiskSlow),
+    sick_master("disk-failing", "each sync of a master's log fails", LastingFault::DiskFailing),
+    sick_master("disk-read-only", "a master's disk rejects every write", LastingFault::DiskReadOnly),
+    sick_master("disk-full", "a master's disk is full", LastingFault::DiskFull),
+    sick_master("disk-rolled-back", "a master restarts from an older disk image", LastingFault::DiskRolledBack),
+    sick_master("frozen", "a master neither sends, receives nor writes", LastingFault::Frozen),
+    sick_master("inbound-blocked", "the other masters cannot call a master's peer port", LastingFault::InboundBlocked),
+    sick_master("outbound-blocked", "a master cannot call the others' peer ports", LastingFault::OutboundBlocked),
+    Drill {
+        name: "rollback-election",
+        about: "a rolled-back master elects no leader that lacks an acknowledged write, even after a restart",
+        script: Script::RollbackElection,
     },
 ];
 
 impl Drill {
+    /// Returns whether the drill needs three nodes. The others test the masters, with any number of nodes.
+    pub fn needs_nodes(&self) -> bool {
+        matches!(self.script, Script::Node(_))
+    }
+
+    /// Returns whether the named client workload runs during the drill. Such clients also use a sick master.
+    pub(super) fn has_workload(&self, name: &str) -> bool {
+        !self.needs_nodes() && ["registers", "terms"].contains(&name)
+    }
+
     /// Runs the drill on a cluster in which the [`steady`] applications are Ready.
     pub(super) async fn run(&self, cluster: &Arc<SimCluster>, mut random: SeededRng) -> Result<(), String> {
         // The seed decides where the failure falls between heartbeats, pings and the leader's checks.
         sleep(Duration::from_millis(random.between(1_000, 3_000))).await;
+        let script = match self.script {
+            Script::Node(script) => script,
+            Script::SickMaster(fault) => return master_drills::sick_master(cluster, fault, random).await,
+            Script::RollbackElection => return master_drills::rollback_election(cluster).await,
+        };
+
         let runs_all = |node: &u64| [STATELESS, STATEFUL, FENCED].iter().all(|name| running(cluster, *node, name) > 0);
         let node = cluster.nodes.ids().into_iter().find(runs_all).ok_or("no node runs a pod of every application")?;
         all_pods_are_protected(cluster)?;
-        (self.run)(cluster, node).await
+        script(cluster, node).await
     }
 }
 

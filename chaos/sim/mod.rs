@@ -19,6 +19,8 @@ mod control_plane;
 pub mod drills;
 pub mod entropy;
 pub mod faults;
+mod liveness;
+mod master_drills;
 pub mod mutants;
 mod network;
 mod nodes;
@@ -76,13 +78,13 @@ pub struct SimulationOptions {
     pub pace: Option<u64>,
     /// Factor for the heartbeat interval and the election timeouts, which an operator can configure too.
     pub timings: u64,
-    /// Names of the faults to choose from. Empty means all.
+    /// Names of the faults to choose from. Empty means the default ones.
     pub kinds: Vec<String>,
     /// Names of the workloads to leave out.
     pub without: Vec<String>,
     /// Indexes of the scheduled faults to inject. `None` means all.
     pub only: Option<Vec<usize>>,
-    /// The name of a drill that runs instead of the random faults and the client workloads.
+    /// The name of a drill that runs instead of the random faults and most client workloads.
     pub drill: Option<String>,
     /// Whether to keep the text of the trace.
     pub trace: bool,
@@ -130,7 +132,8 @@ struct ScheduledFault {
 /// Returns the schedule of faults that a seed determines.
 fn schedule(random: &mut SeededRng, pace: u64, options: &SimulationOptions) -> Vec<ScheduledFault> {
     let kinds = &options.kinds;
-    let of_kind = |fault: &&SimFault| kinds.is_empty() || kinds.iter().any(|kind| kind == fault.name);
+    let of_kind =
+        |fault: &&SimFault| (kinds.is_empty() && fault.is_default) || kinds.iter().any(|kind| kind == fault.name);
     let applies = |fault: &&SimFault| options.nodes > 0 || !fault.on_nodes;
     let all: Vec<&'static SimFault> = faults::ALL.iter().filter(of_kind).filter(applies).collect();
     let weights: u64 = all.iter().map(|fault| fault.weight).sum();
@@ -255,7 +258,9 @@ async fn run_phases(
     }
 
     let mut workloads = JoinSet::new();
-    let is_chosen = |name: &str| drill.is_none() && !options.without.iter().any(|omitted| omitted == name);
+    let is_chosen = |name: &str| {
+        drill.is_none_or(|drill| drill.has_workload(name)) && !options.without.iter().any(|omitted| omitted == name)
+    };
     for workload in workloads::ALL.iter().filter(|workload| is_chosen(workload.name)) {
         workloads.spawn((workload.run)(cluster.clone(), random.fork()));
     }
@@ -486,7 +491,7 @@ mod tests {
             names
         };
         let every = |nodes: bool| {
-            let all = faults::ALL.iter().filter(|fault| nodes || !fault.on_nodes);
+            let all = faults::ALL.iter().filter(|fault| fault.is_default && (nodes || !fault.on_nodes));
             let mut names: Vec<&str> = all.map(|fault| fault.name).collect();
             names.sort_unstable();
             names

@@ -8,7 +8,7 @@
 //! As in TCP, a lost packet is retransmitted, so loss appears as delay, and a stream stays in order. Separate calls may
 //! be reordered or duplicated. TLS and HTTP/2 are not simulated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +47,8 @@ struct SimNetworkState {
     hosts: BTreeMap<u64, PeerEndpoint>,
     /// Number of faults that currently block each direction.
     blocked: BTreeMap<(u64, u64), u32>,
+    /// The masters that cannot call another master's peer port, as `(caller, callee)`.
+    blocked_calls: BTreeSet<(u64, u64)>,
     /// Maximum extra delay of each slow link.
     slow: BTreeMap<(u64, u64), Duration>,
     lost_per_mille: u64,
@@ -79,6 +81,7 @@ impl SimNetwork {
             random,
             hosts: BTreeMap::new(),
             blocked: BTreeMap::new(),
+            blocked_calls: BTreeSet::new(),
             slow: BTreeMap::new(),
             lost_per_mille: 0,
             twice_per_mille: 0,
@@ -127,6 +130,35 @@ impl SimNetwork {
         self.changed.notify_waiters();
     }
 
+    /// Blocks or unblocks the calls of each `(caller, callee)`, as a firewall rule for the peer port does. Unlike with
+    /// [`Self::block`], calls in the opposite direction still get their responses.
+    pub fn set_calls_blocked(&self, calls: &[(u64, u64)], is_blocked: bool) {
+        let mut inner = self.lock();
+        if is_blocked {
+            inner.blocked_calls.extend(calls.iter().copied());
+        } else {
+            inner.blocked_calls.retain(|call| !calls.contains(call));
+        }
+        drop(inner);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether the peer port of `to` is blocked for `from`.
+    pub fn is_call_blocked(&self, from: u64, to: u64) -> bool {
+        self.lock().blocked_calls.contains(&(from, to))
+    }
+
+    /// Waits while the peer port of `to` is blocked for `from`. Fails after the connection timeout.
+    pub async fn wait_for_port(&self, from: u64, to: u64) -> Result<(), Status> {
+        let deadline = Instant::now() + CONNECTION_TIMEOUT;
+        while self.is_call_blocked(from, to) {
+            if tokio::time::timeout_at(deadline, self.changed.notified()).await.is_err() {
+                return Err(Status::unavailable(format!("the peer port of {to} is blocked for {from}")));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns how often messages have found the given directions blocked.
     pub fn blocked_count(&self, directions: &[(u64, u64)]) -> u64 {
         let inner = self.lock();
@@ -157,6 +189,7 @@ impl SimNetwork {
     pub fn heal(&self) {
         let mut inner = self.lock();
         inner.blocked.clear();
+        inner.blocked_calls.clear();
         inner.slow.clear();
         inner.lost_per_mille = 0;
         inner.twice_per_mille = 0;
@@ -292,6 +325,7 @@ impl SimTransport {
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
         self.alive()?;
+        self.net.wait_for_port(self.from, to.id).await?;
         self.net.deliver(self.from, to.id, kind, bytes).await?;
         self.alive()?;
         let rejected = || Status::failed_precondition(format!("{} refuses the connection", to.name));
@@ -374,15 +408,21 @@ impl PeerTransport for SimTransport {
         requests: BoxStream<'static, Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         self.alive()?;
+        self.net.wait_for_port(self.from, to.id).await?;
         self.net.deliver(self.from, to.id, "append", 0).await?;
         let rejected = || Status::failed_precondition(format!("{} refuses the connection", to.name));
         let host = self.net.host(to.id).ok_or_else(rejected)?;
-        let responses = host.peers.append(self.net.deliver_stream(
-            (self.from, to.id),
-            "entries",
-            requests,
-            [self.shutdown.clone(), host.shutdown.clone()],
-        ));
+
+        // A blocked port also stops a stream that is already open, which then ends after the connection timeout.
+        let net = self.net.clone();
+        let direction = (self.from, to.id);
+        let requests = requests.take_while(move |_| {
+            let net = net.clone();
+            async move { net.wait_for_port(direction.0, direction.1).await.is_ok() }
+        });
+        let ends = [self.shutdown.clone(), host.shutdown.clone()];
+        let responses = host.peers.append(self.net.deliver_stream(direction, "entries", requests.boxed(), ends));
+
         let ends = [self.shutdown.clone(), CancellationToken::new()];
         let responses = spawn_stream(responses, host.shutdown);
         Ok(self.net.deliver_stream((to.id, self.from), "matched", responses, ends).map(|response| response?).boxed())

@@ -20,7 +20,7 @@ pub const RESOURCE: &str = "things";
 const ROAM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of characters of each value that are recorded.
-const VALUE_CHARS: usize = 64;
+pub const VALUE_CHARS: usize = 64;
 /// Interval between inspections of the container runtimes.
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -36,8 +36,8 @@ pub enum SimFaultTarget {
     Machine(String),
     /// A container of the pod with this uid.
     Pod(String),
-    /// The wall clock of a master. Tolerations are measured by it, so a jump excuses an early eviction and nothing
-    /// else.
+    /// The wall clock of a master. A leader compares a taint with it once, so a jump excuses an early eviction and
+    /// nothing else.
     Clock,
 }
 

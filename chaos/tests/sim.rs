@@ -26,6 +26,7 @@ const RUNS: &[&str] = &[
     "--seed 1 --duration 20s --pace 1 --nodes 0",
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
     "--seed 1 --duration 4s --pace 1 --nodes 24",
+    "--seed 1 --duration 10s --pace 1 --nodes 0 --faults sick-master",
 ];
 /// The workloads that only `CONTROLLER_RUNS` and the traced run include, because they add time and cover no fault.
 const CONTROLLERS: &str = "statefulsets,daemonsets,jobs";
@@ -33,9 +34,19 @@ const CONTROLLERS: &str = "statefulsets,daemonsets,jobs";
 const CONTROLLER_RUNS: [usize; 2] = [0, 9];
 /// A short run that still includes a power failure, a membership change and a node fault.
 const TRACED: &str = "--seed 2725 --duration 6s --pace 1";
+/// The cheapest run of a drill that needs no nodes.
+const LIGHT_DRILL: &str = "--seed 1 --nodes 0 --pace 16";
 
 fn chaos<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Output {
     Command::new(env!("CARGO_BIN_EXE_chaos")).args(arguments).output().expect("chaos runs")
+}
+
+#[track_caller]
+fn assert_succeeds(command: &str) {
+    let output = chaos(command.split(' '));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command}: {out}\n{err}");
 }
 
 /// Runs one simulation and asserts that it violates no invariant.
@@ -77,7 +88,16 @@ fn fixed_seeds_pass_and_cover_every_fault() {
 #[test]
 fn every_drill_meets_its_deadlines() {
     for drill in drills::ALL {
-        assert_passes("--seed 1", &["--drill", drill.name]);
+        let run = if drill.needs_nodes() { "--seed 1" } else { LIGHT_DRILL };
+        assert_passes(run, &["--drill", drill.name]);
+    }
+}
+
+#[test]
+#[ignore = "takes minutes; `make test-simulation` runs it"]
+fn master_drills_pass_with_nodes_and_new_seeds() {
+    for drill in drills::ALL.iter().filter(|drill| !drill.needs_nodes()) {
+        assert_succeeds(&format!("sim --drill {} --seeds 6 --jobs {JOBS}", drill.name));
     }
 }
 
@@ -107,13 +127,18 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
     assert!(first != traced(&other, dir.path()).0, "another seed gives another trace");
 }
 
+#[test]
+fn a_hung_disk_and_a_rollback_are_deterministic() {
+    for drill in ["disk-hung", "rollback-election"] {
+        let digest = || assert_passes(LIGHT_DRILL, &["--drill", drill]).digest;
+        assert_eq!(digest(), digest(), "{drill}");
+    }
+}
+
 /// Each injected bug is detected by its recorded seed, which passes without the bug. A checker that has never failed
 /// proves nothing.
 #[test]
 fn injected_bugs_are_detected() {
     // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
-    let output = chaos("mutants --seeds 20 --jobs 2".split(' '));
-    let out = String::from_utf8_lossy(&output.stdout);
-    let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{out}\n{err}");
+    assert_succeeds("mutants --seeds 20 --jobs 2");
 }

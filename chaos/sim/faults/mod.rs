@@ -2,6 +2,7 @@
 //! often overlap. To add one, write a function and add an entry to `ALL`.
 
 mod disks;
+pub(super) mod lasting;
 mod members;
 mod network;
 mod nodes;
@@ -25,6 +26,8 @@ pub struct SimFault {
     pub weight: u64,
     /// Whether the fault affects nodes, in which case it is chosen only if the cluster has some.
     pub on_nodes: bool,
+    /// Whether the fault is chosen in a run that names no faults. A new default changes the schedule of every seed.
+    pub is_default: bool,
     /// Injects the fault, keeps it for the given duration and heals it. Returns false if it had no effect: it found no
     /// victim, was rejected, or went unnoticed.
     pub run: fn(Arc<SimCluster>, SeededRng, Duration) -> BoxFuture<'static, bool>,
@@ -46,6 +49,7 @@ macro_rules! fault {
             about: $about,
             weight: $weight,
             on_nodes: false,
+            is_default: true,
             run: |world, random, lasts| Box::pin($run(world, random, lasts)),
         }
     };
@@ -124,4 +128,8 @@ pub const ALL: &[SimFault] = &[
     fault!(on nodes: 4, "container", "a container exits by itself, with or without an error", nodes::container),
     fault!(3, "clock", "a master's wall clock is wrong by up to two hours", nodes::clock),
     fault!(3, "snapshot", "a master takes a snapshot now", members::snapshot),
+    SimFault {
+        is_default: false,
+        ..fault!(12, "sick-master", "a lasting fault of a master's disk, process or port; only if named", lasting::any)
+    },
 ];

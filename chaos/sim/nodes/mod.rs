@@ -323,7 +323,7 @@ impl SimCluster {
         acknowledged
     }
 
-    /// Returns both directions of the links from a node to every master and every other node.
+    /// Returns both directions of the links from a node or master to all other masters and nodes.
     pub fn links_of(&self, id: u64) -> Vec<(u64, u64)> {
         let others = self.master_ids().into_iter().chain(self.nodes.ids()).filter(|other| *other != id);
         others.flat_map(|other| [(id, other), (other, id)]).collect()

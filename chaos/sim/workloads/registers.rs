@@ -133,7 +133,11 @@ impl RegisterClient {
     }
 }
 
-fn classify_outcome(call: &RegisterOperation, outcome: Result<CommandOutcome, replica::Error>) -> RegisterResult {
+/// Converts the outcome of the proposal for `call` to the response that the history records.
+pub(crate) fn classify_outcome(
+    call: &RegisterOperation,
+    outcome: Result<CommandOutcome, replica::Error>,
+) -> RegisterResult {
     match outcome {
         Ok(CommandOutcome { rejection: Some(CommandRejection::StoreFull(_)), .. }) => RegisterResult::Failed,
         Ok(outcome) if outcome.rejection.is_some() => RegisterResult::Rejected(outcome.revision),
