@@ -16,6 +16,8 @@ use crate::parse_duration;
 const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of seeds after which the totals are printed, so that a run that is ended early still has a result.
 const PROGRESS_SEEDS: u64 = 5;
+/// The pace of a drill that looks for an injected bug. It needs no load from the workloads.
+const DRILL_MUTANT_PACE: u64 = 16;
 
 /// A possibly empty list of indexes into a simulation's fault schedule.
 #[derive(Clone, Debug)]
@@ -228,13 +230,13 @@ impl SimulationArgs {
             masters: mutant.masters,
             nodes: mutant.nodes,
             duration: mutant.duration,
-            pace: None,
+            pace: mutant.drill.map(|_| DRILL_MUTANT_PACE),
             timings: 1,
             faults: mutant.faults.iter().map(ToString::to_string).collect(),
             // No injected bug needs these workloads, which would only add time.
             without: super::workloads::controllers::NAMES.map(str::to_owned).into(),
             only: None,
-            drill: None,
+            drill: mutant.drill.map(str::to_owned),
             trace: None,
             jobs: 1,
             no_shrink: true,

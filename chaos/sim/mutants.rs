@@ -26,12 +26,27 @@ pub struct MutationTestBug {
     pub nodes: u64,
     /// Duration of the fault phase, in virtual time.
     pub duration: Duration,
-    /// Names of the faults that expose the bug best. Empty means all.
+    /// Names of the faults that expose the bug best. Empty means the default ones.
     pub faults: &'static [&'static str],
+    /// The drill that exposes the bug with every seed, and that runs instead of random faults.
+    pub drill: Option<&'static str>,
 }
 
 const fn mutant(name: &'static str, about: &'static str, seed: u64) -> MutationTestBug {
-    MutationTestBug { name, about, seed, masters: 3, nodes: 0, duration: Duration::from_secs(30), faults: &[] }
+    MutationTestBug {
+        name,
+        about,
+        seed,
+        masters: 3,
+        nodes: 0,
+        duration: Duration::from_secs(30),
+        faults: &[],
+        drill: None,
+    }
+}
+
+const fn exposed_by_drill(drill: &'static str, name: &'static str, about: &'static str) -> MutationTestBug {
+    MutationTestBug { drill: Some(drill), ..mutant(name, about, 1) }
 }
 
 const fn exposed_by(
@@ -112,6 +127,10 @@ pub const ALL: &[MutationTestBug] = &[
         nodes: 2,
         ..exposed_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
     },
+    exposed_by_drill("disk-hung", "hung-leader", "a leader keeps leading although its disk hangs"),
+    exposed_by_drill("disk-full", "unfit-leader", "a leader ignores the verdict that it may not lead"),
+    exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),
+    exposed_by_drill("rollback-election", "rolled-back-vote", "a rolled-back member votes again after a restart"),
 ];
 
 /// Activates the named bug in this process.
@@ -156,16 +175,18 @@ impl MutationTestArgs {
         }
         let chosen =
             ALL.iter().filter(|mutant| self.names.is_empty() || self.names.iter().any(|name| name == mutant.name));
-        let seeds = self.seeds;
-        let hunts =
-            stream::iter(chosen).map(|mutant| async move { (mutant, find_detecting_seed(mutant, seeds).await) });
+        // A drill gets no second chance, because it must not depend on the seed.
+        let most = self.seeds;
+        let seeds = move |mutant: &MutationTestBug| if mutant.drill.is_some() { 1 } else { most };
+        let hunts = stream::iter(chosen)
+            .map(|mutant| async move { (mutant, find_detecting_seed(mutant, seeds(mutant)).await) });
         let mut hunts = hunts.buffered(self.jobs.max(1));
         let mut missed = Vec::new();
         while let Some((mutant, caught)) = hunts.next().await {
             match caught? {
                 Some((seed, violation)) => println!("{:<16} caught by seed {seed}: {violation}", mutant.name),
                 None => {
-                    let last = mutant.seed + self.seeds.max(1) - 1;
+                    let last = mutant.seed + seeds(mutant).max(1) - 1;
                     println!("{:<16} MISSED by seeds {} to {last}", mutant.name, mutant.seed);
                     missed.push(mutant.name);
                 }

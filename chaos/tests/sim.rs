@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use chaos::sim::{SimulationReport, drills, faults};
+use chaos::sim::{SimulationReport, drills, faults, mutants};
 
 /// Number of simulations that run in parallel.
 const JOBS: usize = 2;
@@ -141,4 +141,18 @@ fn a_hung_disk_and_a_rollback_are_deterministic() {
 fn injected_bugs_are_detected() {
     // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
     assert_succeeds("mutants --seeds 20 --jobs 2");
+}
+
+#[test]
+#[ignore = "repeats a short test with more seeds; `make test-simulation` runs it"]
+fn drills_detect_their_injected_bugs_with_every_seed() {
+    for mutant in mutants::ALL {
+        let Some(drill) = mutant.drill else { continue };
+        for seed in 2..8 {
+            let command = format!("sim --alone --nodes 0 --seed {seed} --drill {drill} --mutant {}", mutant.name);
+            let output = chaos(command.split(' '));
+            let report: SimulationReport = serde_json::from_slice(&output.stdout).expect("a report");
+            assert!(!report.violations.is_empty(), "{command}");
+        }
+    }
 }

@@ -92,6 +92,16 @@ impl View {
     }
 }
 
+/// Returns whether an injected bug suppresses this hand-over.
+fn is_ignored_by_mutant(fitness: &Fitness, cause: Cause) -> bool {
+    use state::mutants::is_chosen;
+
+    // A hung disk can also make a leader unreachable, which must not hide the bug.
+    (is_chosen("hung-leader") && fitness.better_sync().is_some())
+        || (is_chosen("unfit-leader") && cause == Cause::Unhealthy)
+        || (is_chosen("blocked-leader") && cause == Cause::Unreachable)
+}
+
 fn is_running(raft: &RaftHandle) -> bool {
     raft.metrics().borrow_watched().running_state.is_ok()
 }
@@ -135,6 +145,9 @@ pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
         }
         let view = observe(&raft, &fitness, unfit_checks < UNFIT_CHECKS);
         let Some((to, cause)) = view.and_then(|view| view.successor()) else { continue };
+        if is_ignored_by_mutant(&fitness, cause) {
+            continue;
+        }
 
         fitness.record_handover(matches!(cause, Cause::Unreachable | Cause::Starved));
         if raft.trigger().transfer_leader(to).await.is_err() {

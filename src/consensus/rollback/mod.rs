@@ -136,6 +136,7 @@ impl Guard {
             Ok::<_, Error>((file.load()?, file))
         });
         let (stored, file) = opened.await??;
+        let stored = stored.filter(|_| !state::mutants::is_chosen("rolled-back-vote"));
         // An older build leaves the file behind when it replaces the member.
         let stored = stored.filter(|stored| stored.author == id).unwrap_or_default();
 
