@@ -25,6 +25,8 @@ pub const ROUND: Duration = Duration::from_secs(1);
 /// A master is avoided after this many failed rounds. Its clients must have moved within 10 s, the default
 /// `RenewDeadline` of client-go's leader election.
 const MAX_FAILED_ROUNDS: u32 = 4;
+/// The same limit for a master that responds. It has waited a few seconds itself before it reports a failure.
+const MAX_UNREADY_ROUNDS: u32 = 3;
 /// How long [`connect_to_ready`] waits for the first master's readiness, and then for that of the others.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -52,7 +54,8 @@ impl Health {
 
     /// Returns whether clients should leave the master.
     pub fn is_avoided(self) -> bool {
-        self.failed_rounds >= MAX_FAILED_ROUNDS
+        let limit = if self.silent_rounds == 0 { MAX_UNREADY_ROUNDS } else { MAX_FAILED_ROUNDS };
+        self.failed_rounds >= limit
     }
 
     fn finish_round(&mut self, is_any_ready: bool) {
@@ -194,8 +197,9 @@ mod tests {
     fn only_a_lasting_failure_beside_a_ready_master_is_avoided() {
         // One letter per round: ready, unready, silent, denied, or no master is ready.
         for (rounds, expected) in [
-            ("uuu", false),
-            ("uuuu", true),
+            ("uu", false),
+            ("uuu", true),
+            ("uuus", true),
             ("suss", true),
             ("sssrsss", false),
             ("uuuur", false),

@@ -36,6 +36,6 @@ impl HealthChecker for HealthChecks {
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        self.with_contact_check(Verdict::current(&self.consensus, &self.config.health).readiness)
+        Verdict::current(&self.consensus, &self.config.health).readiness
     }
 }

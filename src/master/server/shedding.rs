@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use apiserver::{HealthCheckResult, HealthChecker as _};
+use apiserver::HealthChecker as _;
 use parking_lot::Mutex;
 use rpc::pb;
 use rpc::peer::TrafficClass;
@@ -28,8 +28,6 @@ use crate::membership::port_probe;
 use crate::problem::Problem;
 use crate::sessions::SessionManager;
 
-/// A master is not ready after this long without a leader, or after two election timeouts if that is longer.
-const MIN_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
 /// Checks that fail for less than this, as in an election, do not change the published readiness.
 const UNREADY_DELAY: Duration = Duration::from_secs(1);
@@ -55,7 +53,6 @@ pub struct State {
     reports: Mutex<BTreeMap<u64, (Instant, Addresses)>>,
     /// The API addresses of all masters.
     masters: Mutex<Vec<String>>,
-    last_led: Mutex<Option<Instant>>,
 }
 
 impl State {
@@ -82,9 +79,6 @@ impl HealthChecks {
     pub async fn publish(self) {
         let mut last_passed: Option<Instant> = None;
         loop {
-            if self.replica.leadership().borrow().leading.is_some() {
-                *self.shedding.last_led.lock() = Some(Instant::now());
-            }
             if self.unready_reason().is_none() {
                 last_passed = Some(Instant::now());
             }
@@ -100,26 +94,6 @@ impl HealthChecks {
     pub(super) fn unready_reason(&self) -> Option<String> {
         let failures: Vec<String> = self.readiness().into_iter().filter_map(|check| check.failure).collect();
         (!failures.is_empty()).then(|| failures.join("; "))
-    }
-
-    /// Fails the check `leader` if this master is cut off. Raft keeps naming the last leader meanwhile.
-    pub(super) fn with_contact_check(&self, mut checks: Vec<HealthCheckResult>) -> Vec<HealthCheckResult> {
-        if let Some(check) = checks.iter_mut().find(|check| check.name == "leader" && check.failure.is_none()) {
-            check.failure = self.lost_contact();
-        }
-        checks
-    }
-
-    fn lost_contact(&self) -> Option<String> {
-        if self.replica.leadership().borrow().leading.is_some() {
-            return None;
-        }
-
-        let last_led = *self.shedding.last_led.lock();
-        let ages = [last_led.map(|led| led.elapsed()), self.consensus.since_leader_contact()];
-        let silence = ages.into_iter().flatten().min()?;
-        let limit = MIN_CONTACT_TIMEOUT.max(2 * self.consensus.timing().election_timeout);
-        (silence > limit).then(|| "no leader: this master has lost contact with the majority".to_owned())
     }
 
     fn own_api_address(&self) -> Option<String> {
