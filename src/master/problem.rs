@@ -15,8 +15,6 @@ pub enum Problem {
     Snapshots,
     /// A file of the manifests folder cannot be applied.
     Manifests,
-    /// The other masters cannot reach this one's API port.
-    ApiPort,
     /// The file `authentication-config` on disk is not the one in use.
     AuthenticationConfig,
     /// The clock disagrees with the majority of the masters. The master serves, but does not lead.

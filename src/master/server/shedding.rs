@@ -24,8 +24,6 @@ use tokio::time::{Instant, timeout};
 
 use super::health::HealthChecks;
 use crate::membership::members::Members;
-use crate::membership::port_probe;
-use crate::problem::Problem;
 use crate::sessions::SessionManager;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,9 +33,6 @@ const UNREADY_DELAY: Duration = Duration::from_secs(1);
 const REPORT_TTL: Duration = Duration::from_secs(5);
 /// Nodes that return to a shedding master are disconnected again after this many rounds.
 const DISCONNECT_ROUNDS: u64 = 5;
-/// A ready master that the others avoid for this many rounds reports its API port. After a start, they may take two
-/// connection timeouts to notice it.
-const BLOCKED_ROUNDS: u64 = 12;
 
 /// API addresses of masters, as `host:port`.
 pub type Addresses = BTreeSet<String>;
@@ -120,7 +115,6 @@ impl Monitor {
         let mut prober = Prober::new()?;
         let mut reported = Addresses::new();
         let mut shedding_rounds: u64 = 0;
-        let mut blocked_rounds: u64 = 0;
         loop {
             let masters: Vec<String> = self.members.cached().into_iter().map(|member| member.api_address).collect();
             let own = self.checks.own_api_address();
@@ -139,10 +133,6 @@ impl Monitor {
                 self.report(&avoided);
             }
 
-            let blocked = own.as_deref().filter(|own| is_ready && state.unready.borrow().contains(*own));
-            blocked_rounds = if blocked.is_some() { blocked_rounds + 1 } else { 0 };
-            self.set_blocked(blocked.filter(|_| blocked_rounds >= BLOCKED_ROUNDS));
-
             let is_shedding = own.is_some_and(|own| avoided.contains(&own))
                 && health.values().any(|health| health.is_ready())
                 && self.checks.unready_reason().is_some();
@@ -153,17 +143,6 @@ impl Monitor {
             }
             reported = avoided;
         }
-    }
-
-    /// Raises the condition that the other masters cannot reach this API `address`, or clears it.
-    fn set_blocked(&self, address: Option<&str>) {
-        let health = &self.checks.config.health;
-        let Some(address) = address else { return health.clear(Problem::ApiPort) };
-        let port = port_probe::port(address);
-        let message = format!(
-            "cannot be reached on its API port by the other masters, so clients avoid it: open TCP port {port}"
-        );
-        health.raise(Problem::ApiPort, "ApiPortBlocked", message);
     }
 
     /// Sends `avoided` to the other masters, without waiting for them.

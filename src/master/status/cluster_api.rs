@@ -429,7 +429,7 @@ mod tests {
             let members = Vec::from_iter((1..).zip(roles).map(member));
             let leader = (roles[0] == "leader").then_some(1);
             let mut status = pb::ClusterStatusResponse {
-                problems: crate::status::describe_problems(&members, &[], leader, &[], 0),
+                problems: crate::status::describe_problems(&members, &[], leader, &[], &[], 0),
                 leader: leader.unwrap_or_default(),
                 members,
                 ..Default::default()

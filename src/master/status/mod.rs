@@ -171,7 +171,7 @@ impl Reporter {
             match kind {
                 Problem::StateHash | Problem::Disk | Problem::Loop | Problem::Clock => {}
                 Problem::Task => problems.push(format!("reports that {}", condition.message)),
-                Problem::Snapshots | Problem::Manifests | Problem::ApiPort | Problem::AuthenticationConfig => {
+                Problem::Snapshots | Problem::Manifests | Problem::AuthenticationConfig => {
                     problems.push(condition.message.clone())
                 }
             }
@@ -233,7 +233,8 @@ impl Reporter {
         }
         // The lack of a leader is a problem already, and a write would only wait for one.
         let write = async { if leader.is_some() { self.write_problem().await } else { None } };
-        let (write_problem, port_problems) = tokio::join!(write, self.port_problems(&members));
+        let (write_problem, port_problems, blocked_peers) =
+            tokio::join!(write, self.api_port_problems(&members), self.blocked_peers(&members));
         let write_committed = leader.is_some() && write_problem.is_none();
         let address_problems = self.address_problems(members.len()).await;
         let state = self.replica.local_state();
@@ -242,7 +243,7 @@ impl Reporter {
         let (nodes, outages) = task::catch_panic("status", "nodes", summarize)
             .await
             .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
-        let mut problems = describe_problems(&members, &nodes, leader, &rejections, unix_now());
+        let mut problems = describe_problems(&members, &nodes, leader, &rejections, &blocked_peers, unix_now());
         problems.extend(clocks);
         problems.extend(self.trust.clocks.skewed_nodes(&nodes));
         problems.extend(crate::quarantine::problems(&state));
@@ -446,6 +447,7 @@ fn describe_problems(
     nodes: &[pb::NodeSummary],
     leader: Option<u64>,
     rejections: &[String],
+    blocked_peers: &[u64],
     now: i64,
 ) -> Vec<String> {
     // A rejected master learns nothing from the others, and must not be advised to recover the cluster from its own
@@ -468,6 +470,9 @@ fn describe_problems(
         let peer = info.map_or("", |info| info.peer_address.as_str());
         match &member.status {
             None if leader.is_none() && !rejections.is_empty() => {}
+            None if info.is_some_and(|info| blocked_peers.contains(&info.id)) => {
+                problems.push(format!("master {name} runs: {}", port_probe::peer_port_closed(peer)));
+            }
             None => {
                 let port = port_probe::port(peer);
                 problems.push(format!("master {name} does not respond at {peer}: check its machine and port {port}"));
@@ -589,16 +594,18 @@ mod tests {
             lag: 0,
         };
         let one = [member(1, "a", true), member(2, "b", false), member(3, "c", false)];
-        let report = describe_problems(&one, &[], None, &[], 0);
+        let report = describe_problems(&one, &[], None, &[], &[], 0);
         assert!(report[0].starts_with("1 of 3 masters responds: without a majority nothing"), "{report:?}");
         assert!(report[0].contains("Start 1 more") && report[0].contains("hactl cluster recover"), "{report:?}");
         assert!(report[1].contains("master b does not respond at 10.0.0.2:16444"), "{report:?}");
         let two = [member(1, "a", true), member(2, "b", true), member(3, "c", false)];
-        let report = describe_problems(&two, &[], None, &[], 0);
+        let report = describe_problems(&two, &[], None, &[], &[], 0);
         assert!(report[0].starts_with("2 of 3 masters respond, but none is the leader: an election"), "{report:?}");
+        let report = describe_problems(&two, &[], Some(1), &[], &[3], 0);
+        assert!(matches!(&report[..], [only] if only.starts_with("master c runs: ")), "{report:?}");
         let removed = "master b rejects this master: member 1 was removed".to_owned();
         assert_eq!(
-            describe_problems(&one, &[], None, std::slice::from_ref(&removed), 0),
+            describe_problems(&one, &[], None, std::slice::from_ref(&removed), &[], 0),
             [removed],
             "and no word of recover"
         );

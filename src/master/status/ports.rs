@@ -12,20 +12,38 @@ use super::{Reporter, has_reachable_quorum};
 use crate::membership::port_probe;
 
 impl Reporter {
-    /// Describes the closed ports between this master and each other one. It takes at most two status timeouts.
-    /// Without a quorum, `closed_ports` does the checking.
-    pub(super) async fn port_problems(&self, members: &[pb::MemberStatus]) -> Vec<String> {
+    /// Describes the closed API ports between this master and those that respond, in one line for each port. It takes
+    /// at most two status timeouts.
+    pub(super) async fn api_port_problems(&self, members: &[pb::MemberStatus]) -> Vec<String> {
+        let mut theirs = Vec::new();
+        let mut own = Vec::new();
+        for other in self.masters_to_check(members, true) {
+            theirs.push(self.check_api_port(other));
+            own.push(self.check_own_api_port(other));
+        }
+
+        let (mut problems, own) = tokio::join!(join_all(theirs), join_all(own));
+        problems.push(own.into_iter().flatten().next());
+        problems.into_iter().flatten().collect()
+    }
+
+    /// Returns the IDs of the masters that run behind a closed peer port. It takes at most one status timeout.
+    pub(super) async fn blocked_peers(&self, members: &[pb::MemberStatus]) -> Vec<u64> {
+        let mut checks = Vec::new();
+        for other in self.masters_to_check(members, false) {
+            checks.push(self.check_peer_port(other));
+        }
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the other masters that are `reachable` or not. Without a quorum, `closed_ports` does the checking.
+    fn masters_to_check<'a>(&self, members: &'a [pb::MemberStatus], reachable: bool) -> Vec<&'a pb::MemberInfo> {
         if !has_reachable_quorum(members) {
             return Vec::new();
         }
 
-        let mut checks = Vec::new();
-        for member in members {
-            if let Some(info) = member.member.as_ref().filter(|info| info.id != self.members.own_id()) {
-                checks.push(self.check_ports(info, member.reachable));
-            }
-        }
-        join_all(checks).await.concat()
+        let selected = members.iter().filter(|member| member.reachable == reachable);
+        selected.filter_map(|member| member.member.as_ref()).filter(|info| info.id != self.members.own_id()).collect()
     }
 
     /// Returns whether `address` (`host:port`) accepts a TCP connection within the status timeout.
@@ -33,17 +51,12 @@ impl Reporter {
         matches!(timeout(self.members.status_timeout(), port_probe::connect(address)).await, Ok(Ok(())))
     }
 
-    async fn check_ports(&self, other: &pb::MemberInfo, responds: bool) -> Vec<String> {
-        if !responds {
-            return Vec::from_iter(self.check_peer_port(other).await);
-        }
-
-        let (is_open, own) = tokio::join!(self.is_open(&other.api_address), self.check_own_api_port(other));
-        let theirs = (!is_open).then(|| api_port_closed(other, &self.config.name));
-        theirs.into_iter().chain(own).collect()
+    async fn check_api_port(&self, other: &pb::MemberInfo) -> Option<String> {
+        let is_open = self.is_open(&other.api_address).await;
+        (!is_open).then(|| api_port_closed(other, &self.config.name))
     }
 
-    async fn check_peer_port(&self, other: &pb::MemberInfo) -> Option<String> {
+    async fn check_peer_port(&self, other: &pb::MemberInfo) -> Option<u64> {
         // The kernel of a frozen machine accepts connections, so only a TLS handshake shows that the master runs.
         let runs = async {
             let issuer = self.trust.bundles().client.clone();
@@ -51,7 +64,7 @@ impl Reporter {
         };
         let (is_open, runs) = tokio::join!(self.is_open(&other.peer_address), runs);
         let is_blocked = !is_open && matches!(runs, Ok(true));
-        is_blocked.then(|| format!("master {} runs: {}", other.name, port_probe::peer_port_closed(&other.peer_address)))
+        is_blocked.then_some(other.id)
     }
 
     async fn check_own_api_port(&self, other: &pb::MemberInfo) -> Option<String> {
