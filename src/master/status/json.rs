@@ -68,9 +68,11 @@ pub fn failures_tolerated(members: &[pb::MemberStatus]) -> i64 {
     members.iter().filter(|member| member.voter && can_store_writes(member)).count() as i64 - required
 }
 
-/// Returns whether a member can acknowledge a write. One whose Raft has stopped or whose disk is full still responds.
+/// Returns whether a member can acknowledge a write. One whose Raft has stopped or whose disk is sick still responds.
 pub(super) fn can_store_writes(member: &pb::MemberStatus) -> bool {
-    let is_broken = |own: &pb::MemberStatusResponse| own.role == "stopped" || own.disk.is_some_and(|disk| disk.full);
+    let is_broken = |own: &pb::MemberStatusResponse| {
+        own.stores_no_writes || own.role == "stopped" || own.disk.is_some_and(|disk| disk.full)
+    };
     member.reachable && !member.status.as_ref().is_some_and(is_broken)
 }
 
@@ -130,5 +132,9 @@ mod tests {
             let members = [member("leader", false), member("follower", false), member(role, full)];
             assert_eq!(failures_tolerated(&members), expected, "{role} {full}");
         }
+
+        let mut hung = member("follower", false);
+        hung.status.as_mut().expect("a status").stores_no_writes = true;
+        assert_eq!(failures_tolerated(&[member("leader", false), member("follower", false), hung]), 0);
     }
 }

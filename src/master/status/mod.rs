@@ -109,6 +109,7 @@ impl Reporter {
             ));
         }
         let (nodes, node_round_trips_us) = self.sessions.round_trips_us().into_iter().unzip();
+        let is_disk_broken = self.health.current().get(Problem::Disk).is_some();
         let mut response = pb::MemberStatusResponse {
             id: self.members.own_id(),
             name: self.config.name.clone(),
@@ -131,6 +132,7 @@ impl Reporter {
             certificates,
             task_problems: self.task_problems(),
             notices: Vec::from_iter(self.consensus.rollback_notice()),
+            stores_no_writes: is_disk_broken || self.consensus.health().rolled_back.is_some(),
             ..Default::default()
         };
         match self.consensus.status().await {
@@ -294,6 +296,7 @@ impl Reporter {
             role: role.to_owned(),
             version: self.config.version.clone(),
             problems: vec![format!("cannot read its own status within {OWN_STATUS_TIMEOUT:?}: check its disk")],
+            stores_no_writes: true,
             ..Default::default()
         }
     }
