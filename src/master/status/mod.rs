@@ -149,7 +149,10 @@ impl Reporter {
                 if let Some(mismatch) = self.health.current().get(Problem::StateHash) {
                     problems.push(mismatch.message);
                 }
-                problems.extend(slow_disk_problem(&status, self.config.store_limits.disk_slow));
+                // The verdict has described a disk that is worse than slow.
+                if !is_disk_broken && !self.consensus.health().is_disk_slow {
+                    problems.extend(slow_disk_problem(&status, self.config.store_limits.disk_slow));
+                }
                 let disk = disk_status(&status, &self.replica.local_state());
                 response.disk_bytes = disk.log_bytes + disk.state_bytes + disk.snapshot_bytes;
                 response.disk = Some(disk);
@@ -509,8 +512,9 @@ fn describe_problems(
             problems.push(format!("node {} has a certificate that was not renewed in time: see its log", node.name));
         }
     }
+    let hashed = members.iter().filter_map(|m| m.status.as_ref()).filter(|status| !status.state_hash.is_empty());
     let hashes: std::collections::BTreeMap<u64, std::collections::BTreeSet<&str>> =
-        members.iter().filter_map(|m| m.status.as_ref()).fold(Default::default(), |mut map, status| {
+        hashed.fold(Default::default(), |mut map, status| {
             map.entry(status.revision).or_default().insert(&status.state_hash);
             map
         });
