@@ -22,6 +22,8 @@ use crate::systemd::watchdog;
 pub(crate) const LAST_FAILURE: &str = "last-failure";
 /// The time for which the status mentions a restart.
 const REPORT_TIME: Duration = Duration::from_secs(10 * 60);
+/// The same for a restart by the watchdog. It has ended a fault that the status has reported already.
+const WATCHDOG_REPORT_TIME: Duration = Duration::from_secs(15);
 /// A hung disk must not prevent the restart.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -83,7 +85,7 @@ pub(crate) async fn record_failure(data_dir: &Path, error: &Error) {
     }
 }
 
-/// Raises a condition for ten minutes if the last process has recorded a failure. Another restart ends it early.
+/// Raises a condition for a limited time if the last process has recorded a failure. Another restart ends it early.
 ///
 /// # Errors
 /// Fails if the record exists but cannot be read or removed.
@@ -100,7 +102,8 @@ pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<
     let health = health.about(LAST_FAILURE);
     health.raise(K::TASK, "Restarted", format!("hactl restarted because {cause}"));
 
-    tokio::time::sleep(REPORT_TIME).await;
+    let report_time = if cause.as_bytes().starts_with(WATCHDOG_CAUSE) { WATCHDOG_REPORT_TIME } else { REPORT_TIME };
+    tokio::time::sleep(report_time).await;
     health.clear(K::TASK);
     Ok(())
 }
@@ -188,6 +191,16 @@ mod tests {
         report.await.expect("no panic").expect("reported");
         assert!(health.current().is_empty());
         assert!(!dir.path().join(LAST_FAILURE).exists());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_by_the_watchdog_is_soon_no_problem() {
+        let dir = tempfile::tempdir().expect("a directory");
+        base::fs::replace(&dir.path().join(LAST_FAILURE), WATCHDOG_CAUSE, 0o600).expect("written");
+
+        let started = tokio::time::Instant::now();
+        report_restart(dir.path().to_owned(), Registry::<()>::default()).await.expect("reported");
+        assert_eq!(started.elapsed().as_secs(), WATCHDOG_REPORT_TIME.as_secs());
     }
 
     #[test]
