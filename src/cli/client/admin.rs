@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use futures::{FutureExt as _, TryFutureExt as _};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use tonic::transport::Channel;
@@ -13,8 +12,6 @@ use super::credentials::{KubeconfigFlags, wrong_cluster_hint};
 
 /// Timeout of one gRPC call to a master.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which one master is asked for the status before the next one is asked too.
-const STATUS_HEDGE_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns a gRPC client for the cluster's masters that authenticates with the administrator's certificate.
 pub async fn masters_client(access: &KubeconfigFlags) -> Result<rpc::client::FailoverClient> {
@@ -74,7 +71,7 @@ pub fn with_timeout<T>(message: T) -> tonic::Request<T> {
     request
 }
 
-/// Fetches the cluster status from any reachable master.
+/// Fetches the cluster status from any master that completes a TLS handshake. It need not be ready.
 ///
 /// # Errors
 /// Fails if no master responds or the credentials are rejected.
@@ -82,32 +79,6 @@ pub async fn fetch_status(access: &KubeconfigFlags) -> Result<pb::ClusterStatusR
     let (_, channel) = masters_client(access).await?.connect().await.map_err(connect_error)?;
     let mut client = ClusterClient::new(channel);
     Ok(client.status(with_timeout(pb::ClusterStatusRequest {})).await.map_err(rpc_error)?.into_inner())
-}
-
-/// Like [`fetch_status`], but moves on from a master that accepts the connection and then fails or does not answer.
-async fn first_status(access: &KubeconfigFlags) -> Result<pb::ClusterStatusResponse> {
-    let masters = masters_client(access).await?;
-    let addresses = masters.addresses();
-
-    // Only the error of the first attempt is kept, because it has the advice.
-    let mut attempts = vec![fetch_status(access).map_err(Some).left_future()];
-    for address in addresses.iter() {
-        attempts.push(status_of(&masters, address).map(|status| status.ok_or(None)).right_future());
-    }
-
-    let delay = |index: usize| if index == 1 { STATUS_HEDGE_DELAY } else { rpc::dial::ATTEMPT_DELAY };
-    match rpc::dial::first_success(attempts, delay).await {
-        Ok((_, status)) => Ok(status),
-        Err(errors) => {
-            Err(errors.into_iter().flatten().next().unwrap_or_else(|| anyhow::anyhow!("no master responds")))
-        }
-    }
-}
-
-/// Fetches the cluster status from the master at `address`. Returns `None` if it does not respond.
-async fn status_of(masters: &rpc::client::FailoverClient, address: &str) -> Option<pb::ClusterStatusResponse> {
-    let mut client = ClusterClient::new(masters.connect_to(address).await.ok()?);
-    Some(client.status(with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner())
 }
 
 /// Fetches the cluster status from each master that responds, with that master's `host:port`. The most authoritative
@@ -121,7 +92,8 @@ pub async fn all_statuses(access: &KubeconfigFlags) -> Result<Vec<(String, pb::C
     let addresses = masters.addresses();
     let calls = addresses.iter().map(|address| async move {
         // Masters that do not respond are skipped.
-        Some((address.clone(), status_of(masters, address).await?))
+        let mut client = ClusterClient::new(masters.connect_to(address).await.ok()?);
+        Some((address.clone(), client.status(with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner()))
     });
     let mut statuses: Vec<_> = futures::future::join_all(calls).await.into_iter().flatten().collect();
     statuses.sort_by_key(|(_, status)| std::cmp::Reverse((status.epoch, status.leader != 0)));
@@ -131,7 +103,7 @@ pub async fn all_statuses(access: &KubeconfigFlags) -> Result<Vec<(String, pb::C
 /// Fetches the cluster status like [`fetch_status`]. If that master reports no leader, prefers the status of another
 /// master that does.
 pub async fn status_with_leader(access: &KubeconfigFlags) -> Result<pb::ClusterStatusResponse> {
-    let status = first_status(access).await?;
+    let status = fetch_status(access).await?;
     if status.leader != 0 {
         return Ok(status);
     }
