@@ -169,6 +169,14 @@ impl LocalTestCluster {
         std::fs::read(self.dir().join(name).join("hactl.log")).map(|bytes| text(&bytes)).unwrap_or_default()
     }
 
+    /// Waits until a process has logged `expected`, and returns its log. A line can appear later than its effect.
+    pub fn wait_for_log(&self, name: &str, expected: &str) -> String {
+        eventually(&format!("{name} logs {expected:?}"), || {
+            let log = self.log(name);
+            if log.contains(expected) { Ok(log) } else { Err(log) }
+        })
+    }
+
     /// Returns a kube client for one context of the kubeconfig: `local` or a master's name.
     pub async fn client(&self, context: &str) -> kube::Client {
         let kubeconfig = kube::config::Kubeconfig::read_from(self.kubeconfig()).expect("kubeconfig");

@@ -72,7 +72,7 @@ async fn a_rejected_recovery_leaves_the_master_running() {
         assert!(error.contains("can be reached"), "{error}");
         Ok(())
     });
-    assert_eq!(local.log(&other).matches("master stopped").count(), 1, "it had to stop");
+    assert_eq!(local.wait_for_log(&other, "master stopped").matches("master stopped").count(), 1, "it had to stop");
     local.serves(&other).await;
     write(&local, &other, 3..6).await;
 }

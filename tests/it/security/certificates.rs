@@ -271,7 +271,8 @@ async fn a_cluster_with_expired_certificates_can_be_restarted() {
         if now == before { Err("the same".to_owned()) } else { Ok(()) }
     });
     wait_for_session(&local, "long-gone");
-    assert!(local.log("master-1").contains("late=true"), "it came with the certificate that had ended");
+    // The node came with its expired certificate.
+    local.wait_for_log("master-1", "late=true");
 
     // A node whose Node was deleted gets no new certificate, even within the grace period.
     machine.stop();

@@ -47,8 +47,8 @@ async fn a_lost_state_is_fetched_from_the_other_masters() {
     write(&local, "local", 150..160).await;
     local.ok(&["local", "start", &victim]);
     local.serves(&victim).await;
-    let log = local.log(&victim);
-    assert!(log.contains("fetching the state from another member") && log.contains("a snapshot was fetched"), "{log}");
+    let log = local.wait_for_log(&victim, "a snapshot was fetched");
+    assert!(log.contains("fetching the state from another member"), "{log}");
     assert_eq!(
         list_all_objects(&local.client(&victim).await).await,
         list_all_objects(&local.client("local").await).await
@@ -94,7 +94,7 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
         local.ok(&["local", "start", master]);
     }
     local.serves(&victim).await;
-    assert!(local.log(&victim).contains("a snapshot was fetched"));
+    local.wait_for_log(&victim, "a snapshot was fetched");
 }
 
 /// Deletes an object from the state of a stopped master, bypassing its Raft log.
@@ -159,7 +159,7 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     assert!(ready.contains("state") || ready.contains("500"), "{ready}");
     let metrics = get(&local, &victim, "/metrics").await.expect("metrics");
     assert!(metrics.lines().any(|line| line == "hactl_state_quarantined 1"), "{metrics}");
-    assert!(local.log(&victim).contains(&remedy));
+    local.wait_for_log(&victim, &remedy);
     assert_ne!(local.leader(), victim);
     write(&local, "local", number..number + 5).await;
 
