@@ -8,6 +8,7 @@
 //! | frozen, for other pods | removed, unless they are a Service's last | after 300 s |
 //! | no evidence either way | the same, but they stay after an announced stop | after 300 s |
 //! | silent, but serving | stay | after 300 s |
+//! | silent, for a Pending pod of a ReplicaSet | it has none | after 30 s at the latest |
 //! | reports not Ready, for a pod that is not ready | as the kubelet reports | after 15 s |
 //! | reports not Ready, for a ready pod | stay | never for a disk or runtime fault, otherwise after 300 s |
 
@@ -29,6 +30,9 @@ use crate::object::{conditions, query, record};
 /// Time in milliseconds for which a pod may be not ready on a node that reports itself not Ready. When all nodes are
 /// slow, the others report that meanwhile, which halts evictions.
 const NOT_READY_TOLERATION_MS: i64 = 15_000;
+/// Time in milliseconds for which a ReplicaSet's pod may be Pending on a silent node. It gets no traffic until the node
+/// reports again. The pods of other controllers may have begun work that would be lost.
+const PENDING_TOLERATION_MS: i64 = 30_000;
 /// Interval at which endpoints without evidence are checked for being the last of their Service.
 const LAST_ENDPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -129,7 +133,7 @@ impl<'a> EvictionPolicy<'a> {
         let long_wait_ms = node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000;
         let at_the_latest = (!self.has_disk_or_runtime_fault).then_some(since_ms.saturating_add(long_wait_ms));
         let when_unreachable = self.unreachable_ms.map(|unreachable_ms| unreachable_ms.saturating_add(wait_ms));
-        let when_not_serving = self.wait_while_not_serving_ms(pod, wait_ms).map(|wait_ms| {
+        let when_not_serving = self.wait_while_not_serving_ms(pod, object, wait_ms).map(|wait_ms| {
             let ready = conditions::find_on_pod(object, "Ready");
             let changed_ms = ready.and_then(|ready| typed::time_ms(&ready.last_transition_time));
             let seen_ms = timers.first_seen_ms(&pod.header.uid, changed_ms.unwrap_or(pod.header.creation_ms));
@@ -141,7 +145,7 @@ impl<'a> EvictionPolicy<'a> {
     }
 
     /// Returns how long a pod stays that is known not to serve, or `None` if it may serve.
-    fn wait_while_not_serving_ms(&self, pod: &Record, wait_ms: i64) -> Option<i64> {
+    fn wait_while_not_serving_ms(&self, pod: &Record, object: &Value, wait_ms: i64) -> Option<i64> {
         let header = PodHeader::new(pod);
         if header.is_ready() {
             return None;
@@ -151,6 +155,11 @@ impl<'a> EvictionPolicy<'a> {
         }
 
         let is_frozen = Evidence::of(self.node) == Some(Evidence::Frozen);
-        (is_frozen && (header.is_pending() || RemoteProbe::of(pod).is_some())).then_some(wait_ms)
+        if is_frozen && (header.is_pending() || RemoteProbe::of(pod).is_some()) {
+            return Some(wait_ms);
+        }
+
+        let is_replica = objects::meta::controller(object).is_some_and(|owner| owner.kind == "ReplicaSet");
+        (is_replica && header.is_pending()).then_some(PENDING_TOLERATION_MS)
     }
 }

@@ -136,6 +136,20 @@ fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
 }
 
 #[test]
+fn a_replica_that_has_not_started_leaves_a_silent_node_whose_pods_serve() {
+    let mut world = cluster();
+    world.create("apps", "deployments", deployment("stuck", 2));
+    world.settle();
+    let stuck = pod_on(&world, "node-1", "stuck");
+    observe(&mut world, "node-1", Evidence::Serving);
+
+    for (seconds, stays) in [(28, true), (4, false)] {
+        assert_eq!(after(&mut world, seconds), ["ready"; 2]);
+        assert_eq!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).is_active()), stays);
+    }
+}
+
+#[test]
 fn a_stall_of_all_nodes_evicts_nothing() {
     let mut world = cluster();
     let web = pod_on(&world, "node-1", "web");
