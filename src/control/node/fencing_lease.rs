@@ -65,15 +65,8 @@ enum EligiblePods {
 
 impl EligiblePods {
     fn from_node(node: Option<&Record>) -> Self {
-        let is_runtime_down = |node: &Record| {
-            let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
-            matches!(
-                reason.as_deref(),
-                Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed" | "KubeletStalled")
-            )
-        };
         match node.map(|node| (node, NodeHeader::new(node).readiness())) {
-            Some((node, NodeReadiness::NotReady)) if is_runtime_down(node) => Self::NotTerminating,
+            Some((node, NodeReadiness::NotReady)) if node_health::is_stalled(node) => Self::NotTerminating,
             Some((_, NodeReadiness::Ready | NodeReadiness::NotReady)) => Self::All,
             Some((_, NodeReadiness::Unknown)) | None => Self::None,
         }

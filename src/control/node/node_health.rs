@@ -192,11 +192,14 @@ pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
     record::decode::<Node>(node).ok().and_then(|node| conditions::find_on_node(&node, "Ready").cloned())
 }
 
-/// Returns whether the kubelet reports that the node's disk or container runtime does not work. Its pods may still
-/// serve, but it can neither start nor stop any.
-pub(crate) fn has_disk_or_runtime_fault(node: &Record) -> bool {
+/// Returns whether the kubelet reports that it, its disk or its container runtime completes no work. Its pods may
+/// still serve, but it can neither start nor stop any.
+pub(crate) fn is_stalled(node: &Record) -> bool {
     let reason = ready_condition(node).filter(|ready| ready.status == "False").and_then(|ready| ready.reason);
-    matches!(reason.as_deref(), Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed"))
+    matches!(
+        reason.as_deref(),
+        Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed" | "KubeletStalled")
+    )
 }
 
 /// Returns whether the leader, and not the kubelet, wrote this condition of the Node.

@@ -10,7 +10,7 @@
 //! | silent, but serving | stay | after 300 s |
 //! | silent, for a Pending pod of a ReplicaSet | it has none | after 30 s at the latest |
 //! | reports not Ready, for a pod that is not ready | as the kubelet reports | after 15 s |
-//! | reports not Ready, for a ready pod | stay | never for a disk or runtime fault, otherwise after 300 s |
+//! | reports not Ready, for a ready pod | stay | never if disk, runtime or kubelet stall, otherwise after 300 s |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn is_served(state: &State, key: &Key) -> bool {
 /// Decides how soon the pods of one failed node may be evicted.
 pub(super) struct EvictionPolicy<'a> {
     node: &'a Record,
-    has_disk_or_runtime_fault: bool,
+    is_stalled: bool,
     /// Since when the node's pods are unreachable, in Unix milliseconds.
     unreachable_ms: Option<i64>,
 }
@@ -110,7 +110,7 @@ impl<'a> EvictionPolicy<'a> {
         let stored_ms = NodeHeader::new(node).pods_unreachable_since_ms();
         Self {
             node,
-            has_disk_or_runtime_fault: node_health::has_disk_or_runtime_fault(node),
+            is_stalled: node_health::is_stalled(node),
             unreachable_ms: stored_ms.map(|stored_ms| timers.corrected_ms(&node.header.uid, stored_ms)),
         }
     }
@@ -131,7 +131,7 @@ impl<'a> EvictionPolicy<'a> {
         }
 
         let long_wait_ms = node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000;
-        let at_the_latest = (!self.has_disk_or_runtime_fault).then_some(since_ms.saturating_add(long_wait_ms));
+        let at_the_latest = (!self.is_stalled).then_some(since_ms.saturating_add(long_wait_ms));
         let when_unreachable = self.unreachable_ms.map(|unreachable_ms| unreachable_ms.saturating_add(wait_ms));
         let when_not_serving = self.wait_while_not_serving_ms(pod, object, wait_ms).map(|wait_ms| {
             let ready = conditions::find_on_pod(object, "Ready");

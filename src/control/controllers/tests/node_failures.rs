@@ -118,7 +118,7 @@ fn without_evidence_endpoints_stay_after_an_announced_stop_and_return_with_the_n
 
 #[test]
 fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
-    for reason in ["DiskStalled", "DiskFailed", "RuntimeStalled", "ContainerRuntimeNotReady"] {
+    for reason in ["DiskStalled", "DiskFailed", "RuntimeStalled", "ContainerRuntimeNotReady", "KubeletStalled"] {
         let mut world = cluster();
         world.create("apps", "deployments", deployment("stuck", 2));
         world.settle();
