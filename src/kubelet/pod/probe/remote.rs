@@ -3,8 +3,8 @@
 //! Any response counts, whatever its status: the probe lacks its headers and comes from an unusual address. Redirects
 //! are not followed, and nothing of a response is reported.
 //!
-//! **Invariant:** only a pod that accepts connections and exceeds its own timeout counts against a node. A
-//! NetworkPolicy may drop the probe, and the dataplane may have stopped together with hactl.
+//! **Invariant:** a node is frozen only if every probed pod accepts connections and exceeds its own timeout. One pod
+//! may hang on purpose, a NetworkPolicy may drop a probe, and the dataplane may have stopped together with hactl.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -56,20 +56,27 @@ async fn probe_node(target: &pb::PingTarget, routes: &Routes) -> Option<pb::Ping
         return None;
     }
 
+    let serving = is_serving(SocketAddr::from((dataplane, DNS_PORT)), &target.probes).await;
+    serving.is_some().then(|| pb::PingResult { node: target.node.clone(), reachable: true, serving })
+}
+
+/// Returns `Some(true)` at the first response, and `Some(false)` if there are pods and all of them hang.
+async fn is_serving(dataplane: SocketAddr, probes: &[pb::PodProbe]) -> Option<bool> {
     let mut checks = FuturesUnordered::new();
-    checks.push(probe_dataplane(SocketAddr::from((dataplane, DNS_PORT))).boxed());
-    for probe in &target.probes {
+    checks.push(probe_dataplane(dataplane).boxed());
+    for probe in probes {
         checks.push(probe_pod(probe).boxed());
     }
 
-    let mut serving = None;
+    let mut hung = 0;
     while let Some(result) = checks.next().await {
-        serving = result.or(serving);
-        if serving == Some(true) {
-            break;
+        match result {
+            Some(true) => return result,
+            Some(false) => hung += 1,
+            None => {}
         }
     }
-    serving.is_some().then(|| pb::PingResult { node: target.node.clone(), reachable: true, serving })
+    (hung > 0 && hung == probes.len()).then_some(false)
 }
 
 /// Returns `Some(true)` if the DNS server responds. No failure is evidence.
@@ -142,6 +149,19 @@ mod tests {
         let protocols = [Protocol::Http, Protocol::Https, Protocol::Grpc];
         let probes = protocols.map(|protocol| pod_probe(protocol, frozen.local_addr(), 1));
         assert_eq!(futures::future::join_all(probes.iter().map(probe_pod)).await, [Some(false); 3]);
+    }
+
+    #[tokio::test]
+    async fn a_node_is_frozen_only_if_all_probed_pods_hang() {
+        let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let dataplane = silent.local_addr().expect("an address");
+        let frozen = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let closed = TcpSocket::new_v4().expect("a socket");
+        closed.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+
+        let probes = [frozen.local_addr(), closed.local_addr()].map(|address| pod_probe(Protocol::Http, address, 1));
+        let checks = [0_usize, 1, 2].map(|count| is_serving(dataplane, &probes[..count]));
+        assert_eq!(futures::future::join_all(checks).await, [None, Some(false), None]);
     }
 
     #[tokio::test]
