@@ -80,6 +80,8 @@ struct HollowRuntimeState {
     execs: BTreeMap<String, Vec<String>>,
     /// The error with which test containers fail.
     test_error: Option<Error>,
+    /// The time that a test container takes.
+    test_delay: Duration,
     /// Listing the containers of the pod with this uid panics, with the lock held.
     #[cfg(test)]
     panicking_pod: Option<String>,
@@ -142,6 +144,12 @@ impl HollowRuntime {
     #[cfg(test)]
     pub fn fail_test_containers(&self, error: Option<Error>) {
         self.lock().test_error = error;
+    }
+
+    /// Makes each further test container take this long.
+    #[cfg(test)]
+    pub fn delay_test_containers(&self, delay: Duration) {
+        self.lock().test_delay = delay;
     }
 
     /// Makes the worker of this pod panic, until it is called with `None`.
@@ -296,6 +304,8 @@ impl RuntimeService for HollowRuntime {
 
     async fn run_test_container(&self) -> Result<()> {
         self.wait_until_responsive().await;
+        let delay = self.lock().test_delay;
+        tokio::time::sleep(delay).await;
         self.lock().test_error.clone().map_or(Ok(()), Err)
     }
 

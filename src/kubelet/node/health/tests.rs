@@ -140,6 +140,19 @@ async fn a_runtime_that_starts_containers_is_only_busy() {
     assert!(!changes.has_changed().unwrap());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_test_container_is_reported_before_it_makes_the_node_not_ready() {
+    let node = Node::start().await;
+    node.runtime.delay_test_containers(Duration::from_secs(40));
+    node.monitor.starts.record(false);
+
+    for (seconds, is_reported, is_sick) in [(25, true, false), (10, true, true), (10, false, false)] {
+        sleep(Duration::from_secs(seconds)).await;
+        let problems = node.monitor.problems.current();
+        assert_eq!((!problems.is_empty(), is_machine_sick(&problems)), (is_reported, is_sick), "{problems:?}");
+    }
+}
+
 #[test]
 fn the_verdict_names_the_cause_and_not_its_effects() {
     let problems = NodeProblemRegistry::default();
