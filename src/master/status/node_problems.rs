@@ -43,6 +43,12 @@ impl NodeProblemSummary {
         let problems = conditions
             .iter()
             .filter(|condition| condition["status"] == "True" && meta::text(condition, &["type"]).ends_with("Problem"));
+        // The line about a node that is not Ready already has the cause.
+        let not_ready =
+            conditions.iter().find(|condition| condition["type"] == "Ready" && condition["status"] == "False");
+        let reported = not_ready.map(|ready| meta::text(ready, &["message"])).filter(|message| !message.is_empty());
+        let problems = problems.filter(|condition| reported != Some(meta::text(condition, &["message"])));
+
         for condition in problems.take(MAX_PROBLEMS_PER_NODE) {
             let [kind, reason, message] = ["type", "reason", "message"].map(|field| meta::text(condition, &[field]));
             let cause = NodeProblemCause { condition: kind.to_owned(), reason: reason.to_owned() };
@@ -99,6 +105,17 @@ mod tests {
         summary.add("silent", &node("Unknown", "DNSProblem", "True", "no DNS"));
         summary.add("other", &node("True", "Custom", "True", "fine"));
         assert_eq!(summary.lines(), ["node broken: no DNS"]);
+    }
+
+    #[test]
+    fn the_cause_of_a_node_that_is_not_ready_is_not_repeated() {
+        let mut summary = NodeProblemSummary::default();
+        for (kind, message) in [("DiskProblem", "read-only"), ("DNSProblem", "no DNS")] {
+            let mut sick = node("False", kind, "True", message);
+            sick["status"]["conditions"][1]["message"] = "read-only".into();
+            summary.add("sick", &sick);
+        }
+        assert_eq!(summary.lines(), ["node sick: no DNS"]);
     }
 
     #[test]
