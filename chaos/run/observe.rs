@@ -35,6 +35,8 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(1000);
 const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The Docker label that identifies the cluster of a container.
 const CLUSTER_LABEL: &str = "hactl.io/cluster";
+/// The name of a container with which a node tests its runtime. It belongs to no pod.
+const TEST_CONTAINER: &str = "-test-";
 const POD_LABEL: &str = "hactl.io/pod-uid";
 const POD_NAME_LABEL: &str = "hactl.io/pod-name";
 const CONTAINER_LABEL: &str = "hactl.io/container";
@@ -379,7 +381,7 @@ pub async fn record_duplicate_containers(target: Arc<dyn Target>, history: &Reco
 fn container(line: &str) -> Option<ListedContainer> {
     let mut words = line.split_whitespace().map(str::to_owned);
     let pod_uid = words.next()?;
-    let name = words.next()?;
+    let name = words.next().filter(|name| name != TEST_CONTAINER)?;
     let name = if name == SANDBOX { String::new() } else { name };
     Some(ListedContainer { pod_uid, name, pod_name: words.next().unwrap_or_default() })
 }

@@ -144,7 +144,9 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     for node in ["a", "b", "c"] {
         kubectl.sh(node, &format!("echo {node} > /data/file"));
     }
-    let running = |machines: [&TestMachine; 3]| machines.map(|machine| machine.containers("status=running"));
+    let list_pods =
+        ["ps", "--quiet", "--no-trunc", "--filter", "status=running", "--filter", "label=hactl.io/pod-name"];
+    let running = |machines: [&TestMachine; 3]| machines.map(|machine| machine.docker(&list_pods));
     let before = running([&a, &b, &c]);
 
     // A master that is cut off on the peer port alone neither recommends a recovery nor accepts one.

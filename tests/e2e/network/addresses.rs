@@ -5,7 +5,7 @@ use crate::fixtures::pods::READY;
 use crate::support::{HACTL, eventually};
 
 const NODE_IP: &str = "{.status.addresses[?(@.type=='InternalIP')].address}";
-const CONTAINERS: &str = "docker ps -q --no-trunc | sort";
+const CONTAINERS: &str = "docker ps -q --no-trunc --filter label=hactl.io/pod-name | sort";
 const PODS: &str = r#"
 apiVersion: v1
 kind: List
