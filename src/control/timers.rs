@@ -6,6 +6,9 @@
 //! - A **deadline** fails or deletes something. It starts again: [`restart_if_wrong`]. The time that the leader's clock
 //!   has skipped does not count towards it: [`ClockStep`].
 //!
+//! These rules keep nothing per object. Evictions count from timestamps that cannot be rewritten, such as a pod's
+//! creation, so they use [`crate::node::timers`].
+//!
 //! All times are in Unix milliseconds.
 
 use jiff::Timestamp;
