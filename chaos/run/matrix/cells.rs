@@ -12,7 +12,9 @@ pub const POD_LIMIT: Duration = Duration::from_secs(60);
 /// The time from the fault until the status names the machine and the cause.
 pub const STATUS_LIMIT: Duration = Duration::from_secs(30);
 /// The time from the end of the fault until the machine works again.
-pub const HEAL_LIMIT: Duration = Duration::from_secs(60);
+const HEAL_LIMIT: Duration = Duration::from_secs(60);
+/// As in Kubernetes, a node takes no pods for this long after its disk was full.
+const PRESSURE_PERIOD: Duration = Duration::from_secs(300);
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -46,6 +48,13 @@ pub struct Row {
     /// What the status must say beside the machine's name, in lower case.
     pub(super) cause: &'static str,
     pub(super) visitors: Visitors,
+}
+
+impl Row {
+    /// Returns the time that the cluster has to heal after the fault.
+    pub(super) fn heal_limit(&self) -> Duration {
+        if matches!(self.fault, Fault::FullDisk(_)) { PRESSURE_PERIOD + HEAL_LIMIT } else { HEAL_LIMIT }
+    }
 }
 
 const fn row(name: &'static str, fault: Fault, cause: &'static str, visitors: Visitors) -> Row {

@@ -31,6 +31,7 @@ pub struct Status {
     pub leader: Option<String>,
     pub members: Vec<Value>,
     pub problems: Vec<String>,
+    pub notices: Vec<String>,
 }
 
 /// Whether a Deployment's pod may run on another node than the given one.

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lab::{Fault, Machine};
 
-use super::cells::{Cell, HEAL_LIMIT, POD_LIMIT, STATUS_LIMIT, Victim, Visitors, WRITE_LIMIT};
-use super::cluster::{Cluster, OBSERVER, Placement, VICTIM_MASTER, VICTIM_NODE};
+use super::cells::{Cell, POD_LIMIT, STATUS_LIMIT, Victim, Visitors, WRITE_LIMIT};
+use super::cluster::{Cluster, OBSERVER, Placement, Status, VICTIM_MASTER, VICTIM_NODE};
 use super::load::Load;
 use crate::run::stability::cluster::eventually;
 use crate::run::targets::blocking;
@@ -37,7 +37,7 @@ pub async fn run(cluster: &Cluster, cell: Cell) -> Result<()> {
     let visits = check_visitors(&load, cell.row.visitors, began).await;
 
     cluster.heal(victim, cell.row.fault).await?;
-    let healed = await_healing(cluster, &load, victim).await;
+    let healed = await_healing(cluster, &load, victim, cell.row.heal_limit()).await;
     let pause = within(load.longest_pause(began), WRITE_LIMIT);
 
     let columns = [
@@ -76,10 +76,13 @@ async fn prepare(cluster: &Cluster, cell: Cell, victim: &str) -> Result<Load> {
 }
 
 async fn check_status(cluster: &Cluster, cell: Cell, victim: &str) -> Result<()> {
-    let problems = cluster.status().await?.problems;
-    // A rollback is over when the machine has booted, and the cluster may heal before anyone asks.
-    if cell.row.fault == Fault::RollBackDisk && problems.is_empty() {
-        return cluster.check_healthy().await;
+    let Status { mut problems, notices, .. } = cluster.status().await?;
+    if cell.row.fault == Fault::RollBackDisk {
+        // A node without volumes has lost nothing, and a master may have caught up before anyone asks.
+        if cell.victim == Victim::Node {
+            return cluster.check_healthy().await;
+        }
+        problems.extend(notices);
     }
 
     let names_both = |problem: &&String| problem.contains(victim) && problem.to_lowercase().contains(cell.row.cause);
@@ -107,13 +110,13 @@ async fn await_quiet(load: &Load, since: Instant) -> Result<()> {
     eventually("all requests succeed", async || load.is_quiet(since).then_some(()).context("some fail")).await
 }
 
-async fn await_healing(cluster: &Cluster, load: &Load, victim: &str) -> Result<Duration> {
+async fn await_healing(cluster: &Cluster, load: &Load, victim: &str, limit: Duration) -> Result<Duration> {
     let ended = Instant::now();
-    start_pod(cluster, "after", Placement::Required(victim), ended, HEAL_LIMIT).await?;
-    let healthy = measure(ended, HEAL_LIMIT, async || cluster.check_healthy().await).await?;
+    start_pod(cluster, "after", Placement::Required(victim), ended, limit).await?;
+    let healthy = measure(ended, limit, async || cluster.check_healthy().await).await?;
 
     await_quiet(load, ended).await?;
-    within(healthy.max(load.last_failure(ended).unwrap_or_default()), HEAL_LIMIT)
+    within(healthy.max(load.last_failure(ended).unwrap_or_default()), limit)
 }
 
 async fn start_pod(
