@@ -60,6 +60,8 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// HTTP/2 receive window of a whole connection from any client other than a node, peer or administrator, in bytes.
 const USER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// A younger connection is not shed yet, so that its first request gets a response that says why.
+const MIN_AGE_TO_SHED: Duration = Duration::from_secs(1);
 /// An anonymous HTTP/2 connection is closed after this many requests, and is sent GOAWAY after half of them. Kubernetes
 /// does so after the first one (`UnauthenticatedHTTP2DOSMitigation`).
 pub const MAX_ANONYMOUS_REQUESTS: usize = 64;
@@ -552,10 +554,11 @@ async fn serve_connection(
     api_connection.tasks.wait().await;
 }
 
-/// Completes when `is_shedding` next changes to true.
+/// Completes when `is_shedding` next changes to true, but not before [`MIN_AGE_TO_SHED`].
 async fn shedding_starts(is_shedding: Option<watch::Receiver<bool>>) {
     if let Some(mut is_shedding) = is_shedding {
         is_shedding.mark_unchanged();
+        tokio::time::sleep(MIN_AGE_TO_SHED).await;
         while is_shedding.changed().await.is_ok() {
             if *is_shedding.borrow_and_update() {
                 return;
