@@ -67,7 +67,7 @@ const ROWS: &[Row] = &[
     row("disk-read-only", Fault::ReadOnlyDisk, "read-only", Visitors::Unaffected),
     row("disk-full", Fault::FullDisk(0), "disk", Visitors::Recover(30)),
     row("disk-rolled-back", Fault::RollBackDisk, "rolled back", Visitors::Recover(30)),
-    row("frozen", Fault::Freeze, "frozen", Visitors::Recover(30)),
+    row("frozen", Fault::Freeze, "is frozen.", Visitors::Recover(30)),
     row("runtime-hung", Fault::StallRuntime, "runtime", Visitors::Unaffected),
     row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), "clock", Visitors::Unaffected),
     row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), "clock", Visitors::Unaffected),

@@ -32,7 +32,7 @@ const MAX_PATH_BYTES: usize = 256;
 pub enum Evidence {
     /// A pod or the dataplane responds.
     Serving,
-    /// Pods accept connections, but neither they nor the dataplane respond.
+    /// The kernel answers, but neither the pods nor the dataplane do.
     Frozen,
     /// There has been no evidence either way for as long as Kubernetes keeps the endpoints of a silent node.
     Missing,
@@ -80,6 +80,8 @@ pub struct RemoteProbe {
     pub path: String,
     /// The probe's `timeoutSeconds`.
     pub timeout_seconds: u32,
+    /// Whether it is known that no NetworkPolicy drops the probe.
+    pub is_unfiltered: bool,
 }
 
 impl RemoteProbe {
@@ -110,6 +112,7 @@ impl RemoteProbe {
                 port,
                 path: path.to_owned(),
                 timeout_seconds,
+                is_unfiltered: false,
             })
         };
         if let Some(call) = &probe.grpc {
@@ -150,12 +153,15 @@ pub fn select_probes(state: &State, node: &str) -> Vec<RemoteProbe> {
         if PodHeader::new(pod).is_active() && fencing_lease::duration(pod).is_none() {
             let count = counts.entry(key.namespace.as_str()).or_default();
             *count += 1;
-            pods.push((*count, pod));
+            pods.push((*count, key, pod));
         }
     }
-    pods.sort_by_key(|(turn, _)| *turn);
+    pods.sort_by_key(|(turn, ..)| *turn);
 
-    let probes = pods.into_iter().take(MAX_DECODED_PODS).filter_map(|(_, pod)| RemoteProbe::of(pod));
+    let probes = pods.into_iter().take(MAX_DECODED_PODS).filter_map(|(_, key, pod)| {
+        let mut policies = state.list("networking.k8s.io", "networkpolicies", Some(key.namespace.as_str()));
+        Some(RemoteProbe { is_unfiltered: policies.next().is_none(), ..RemoteProbe::of(pod)? })
+    });
     probes.filter(|probe| cidr.contains(&probe.address)).take(MAX_PROBES).collect()
 }
 
@@ -187,7 +193,17 @@ mod tests {
             world.put(&with(world.object(&key), "status.podIP", address.to_string().into()), &key);
 
             let selected = select_probes(&world.state, "node-1").pop();
+            assert!(selected.iter().all(|probe| probe.is_unfiltered));
             assert_eq!(selected.map(|probe| (probe.protocol, probe.port)), expected, "{probe}");
+
+            let policy = json!({
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "NetworkPolicy",
+                "metadata": {"name": "deny", "namespace": "default"},
+                "spec": {"podSelector": {}},
+            });
+            world.create("networking.k8s.io", "networkpolicies", policy);
+            assert!(select_probes(&world.state, "node-1").iter().all(|probe| !probe.is_unfiltered));
         }
     }
 }

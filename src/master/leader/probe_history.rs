@@ -23,7 +23,7 @@ pub(super) struct ProbeHistory {
 }
 
 impl ProbeHistory {
-    /// Records that a process responded, or that none did although a pod accepted the connection.
+    /// Records that a process responded, or that all probed pods hang.
     pub(super) fn record(&mut self, has_responded: bool, now: Instant) {
         if has_responded {
             self.last_response = Some(now);

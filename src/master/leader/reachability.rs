@@ -68,6 +68,7 @@ fn encode_probe(probe: RemoteProbe) -> pb::PodProbe {
         port: probe.port.into(),
         path: probe.path,
         timeout_seconds: probe.timeout_seconds,
+        is_unfiltered: probe.is_unfiltered,
     }
 }
 

@@ -3,7 +3,7 @@
 //! Any response counts, whatever its status: the probe lacks its headers and comes from an unusual address. Redirects
 //! are not followed, and nothing of a response is reported.
 //!
-//! **Invariant:** a node is frozen only if every probed pod accepts connections and exceeds its own timeout. One pod
+//! **Invariant:** a node is frozen only if every probed pod can be reached and exceeds its own timeout. One pod
 //! may hang on purpose, a NetworkPolicy may drop a probe, and the dataplane may have stopped together with hactl.
 
 use std::io;
@@ -104,8 +104,12 @@ async fn probe_pod(probe: &pb::PodProbe) -> Option<bool> {
     }
 
     let connection = timeout(ROUND_TRIP_TIMEOUT, http_get::dial(&probe.address, port)).await;
-    let is_accepted = matches!(connection, Ok(Ok(_)));
-    (is_accepted && own_timeout <= limit).then_some(false)
+    let is_hung = match connection {
+        Ok(result) => result.is_ok(),
+        // Clients soon fill the listen queue of a frozen pod, and its kernel then drops connections as a policy would.
+        Err(_) => probe.is_unfiltered,
+    };
+    (is_hung && own_timeout <= limit).then_some(false)
 }
 
 /// Sends the request, and returns whether it ended with a response. The caller applies the timeout.
@@ -140,6 +144,7 @@ mod tests {
             port: address.port().into(),
             path: String::new(),
             timeout_seconds,
+            is_unfiltered: false,
         }
     }
 
@@ -162,6 +167,19 @@ mod tests {
         let probes = [frozen.local_addr(), closed.local_addr()].map(|address| pod_probe(Protocol::Http, address, 1));
         let checks = [0_usize, 1, 2].map(|count| is_serving(dataplane, &probes[..count]));
         assert_eq!(futures::future::join_all(checks).await, [None, Some(false), None]);
+    }
+
+    #[tokio::test]
+    async fn a_full_listen_queue_counts_unless_a_policy_could_look_the_same() {
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+        let frozen = socket.listen(0).expect("a listener");
+        let address = frozen.local_addr().expect("an address");
+        let _queued = tokio::net::TcpStream::connect(address).await.expect("a connection");
+
+        let filtered = pod_probe(Protocol::Http, Ok(address), 1);
+        let unfiltered = pb::PodProbe { is_unfiltered: true, ..filtered.clone() };
+        assert_eq!(tokio::join!(probe_pod(&filtered), probe_pod(&unfiltered)), (None, Some(false)));
     }
 
     #[tokio::test]
