@@ -61,9 +61,11 @@ impl Verdict {
         let own_faults = [state, disk, slow_disk, loops, message(Problem::Clock)];
         let may_lead = own_faults.iter().all(Option::is_none);
 
-        let mut problems = Vec::from_iter((!leadership.serving).then(|| NOT_SERVING.to_owned()));
-        problems.extend(own_faults.into_iter().flatten());
+        let mut problems = Vec::from_iter(own_faults.into_iter().flatten());
         problems.extend(peers);
+        if !leadership.serving && problems.is_empty() {
+            problems.push(NOT_SERVING.to_owned());
+        }
         Self { liveness, readiness, may_lead, problems }
     }
 }
