@@ -29,8 +29,10 @@ pub fn printable(text: &str) -> String {
 
 /// Prints an informational line to stderr, above any progress line.
 pub fn note(line: impl AsRef<str>) {
+    // One write, so that a line of stdout cannot land before the newline.
+    let line = format!("{}\n", line.as_ref());
     // A failure to print a note must not stop the operation.
-    let _ = progress::suspend(|| writeln!(std::io::stderr(), "{}", line.as_ref()));
+    let _ = progress::suspend(|| std::io::stderr().write_all(line.as_bytes()));
 }
 
 /// Prints `warning: <message>` to stderr.
