@@ -185,7 +185,7 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
         }
         tracing::error!("{reason}; closing and reopening the storage");
         supervisor.set_storage_error(Some(format!(
-            "had to close its disk: {reason}; it is opened again as soon as that works"
+            "cannot write to its disk, and recovers when the disk does. Check the device and the kernel log: {reason}"
         )));
         {
             let _opening = supervisor.opening.lock().await;
