@@ -52,14 +52,16 @@ impl Cluster {
     /// Installs the cluster, with a Service and an Ingress for the pods of the application `web`.
     pub async fn install(program: &Path) -> Result<Self> {
         let mut topology = Topology::combined(3);
-        let masters = Vec::from_iter(topology.machines.iter().map(TargetMachine::from));
         topology.machines.push(Spec::new(VICTIM_NODE, 14, Role::Node));
         for spec in &mut topology.machines {
             spec.shim = true;
             if [VICTIM_MASTER, VICTIM_NODE].contains(&spec.name.as_str()) {
                 spec.disk = Disk::Loop;
+                // Behind the router, because machines on one link do not use the tunnel.
+                spec.address = [198, 51, 100, spec.address.octets()[3]].into();
             }
         }
+        let masters = Vec::from_iter(topology.machines[..MASTERS.len()].iter().map(TargetMachine::from));
 
         let dir = tempfile::Builder::new().prefix("lab").tempdir()?.keep();
         let lab = create_lab(Backend::Systemd, program, &dir).await?;
