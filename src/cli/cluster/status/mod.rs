@@ -117,6 +117,8 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
             (true, false) => "learner".to_owned(),
             (true, true) => own.role.clone(),
         };
+        // A master whose disk hangs cannot measure it.
+        let usage = |bytes| if disk.log_bytes == 0 { "-".to_owned() } else { size(bytes) };
         let known = |text: String| if member.reachable { text } else { "-".to_owned() };
         rows.push(vec![
             info.name,
@@ -124,9 +126,9 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
             known(own.term.to_string()),
             known(own.revision.to_string()),
             known(member.lag.to_string()),
-            known(size(disk.log_bytes)),
-            known(size(disk.state_bytes)),
-            known(size(disk.snapshot_bytes)),
+            usage(disk.log_bytes),
+            usage(disk.state_bytes),
+            usage(disk.snapshot_bytes),
             known(own.version),
             known(format_time_left(own.certificate_expires, now)),
             info.api_address,
