@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
+use lab::ProcessSignal;
 use serde_json::Value;
 
 use crate::cluster::replication::{config_map, list_all_objects};
@@ -176,7 +177,14 @@ async fn a_cloned_data_dir_is_rejected() {
     eventually("its snapshot is saved", || {
         local.log(&original).contains("automatic snapshot saved").then_some(()).ok_or("not yet")
     });
+
+    // Even an idle cluster writes, and a copy with `log.synced` ahead of its log would count as damaged.
+    let machine = local.lab.machine(&original).expect("a machine");
+    machine.signal(ProcessSignal::Stop).expect("stopped");
     let clone = copy_data_dir(&local, &original, "clone");
+    machine.signal(ProcessSignal::Continue).expect("continued");
+    local.serves(&original).await;
+
     let elsewhere = ["--listen-api", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"];
     let error = run_rejected(&clone, &elsewhere);
     assert!(error.contains("is a copy of its data dir") && error.contains("as a new member"), "{error}");
