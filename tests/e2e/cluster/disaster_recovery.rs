@@ -160,7 +160,8 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
         let output = c.hactl(&["cluster", "status"]);
         let said = text(&output.stdout);
         assert!(!said.contains("recover"), "{said}");
-        if output.status.success() && said.contains("master c does not respond") { Ok(()) } else { Err(said) }
+        let is_named = said.contains("master c runs: it answers on its API port but not on its peer port");
+        if output.status.success() && is_named { Ok(()) } else { Err(said) }
     });
     c.kill_hactl();
     let refused = c.hactl(&["cluster", "recover", "--from-this-member", "--yes"]);
