@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
 use lab::Lab;
 
-use crate::cluster::replication::config_map;
+use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{HACTL, LocalTestCluster, text};
 
 const CONFIG_MAP_COUNT: usize = 12;
@@ -89,6 +89,9 @@ fn path(path: &Path) -> String {
 async fn a_recovery_killed_at_any_step_is_completed() {
     let local = LocalTestCluster::up(3, 0);
     write(&local).await;
+    // The other two can commit without the survivor. A read through it waits until it has caught up.
+    local.serves("master-2").await;
+    list_all_objects(&local.client("master-2").await).await;
     for master in local.masters() {
         local.ok(&["local", "kill", &master]);
     }

@@ -86,6 +86,8 @@ async fn recovery_from_one_survivor_fences_the_other_masters() {
     let leader = local.leader();
     let survivor = local.masters().into_iter().find(|name| *name != leader).expect("a follower");
     let third = local.masters().into_iter().find(|name| *name != leader && *name != survivor).expect("the third");
+    // The other two can commit without the survivor. A read through it waits until it has caught up.
+    assert_eq!(list_all_objects(&local.client(&survivor).await).await, before);
     let data_dir = local.dir().join(&survivor);
     let recover = ["cluster", "recover", "--from-this-member", "--data-dir", path(&data_dir)];
 

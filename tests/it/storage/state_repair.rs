@@ -131,6 +131,10 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     write(&local, "local", 0..10).await;
     let victim = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
     let data_dir = local.dir().join(&victim);
+    // The forwarder may choose the victim until it has noticed the quarantine.
+    let healthy = local.masters().into_iter().find(|name| *name != victim).expect("another master");
+    get(&local, &victim, "/api/v1/namespaces/default/configmaps/kept-3").await.expect("the victim has applied it");
+
     // Stop the master gracefully, so that its state is on disk.
     let pid = {
         let status = local.status();
@@ -146,7 +150,7 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     let remedy = format!("hactl cluster replace {victim} --data-dir {}", data_dir.display());
     let mut number = 10;
     eventually_async("it finds out", async || {
-        write(&local, "local", number..number + 1).await;
+        write(&local, &healthy, number..number + 1).await;
         number += 1;
         let status = local.ok(&["cluster", "status"]);
         let reported = status.contains(&format!("master {victim} is quarantined")) && status.contains(&remedy);
@@ -161,6 +165,7 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     assert!(metrics.lines().any(|line| line == "hactl_state_quarantined 1"), "{metrics}");
     local.wait_for_log(&victim, &remedy);
     assert_ne!(local.leader(), victim);
+    eventually_async("the forwarder avoids it", async || get(&local, "local", "/readyz").await).await;
     write(&local, "local", number..number + 5).await;
 
     // The quarantine survives a restart, until the suggested command is run.
