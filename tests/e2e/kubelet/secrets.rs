@@ -27,7 +27,9 @@ fn a_secret_is_never_written_to_disk_in_clear() {
     let data_dir = local.dir().join("node-1");
     let volume = eventually("the volume is mounted", || {
         let mounts = std::fs::read_to_string("/proc/self/mounts").expect("mounts");
-        let own = mounts.lines().find(|line| line.starts_with("tmpfs") && line.contains("/volumes/keys"));
+        // Another test has a volume of the same name.
+        let mut below = mounts.lines().filter(|line| line.contains(data_dir.to_str().expect("a path")));
+        let own = below.find(|line| line.starts_with("tmpfs") && line.contains("/volumes/keys"));
         own.and_then(|line| line.split_whitespace().nth(1)).map(str::to_owned).ok_or(mounts)
     });
     assert!(volume.starts_with(data_dir.to_str().expect("a path")), "{volume}");
