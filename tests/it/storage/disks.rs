@@ -58,6 +58,16 @@ async fn create(local: &LocalTestCluster, master: &str, name: &str, value: &str)
     api.create(&PostParams::default(), &config_map(name, value)).await.map(drop)
 }
 
+/// Waits until a ConfigMap with a new name is committed through `master`.
+async fn wait_for_write(local: &LocalTestCluster, master: &str, name: &str) {
+    eventually_async(&format!("{master} takes writes again"), async || match create(local, master, name, "1").await {
+        // An earlier attempt with an unknown outcome was committed.
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        other => other,
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space() {
     let local = up_with_small_disks(3, &["master-1"], 96, "16MiB");
@@ -170,10 +180,7 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
         local.serves(name).await;
     }
     for master in local.masters() {
-        eventually_async(&format!("{master} takes writes again"), async || {
-            create(&local, &master, &format!("again-{master}"), "1").await
-        })
-        .await;
+        wait_for_write(&local, &master, &format!("again-{master}")).await;
     }
     let expected = list_all_objects(&local.client("master-1").await).await;
     for (name, pid_before) in full.into_iter().zip(before) {
@@ -223,10 +230,7 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
         assert_eq!(pid(&local, "master-1"), before, "the process stays up");
         small.heal(fault).expect("healed");
         local.serves("master-1").await;
-        eventually_async("it takes writes again", async || {
-            create(&local, "master-1", &format!("again-{round}"), "1").await
-        })
-        .await;
+        wait_for_write(&local, "master-1", &format!("again-{round}")).await;
     }
     assert!(refusals > 0, "the disk was never full");
     let client = local.client("master-1").await;
