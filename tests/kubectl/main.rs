@@ -159,16 +159,19 @@ fn requests_and_output_match_the_recorded_transcripts() {
     for (name, file) in &files {
         parsed.insert(name, transcript::parse(&std::fs::read_to_string(file).expect("a transcript"), RELEASES));
     }
+
+    // All scripts are written before any thread forks. One that a child holds open for writing cannot be executed.
+    let mut releases = Vec::new();
+    for (at, (name, program)) in programs.into_iter().enumerate() {
+        releases.push(Kubectl::new(&local, name, &program, format!("node-{}", at + 1)));
+    }
+
     let seen: Vec<(&str, Vec<Vec<KubectlCommandRecording>>)> = std::thread::scope(|scope| {
-        let local = &local;
         let parsed = &parsed;
-        let start = |(at, (name, program)): (usize, (&'static str, PathBuf))| {
-            scope.spawn(move || {
-                let mut release = Kubectl::new(local, name, &program, format!("node-{}", at + 1));
-                (name, parsed.iter().map(|(name, cases)| release.run(name, cases)).collect())
-            })
+        let start = |mut release: Kubectl<'static>| {
+            scope.spawn(move || (release.name, parsed.iter().map(|(name, cases)| release.run(name, cases)).collect()))
         };
-        let running: Vec<_> = programs.into_iter().enumerate().map(start).collect();
+        let running: Vec<_> = releases.into_iter().map(start).collect();
         running.into_iter().map(|one| one.join().expect("no panic")).collect()
     });
     let mut differences = String::new();

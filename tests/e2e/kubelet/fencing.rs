@@ -95,7 +95,10 @@ fn a_fenced_pod_never_runs_twice_at_once() {
 
     // Without masters the fenced pod stops, and no other pod does.
     master.kill_hactl();
-    eventually("it has stopped", || File::open(&file).expect("the file").try_lock());
+    let holders = File::open(&file).expect("the file");
+    eventually("it has stopped", || holders.try_lock());
+    // Closing would leave the lock to a child that another thread has forked.
+    holders.unlock().expect("unlocked");
     std::fs::write(&file, "").expect("emptied");
     master.run_again();
     runs_on("a");

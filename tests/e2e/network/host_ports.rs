@@ -1,7 +1,7 @@
 //! Host ports: flows that outlive their pod, and ports that the Ingress proxy wants too.
 
 use std::collections::BTreeSet;
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ pub fn the_ingress_yields_its_ports_and_returns(Fixture { lab, router, .. }: &Fi
     }
     lab.kubectl.wait_for_output("describe ingress sites", "port 80 of node w1 is in use by pod default/edge");
 
-    let program = w1.listen(443);
+    let program = w1.within(|| TcpListener::bind("0.0.0.0:443")).expect("the Ingress does not occupy the port");
     program.set_nonblocking(true).expect("set");
     eventually("a program that starts later gets its port", || {
         router.connect("192.0.2.5:443").and_then(|_| program.accept())

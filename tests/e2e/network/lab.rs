@@ -32,8 +32,9 @@ impl NetworkNamespace {
         std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))
     }
 
+    /// Listens as soon as the port is free. A child that another thread has forked holds a closed socket until `exec`.
     pub fn listen(&self, port: u16) -> TcpListener {
-        self.within(|| TcpListener::bind(("0.0.0.0", port))).expect("listens")
+        eventually("the port is free", || self.within(|| TcpListener::bind(("0.0.0.0", port))))
     }
 
     pub fn connect(&self, to: &str) -> std::io::Result<TcpStream> {

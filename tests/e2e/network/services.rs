@@ -87,7 +87,10 @@ pub fn yield_ports_and_addresses_in_use(Fixture { lab, a, router, .. }: &Fixture
 }
 
 pub fn move_udp_flows_to_new_endpoints(Fixture { lab, a, b, c, router, .. }: &Fixture) {
-    let socket = |namespace: &NetworkNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
+    // A child that another thread has forked holds the previous socket until `exec`.
+    let socket = |namespace: &NetworkNamespace| {
+        eventually("the port is free", || namespace.within(|| UdpSocket::bind("0.0.0.0:90")))
+    };
     let clients = [(socket(c), "10.96.0.24:90"), (socket(router), "192.0.2.6:30090")];
     for (name, pod) in [("a", a), ("b", b), ("a", a)] {
         lab.kubectl.run(&format!("set selector service one name={name}"), &[]);
