@@ -91,7 +91,9 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     lab.kubectl.run("delete pod b --grace-period=1", &[]);
     let left = cluster(lab, "w2", "leave");
     assert!(left.contains("left cluster"), "{left}");
-    lab.sh("w2", &format!("cd {}; rm -rf w2/data; cp -a w1/data w2/; sed -i s,/w1/,/w2/, w2/data/hactl.json", lab.dir));
+    // The copy fails if w1 renames a temporary file meanwhile.
+    let copy = format!("cd {}; rm -rf w2/data; cp -a w1/data w2/; sed -i s,/w1/,/w2/, w2/data/hactl.json", lab.dir);
+    eventually("the data directory is copied", || lab.on("w2").sh(&copy));
     lab.start_hactl("w2");
     await_status(lab, "m1", "second machine (192.0.2.6) that claims to be node w1 (192.0.2.55)");
     lab.kubectl.wait_for_output("get events --field-selector reason=DuplicateNode", "192.0.2.6");
