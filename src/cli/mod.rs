@@ -164,6 +164,10 @@ impl HactlCli {
 mod tests {
     use clap::CommandFactory;
 
+    /// Held by tests that start a process, and by those that expect a closed socket to free its port. A child has a
+    /// copy of every socket until it calls `exec`.
+    pub(super) static FORK_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
     #[test]
     fn the_command_line_is_consistent() {
         super::HactlCli::command().debug_assert();

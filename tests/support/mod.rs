@@ -244,6 +244,15 @@ pub fn leave_cluster(data_dir: &Path) {
     }
 }
 
+/// Reserves a loopback port until the socket is dropped. The kernel assigns it to no other socket, but a server that
+/// sets `SO_REUSEADDR` can listen on it.
+pub fn reserve_port() -> (u16, tokio::net::TcpSocket) {
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+    socket.set_reuseaddr(true).expect("SO_REUSEADDR");
+    (socket.local_addr().expect("an address").port(), socket)
+}
+
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -170,9 +170,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_dead_master_is_skipped() {
-        let dead = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("bind");
+        let dead = tokio::net::TcpSocket::new_v4().expect("a socket");
+        dead.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bind");
         let dead_port = dead.local_addr().expect("address").port();
-        drop(dead);
         let living = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("bind");
         let living_port = living.local_addr().expect("address").port();
         let masters = Backends::new(vec![dead_port, living_port]);

@@ -211,6 +211,7 @@ mod tests {
 
     #[test]
     fn ports_are_distinct_and_kept() {
+        let _guard = crate::cli::tests::FORK_LOCK.blocking_lock();
         let dir = tempfile::tempdir().expect("dir");
         let (first, kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 2).expect("plan");
         let mut ports = first.spec.used_ports();

@@ -117,6 +117,7 @@ mod tests {
 
     #[test]
     fn an_allocated_port_is_reserved_for_its_process_only() {
+        let _guard = crate::cli::tests::FORK_LOCK.blocking_lock();
         let mut ports = LocalPortAllocator::new(Vec::new());
         let port = ports.allocate().expect("a port");
         let mut other = LocalPortAllocator::new(Vec::new());

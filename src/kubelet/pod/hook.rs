@@ -136,8 +136,9 @@ mod tests {
     async fn each_handler_type_runs_and_reports_failures() {
         let runtime = HollowRuntime::new("c", "n");
         let image = builtin::load_sample(&runtime).await;
-        let refused =
-            std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address").port();
+        let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+        closed.bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).expect("a port");
+        let refused = closed.local_addr().expect("an address").port();
         let mut number = 0;
         let mut ran = async |hook: serde_json::Value| {
             let desired = json!({"name": "web", "ports": [{"name": "http", "containerPort": refused}], "lifecycle": {"preStop": hook}});

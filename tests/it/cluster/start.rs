@@ -142,7 +142,11 @@ fn local_start_waits_until_the_master_serves_or_reports_its_exit() {
     let error = local.fails(&["local", "start", "master-1"]);
     assert!(error.contains("master-1 ended: ") && error.contains("--listen-api"), "{error}");
     assert!(!error.contains("started"), "{error}");
+    let address = taken.local_addr().expect("an address");
     drop(taken);
+    // A child of another test holds a copy of the listener until it calls `exec`.
+    eventually("the port is closed", || std::net::TcpStream::connect(address).err().ok_or("it is open"));
+
     // The master accepts connections immediately, because `local start` waited for it.
     local.ok(&["local", "start", "master-1"]);
     std::net::TcpStream::connect(local.address("master-1")).expect("it serves");

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::{LocalTestCluster, eventually, install_packages, text};
+use crate::support::{LocalTestCluster, eventually, install_packages, reserve_port, text};
 
 fn names(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir).map(|entries| entries.flatten().collect::<Vec<_>>()).unwrap_or_default();
@@ -128,7 +128,7 @@ impl Drop for MotoS3Server {
 impl MotoS3Server {
     fn start() -> Self {
         let packages = install_packages("clouds", &["clouds/server/requirements.txt"]);
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|taken| taken.local_addr()).expect("a port").port();
+        let (port, _reservation) = reserve_port();
         let server = Command::new(packages.join("bin/moto_server"))
             .args(["-H", "127.0.0.1", "-p", &port.to_string()])
             .stdin(Stdio::null())

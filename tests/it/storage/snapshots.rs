@@ -7,7 +7,7 @@ use kube::api::{Api, PostParams};
 use serde_json::Value;
 
 use crate::cluster::replication::{config_map, list_all_objects};
-use crate::support::{LocalTestCluster, eventually, text};
+use crate::support::{LocalTestCluster, eventually, reserve_port, text};
 
 fn strings(arguments: &[String]) -> Vec<&str> {
     arguments.iter().map(String::as_str).collect()
@@ -145,13 +145,20 @@ async fn restore_with_start_runs_the_master() {
 struct SingleMachineCluster {
     dir: tempfile::TempDir,
     ports: [u16; 2],
+    _reservations: [tokio::net::TcpSocket; 2],
     child: Option<std::process::Child>,
 }
 
 impl SingleMachineCluster {
     fn new() -> Self {
-        let free = || std::net::TcpListener::bind("127.0.0.1:0").and_then(|taken| taken.local_addr()).expect("a port");
-        Self { dir: tempfile::tempdir().expect("dir"), ports: [free().port(), free().port()], child: None }
+        let (api, api_socket) = reserve_port();
+        let (peer, peer_socket) = reserve_port();
+        Self {
+            dir: tempfile::tempdir().expect("dir"),
+            ports: [api, peer],
+            _reservations: [api_socket, peer_socket],
+            child: None,
+        }
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -155,6 +155,7 @@ async fn only_a_complete_executable_with_the_right_checksum_is_accepted() {
 
 #[tokio::test]
 async fn an_executable_that_is_not_hactl_is_rejected_even_without_its_execute_permission() {
+    let _guard = crate::cli::tests::FORK_LOCK.lock().await;
     let dir = tempfile::tempdir().expect("a directory");
     let copy = dir.path().join("hactl");
     std::fs::write(&copy, std::fs::read("/bin/true").expect("a program")).expect("a copy");
@@ -166,6 +167,7 @@ async fn an_executable_that_is_not_hactl_is_rejected_even_without_its_execute_pe
 
 #[tokio::test]
 async fn a_build_that_states_no_state_version_is_rejected() {
+    let _guard = crate::cli::tests::FORK_LOCK.lock().await;
     let mut file = binary::temporary_executable().expect("a file");
     let version = r#"{"version":"0.1.0","commit":"unknown","kubernetes":"v1.36"}"#;
     writeln!(file, "#!/bin/sh\necho '{version}'").expect("a script");
