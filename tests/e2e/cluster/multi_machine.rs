@@ -31,7 +31,7 @@ fn wait_for_distribution(on: &TestMachine, wanted: &[(&str, usize)]) -> Vec<Valu
         if found == expected && all.iter().filter(|pod| ready(pod)).count() == found.iter().sum::<usize>() {
             Ok(all.clone())
         } else {
-            Err(format!("{found:?} {}", on.kubectl(&["get", "pods", "-o", "wide"])))
+            Err(format!("{found:?} {}", text(&on.try_kubectl(&["get", "pods", "-o", "wide"]).stdout)))
         }
     })
 }
