@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::fixtures::pods::KubectlRunner;
 use crate::support::{LocalTestCluster, eventually, kubectls, text};
 
 /// One kubectl binary, run against a local cluster.
@@ -45,6 +46,8 @@ impl KubectlBinaryRunner<'_> {
 #[test]
 fn deployment_lifecycle_works_with_every_supported_kubectl() {
     let local = LocalTestCluster::up(3, 2);
+    // A node loses its taint only after it has become Ready.
+    KubectlRunner(local.kubeconfig()).wait_for("nodes", "{.items[*].spec.taints[*].key}", "");
     for program in kubectls() {
         let kubectl = KubectlBinaryRunner { local: &local, program: &program };
         check_deployment_lifecycle(&kubectl);

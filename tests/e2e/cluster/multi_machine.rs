@@ -41,6 +41,12 @@ fn wait_for_node_ready_status(on: &TestMachine, name: &str, wanted: &str) -> Val
         let node = on.json(&["get", "node", name])?;
         let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let ready = conditions.iter().find(|condition| condition["type"] == "Ready").cloned().unwrap_or_default();
+
+        // A controller removes the taints after the condition has changed. Until then, pods go to the other nodes.
+        let taints = node["spec"]["taints"].to_string();
+        if wanted == "True" && taints.contains("node.kubernetes.io/") {
+            return Err(taints);
+        }
         if ready["status"] == wanted { Ok(node) } else { Err(format!("{ready}")) }
     })
 }
@@ -60,6 +66,7 @@ fn a_second_machine_joins_runs_pods_and_leaves() {
     let second = TestMachine::new(&lab, "b", 2);
     first.init();
     second.join(&first, Role::Node);
+    wait_for_node_ready_status(&first, "host", "True");
     let node = wait_for_node_ready_status(&first, "b", "True");
     let addresses = node["status"]["addresses"].as_array().expect("addresses");
     assert!(
