@@ -105,6 +105,8 @@ fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
     );
 
     local.kubectl(&["delete", "pod", "reader"]);
+    // A master accepts a token by its own state, which a linearizable read brings up to date.
+    local.kubectl(&["--context", &other, "get", "pods"]);
     let refused = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
     assert!(text(&refused.stderr).contains("Unauthorized"), "the pod is gone: {refused:?}");
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
