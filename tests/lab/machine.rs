@@ -390,8 +390,12 @@ impl Machine {
 
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let is_alive = !matches!(fields.next()?, "Z" | "X");
-        let started: u64 = fields.nth(18)?.parse().ok()?;
+        let has_main_thread = !matches!(fields.next()?, "Z" | "X");
+        let threads: u32 = fields.nth(16)?.parse().ok()?;
+        let started: u64 = fields.nth(1)?.parse().ok()?;
+
+        // The main thread can exit before the others, which still hold the ports and locks.
+        let is_alive = has_main_thread || threads > 1;
         (is_alive && record["started"] == started).then_some(pid)
     }
 

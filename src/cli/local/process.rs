@@ -43,7 +43,11 @@ impl BackgroundProcess {
         let text = std::fs::read(self.dir.join(FILE)).ok()?;
         let record: PidFileRecord = serde_json::from_slice(&text).ok()?;
         let (state, started) = stat(record.pid)?;
-        (started == record.started && state != 'Z' && state != 'X').then_some(record.pid)
+
+        // The main thread can exit before the others, which still hold the ports and locks.
+        let threads = std::fs::read_dir(format!("/proc/{}/task", record.pid)).ok()?.count();
+        let is_alive = threads > 1 || !matches!(state, 'Z' | 'X');
+        (started == record.started && is_alive).then_some(record.pid)
     }
 
     /// Starts the current executable with `arguments` in the background, unless the process already runs. Returns the
