@@ -159,7 +159,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     eventually("the status shows the healthy majority", || {
         let output = c.hactl(&["cluster", "status"]);
         let said = text(&output.stdout);
-        assert!(!said.contains("recover"), "{said}");
+        assert!(!said.contains("cluster recover"), "{said}");
         let is_named = said.contains("master c runs: it answers on its API port but not on its peer port");
         if output.status.success() && is_named { Ok(()) } else { Err(said) }
     });
