@@ -76,6 +76,14 @@ fn lock_holder_pid(data_dir: &Path) -> Option<i32> {
     std::fs::read_to_string(data_dir.join("lock")).ok().and_then(|text| text.parse().ok())
 }
 
+/// Returns whether a thread of the process still runs. The main thread can exit before the others, which then hold the
+/// ports and locks.
+pub fn is_process_running(pid: i32) -> bool {
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
+    !field("State:").starts_with(['Z', 'X']) || !matches!(field("Threads:"), "0" | "1")
+}
+
 /// Stops the daemon that runs on this data directory, if any. The lock holder is alive, so the recorded PID cannot have
 /// been reused.
 ///
@@ -84,15 +92,18 @@ fn lock_holder_pid(data_dir: &Path) -> Option<i32> {
 pub fn stop_daemon(data_dir: &Path) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let since = std::time::Instant::now();
-        let mut signal_sent = false;
+        let mut signalled = None;
         while data_dir.exists() {
             match try_lock(data_dir) {
-                Ok(_) => break,
-                Err(Error::DataDir(DataDirError::Locked(_))) => {}
+                // The daemon releases the lock shortly before it exits.
+                Ok(_) if !signalled.is_some_and(is_process_running) => break,
+                Ok(_) | Err(Error::DataDir(DataDirError::Locked(_))) => {}
                 Err(error) => return Err(error),
             }
-            if let Some(pid) = lock_holder_pid(data_dir).filter(|_| !signal_sent) {
-                signal_sent = true;
+            if signalled.is_none()
+                && let Some(pid) = lock_holder_pid(data_dir)
+            {
+                signalled = Some(pid);
                 nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)
                     .with_context(|| format!("cannot stop process {pid}; are you root?"))?;
             }

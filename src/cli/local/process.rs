@@ -42,12 +42,8 @@ impl BackgroundProcess {
     pub fn pid(&self) -> Option<i32> {
         let text = std::fs::read(self.dir.join(FILE)).ok()?;
         let record: PidFileRecord = serde_json::from_slice(&text).ok()?;
-        let (state, started) = stat(record.pid)?;
-
-        // The main thread can exit before the others, which still hold the ports and locks.
-        let threads = std::fs::read_dir(format!("/proc/{}/task", record.pid)).ok()?.count();
-        let is_alive = threads > 1 || !matches!(state, 'Z' | 'X');
-        (started == record.started && is_alive).then_some(record.pid)
+        let started = start_time(record.pid)?;
+        (started == record.started && daemon::lock::is_process_running(record.pid)).then_some(record.pid)
     }
 
     /// Starts the current executable with `arguments` in the background, unless the process already runs. Returns the
@@ -74,7 +70,7 @@ impl BackgroundProcess {
         }
         let child = command.spawn().context("cannot start a background process")?;
         let pid = child.id() as i32;
-        let (_, started) = stat(pid).with_context(|| format!("process {pid} exited immediately"))?;
+        let started = start_time(pid).with_context(|| format!("process {pid} exited immediately"))?;
         let text = serde_json::to_vec(&PidFileRecord { pid, started })?;
         std::fs::write(self.dir.join(FILE), text)?;
         // Reaps the child should it end while this program still runs, so that it does not stay as a zombie.
@@ -184,15 +180,12 @@ fn send(pid: i32, signal: Signal) -> Result<()> {
     }
 }
 
-/// Returns the state and start time of a process from `/proc/<pid>/stat`.
-fn stat(pid: i32) -> Option<(char, u64)> {
+/// Returns the start time of a process from `/proc/<pid>/stat`.
+fn start_time(pid: i32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses and may hold spaces; the rest begins behind the last of them.
     let rest = text.rsplit_once(')')?.1;
-    let mut fields = rest.split_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let started = fields.nth(18)?.parse().ok()?;
-    Some((state, started))
+    rest.split_whitespace().nth(19)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -203,7 +196,7 @@ mod tests {
     fn a_reused_pid_is_not_ours() {
         let dir = tempfile::tempdir().expect("dir");
         let me = std::process::id() as i32;
-        let (_, started) = stat(me).expect("own stat");
+        let started = start_time(me).expect("own stat");
         for (started, expected) in [(started, Some(me)), (started + 1, None)] {
             let text = serde_json::to_vec(&PidFileRecord { pid: me, started }).expect("json");
             std::fs::write(dir.path().join(FILE), text).expect("write");
