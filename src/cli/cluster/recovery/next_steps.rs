@@ -130,6 +130,7 @@ pub fn print_node_command(data_dir: &Path, installation: &Installation) {
 /// Only the user knows whether a silent machine is off, and a deleted Node cannot return, so no recovery runs it.
 pub fn print_delete_command(data_dir: &Path, names: &str) {
     println!("\nThe pods of a lost machine may not be replaced until its Node is deleted.");
+    println!("Do not delete one whose machine still exists: its pods would run twice until it leaves and joins again.");
     println!("Run this here, only with the names of machines that are gone for good:");
     println!("  hactl delete node {names} --data-dir {}", data_dir.display());
 }
@@ -143,9 +144,9 @@ pub fn other_nodes(state: &state::State, own_node: Option<&str>) -> Vec<String> 
 /// Prints what to do about those of `nodes` that will not connect to the master at `api`, which has not started yet.
 pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
     if !nodes.is_empty() {
-        println!("\nOnce this master runs, `hactl cluster status` names the nodes that have not connected.");
+        println!("\nThese nodes may or may not still exist: {}", nodes.join(" "));
+        println!("Once this master has run for 30 s, `hactl cluster status` names those that have not connected.");
         print_absent_node_commands(data_dir, api, nodes);
-        println!("This lists all other nodes: leave out each one whose machine still exists.");
     }
 }
 
