@@ -288,11 +288,17 @@ pub(super) fn temporary_rejection(error: &str) -> Option<String> {
 pub(super) fn masters(probes: &[MasterProbe], is_master: bool, findings: &mut PreflightFindings) {
     let reachable = Vec::from_iter(probes.iter().filter(|probe| probe.time_ms.is_ok()).map(|probe| &*probe.address));
     let status = if reachable.is_empty() { FindingStatus::Failed } else { FindingStatus::Warning };
+    let address_hint = if reachable.is_empty() && !is_master {
+        ". On a node that joined before the masters moved, run `hactl cluster set-address --master HOST`"
+    } else {
+        ""
+    };
+
     for MasterProbe { address, time_ms, .. } in probes {
         if let Err(error) = time_ms {
             let message = format!(
                 "no master responds at {address} ({error}): start or restart hactl on that machine (`systemctl restart \
-                 hactl`), and allow that TCP port in the firewalls in between"
+                 hactl`), and allow that TCP port in the firewalls in between{address_hint}"
             );
             findings.add(PreflightCheck::Reachability, status, message);
         }

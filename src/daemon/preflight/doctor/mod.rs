@@ -459,8 +459,7 @@ async fn masters(machine: Arc<ExaminedMachine>) -> PreflightFindings {
             return findings;
         }
         let message = format!(
-            "the masters do not accept this node ({}): check the clocks. Only if its Node was deleted or its \
-             certificate can no longer be renewed, {}",
+            "the masters do not accept this node ({}). To register it again, {}",
             base::error::chain(&error),
             evaluate::node_rejoin_steps(machine.is_master)
         );

@@ -173,6 +173,13 @@ fn a_wrong_clock_is_named_and_is_no_reason_to_leave() {
 }
 
 #[test]
+fn a_node_that_reaches_no_master_is_told_how_to_set_the_address() {
+    let time_ms = Err(io::Error::other("refused"));
+    let probes = [MasterProbe { address: "m:6443".to_owned(), request_ms: 0..10, time_ms }];
+    expect(("failed", "set-address --master"), |findings| evaluate::masters(&probes, false, findings));
+}
+
+#[test]
 fn only_the_loss_of_all_masters_is_a_failure() {
     for (offsets, expected) in [
         (vec![Some(0)], ("passed", "agrees")),
