@@ -209,7 +209,8 @@ impl RecoveryKeyFlag {
     pub fn require(&self) -> Result<SnapshotRecoveryKey> {
         match self.find()? {
             Some(key) => Ok(key),
-            None => Ok(SnapshotRecoveryKey::parse(&stdin()?)?),
+            None => SnapshotRecoveryKey::parse(&stdin()?)
+                .context("without --recovery-key-file, the key is read from standard input"),
         }
     }
 }

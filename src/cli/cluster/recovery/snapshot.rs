@@ -176,6 +176,10 @@ fn to_json(file: &Path, header: &SnapshotFileHeader, sums: SnapshotChunkTotals) 
 }
 
 fn open(file: &Path) -> Result<BufReader<File>> {
+    if file.is_dir() {
+        bail!("{} is a directory: name one snapshot file in it", file.display());
+    }
+
     let opened = File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
     Ok(BufReader::with_capacity(256 << 10, opened))
 }
