@@ -395,7 +395,8 @@ async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &
         own.filter(|one| one.reachable).and_then(|one| one.status.as_ref()).is_some_and(|one| one.problems.is_empty());
     if is_healthy && status.epoch == current.epoch && admin::leader_name(status).is_some() {
         bail!(
-            "the master of {} is running and healthy; `hactl cluster leave` removes it from the cluster. Nothing was \
+            "the master of {} is running and healthy; `hactl cluster leave` removes it from the cluster. If the \
+             cluster was restored on another machine, pass --from and --token for that master. Nothing was \
              changed",
             data_dir.display()
         );
