@@ -258,6 +258,10 @@ impl Reporter {
         problems.extend(address_problems);
         problems.extend(port_problems);
         problems.extend(write_problem);
+        // Another problem may explain it, and the sessions of a master that does not respond are unknown.
+        if problems.is_empty() {
+            problems.extend(node_problems::disconnected(&members, &nodes));
+        }
 
         let counted = state.clone();
         let count = task::blocking(move || workloads::count(&counted));

@@ -2,9 +2,11 @@
 //!
 //! **Invariant:** the number of lines depends on the number of causes, not on the number of nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use control::object::header::NodeReadiness;
 use objects::meta;
+use rpc::pb;
 use serde_json::Value;
 
 /// Maximum number of nodes that one status line names. The rest are counted.
@@ -16,6 +18,21 @@ const MAX_PROBLEMS_PER_NODE: usize = 32;
 /// Maximum length of a status line with text from a node, in bytes. Without it, one node could make the status too
 /// large to be received.
 const MAX_LINE_BYTES: usize = 2500;
+
+/// Describes the nodes that are stored as Ready but have no session, as in the grace period after a start or a restore.
+pub fn disconnected(members: &[pb::MemberStatus], nodes: &[pb::NodeSummary]) -> Option<String> {
+    let statuses = members.iter().filter_map(|member| member.status.as_ref());
+    let connected = BTreeSet::from_iter(statuses.flat_map(|status| &status.nodes));
+    let ready = nodes.iter().filter(|node| node.ready == NodeReadiness::Ready.as_str());
+    let mut absent = ready.filter(|node| !connected.contains(&node.name));
+
+    let first = &absent.next()?.name;
+    let subject = match absent.count() {
+        0 => format!("node {first} is"),
+        others => format!("node {first} and {others} more are"),
+    };
+    Some(format!("{subject} shown as ready, but connected to no master: if this lasts, check that hactl runs there"))
+}
 
 /// Truncates text that a node has written.
 pub fn truncated(text: &str) -> String {
@@ -90,6 +107,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_stored_readiness_counts_only_with_a_session() {
+        let status = pb::MemberStatusResponse { nodes: vec!["a".into()], ..Default::default() };
+        let members = [pb::MemberStatus { status: Some(status), ..Default::default() }];
+        let ready = NodeReadiness::Ready.as_str();
+        let nodes =
+            ["a", "b"].map(|name| pb::NodeSummary { name: name.into(), ready: ready.into(), ..Default::default() });
+
+        assert_eq!(disconnected(&members, &nodes[..1]), None);
+        assert!(disconnected(&members, &nodes).is_some_and(|line| line.starts_with("node b is shown as ready")));
+    }
 
     fn node(ready: &str, kind: &str, status: &str, message: &str) -> Value {
         json!({"status": {"conditions": [
