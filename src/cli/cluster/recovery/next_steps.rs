@@ -146,7 +146,8 @@ pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
     if !nodes.is_empty() {
         println!("\nThese nodes may or may not still exist: {}", nodes.join(" "));
         println!("Once this master has run for 30 s, `hactl cluster status` names those that have not connected.");
-        print_absent_node_commands(data_dir, api, nodes);
+        // Without the names, because pasting the command would delete healthy nodes too.
+        print_absent_node_commands(data_dir, api, &["NAME".to_owned()]);
     }
 }
 
