@@ -3,8 +3,8 @@
 //! The kubelet and the proxy raise and clear them here. The kubelet writes the conditions and their Events, and
 //! `hactl cluster status` prints those that are True.
 //!
-//! **Invariant:** only `Disk`, `Runtime` and `Loop` can make the node not Ready. The other conditions only inform: no
-//! taint, eviction or route depends on them.
+//! **Invariant:** only `Disk`, `Runtime` and `Loop` can make the node not Ready. `Clock` makes the scheduler prefer
+//! other nodes. The other conditions only inform: no taint, eviction or route depends on them.
 
 use std::time::Duration;
 

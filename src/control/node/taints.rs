@@ -53,6 +53,14 @@ const CONDITION_TAINTS: &[NodeConditionTaint] = &[
     NodeConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
     NodeConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
     NodeConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+    // A node that rejects the dates of the masters' certificates keeps its session, but gets no tokens for new pods.
+    // This is only a preference, because a small offset is harmless and all nodes report one if the masters are wrong.
+    NodeConditionTaint {
+        condition: "ClockProblem",
+        statuses: &["True"],
+        key: "hactl.io/clock-skewed",
+        effects: &["PreferNoSchedule"],
+    },
 ];
 
 /// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.

@@ -500,6 +500,20 @@ mod tests {
     }
 
     #[test]
+    fn a_node_is_avoided_while_its_clock_is_wrong() {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        for (status, expected) in [("True", vec!["hactl.io/clock-skewed:PreferNoSchedule"]), ("False", vec![])] {
+            let reported = json!([{"type": "ClockProblem", "status": status}, {"type": "Ready", "status": "True"}]);
+            let mut node = world.object(&Key::node("node-1"));
+            json::set(&mut node, "status.conditions", reported);
+            world.put(&node, &Key::node("node-1"));
+
+            world.settle();
+            assert_eq!(taints(&world, "node-1"), expected);
+        }
+    }
+
+    #[test]
     fn nothing_is_evicted_while_no_node_is_ready() {
         let mut world = ControllerTestHarness::with_nodes(2);
         world.create("apps", "deployments", deployment("web", 4));
