@@ -56,9 +56,23 @@ async fn connect(masters: &FailoverClient, address: Option<&str>) -> Result<Chan
     connected.map_err(Status::unavailable)
 }
 
+/// A comparison of this node's clock with that of one master.
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    offset: ClockOffset,
+    /// The master rejected this node's certificate. It then states its own time, even if the majority contradicts it.
+    is_rejected: bool,
+}
+
+/// Returns the smallest offset, preferably from a master that has accepted this node. A master on the same machine
+/// would otherwise confirm a wrong clock.
+fn best_offset(all: impl IntoIterator<Item = Measurement>) -> Option<ClockOffset> {
+    all.into_iter().min_by_key(|one| (one.is_rejected, one.offset.0.unsigned_abs())).map(|one| one.offset)
+}
+
 /// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master. Tells the
 /// master the `known` offset.
-async fn measure_offset(channels: &Channels, address: Option<&str>, known: Option<ClockOffset>) -> Option<ClockOffset> {
+async fn measure_offset(channels: &Channels, address: Option<&str>, known: Option<ClockOffset>) -> Option<Measurement> {
     let measured = within_timeout(async {
         let masters = masters(channels)?;
         let channel = match connect(&masters, address).await {
@@ -71,23 +85,24 @@ async fn measure_offset(channels: &Channels, address: Option<&str>, known: Optio
 
         let request = pb::CheckRequest { clock_offset_ms: known.map_or(0, |offset| offset.0), ..Default::default() };
         let sent_ms = now_ms();
-        let time_ms = match NetworkClient::new(channel.clone()).check(request).await {
+        let (time_ms, is_rejected) = match NetworkClient::new(channel.clone()).check(request).await {
             // By the master's clock, this node's certificate may not be valid.
             Err(status) if status.code() == tonic::Code::PermissionDenied => {
-                ClusterClient::new(channel).issuers(pb::IssuersRequest::default()).await?.into_inner().unix_ms
+                (ClusterClient::new(channel).issuers(pb::IssuersRequest::default()).await?.into_inner().unix_ms, true)
             }
-            response => response?.into_inner().time_ms,
+            response => (response?.into_inner().time_ms, false),
         };
-        Ok::<_, Status>((time_ms != 0).then(|| ClockOffset::of_local(sent_ms, time_ms, now_ms())))
+        let offset = (time_ms != 0).then(|| ClockOffset::of_local(sent_ms, time_ms, now_ms()));
+        Ok::<_, Status>(offset.map(|offset| Measurement { offset, is_rejected }))
     });
     measured.await.ok().flatten()
 }
 
-/// Calls [`measure_offset`] for each master, and returns the smallest offset.
+/// Calls [`measure_offset`] for each master, and returns the [`best_offset`].
 async fn measure_all(channels: &Channels, known: Option<ClockOffset>) -> Option<ClockOffset> {
     let addresses = masters(channels).ok()?.addresses();
     let all = join_all(addresses.iter().map(|address| measure_offset(channels, Some(address.as_str()), known))).await;
-    all.into_iter().flatten().min_by_key(|offset| offset.0.unsigned_abs())
+    best_offset(all.into_iter().flatten())
 }
 
 /// Returns the offset that the condition should state, given the one that it states now. It changes only when the clock
@@ -104,7 +119,8 @@ pub async fn check_clock(channels: &Channels) {
     let mut reported = None;
     loop {
         let started = Instant::now();
-        let mut offset = measure_offset(channels, None, None).await;
+        let first = measure_offset(channels, None, None).await;
+        let mut offset = first.filter(|first| !first.is_rejected).map(|first| first.offset);
         // A master that does not respond can hide that the others were rejected for their dates.
         if offset.is_none_or(ClockOffset::is_excessive) {
             offset = measure_all(channels, None).await;
@@ -209,6 +225,17 @@ mod tests {
         assert_eq!(report(Some(60_000), 61_000), Some(60_000));
         assert_eq!(report(Some(60_000), -60_000), Some(-60_000));
         assert_eq!(report(Some(60_000), 100), None);
+    }
+
+    #[test]
+    fn a_master_that_rejects_the_node_does_not_confirm_its_clock() {
+        let best = |all: [(i64, bool); 2]| {
+            let all = all.map(|(offset_ms, is_rejected)| Measurement { offset: ClockOffset(offset_ms), is_rejected });
+            best_offset(all).map(|offset| offset.0)
+        };
+        assert_eq!(best([(0, true), (-7_200_000, false)]), Some(-7_200_000));
+        assert_eq!(best([(0, false), (-7_200_000, false)]), Some(0));
+        assert_eq!(best([(9_000_000, true), (7_200_000, true)]), Some(7_200_000));
     }
 
     #[test]
