@@ -15,11 +15,13 @@ pub(super) struct AdminClient(pub(super) hyper::client::conn::http2::SendRequest
 
 impl AdminClient {
     pub(super) async fn send(&mut self, method: Method, path: &str, body: Value) -> (StatusCode, Value) {
+        // The server resets a stream whose body it does not read, and HTTP/2 closes a connection after many resets.
+        let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
         let request = Request::builder()
             .method(method)
             .uri(format!("https://kubernetes{path}"))
             .header("content-type", "application/json")
-            .body(Body::from(body.to_string()));
+            .body(body);
         let response = self.0.send_request(request.expect("a request")).await.expect("answers");
         let status = response.status();
         let bytes = response.into_body().collect().await.expect("a body").to_bytes();
