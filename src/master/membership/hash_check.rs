@@ -1,7 +1,7 @@
 //! Periodic corruption check, as in etcd: all members must have the same state hash at the same revision.
 //!
 //! ```text
-//!   every 10 s   compare each member's hash with ours at its revision            equal: done
+//!   every 10 s   compare each member's hash with ours at the lower revision      equal: done
 //!                different: fetch every voter's hash at that revision            we are in the minority: quarantine
 //!                                                                                we are in the majority: log
 //!                                                                                no majority: report only
@@ -105,13 +105,13 @@ impl Checker {
             self.members.cached().into_iter().filter(|member| member.id != self.members.own_id()).collect();
         let mut at = None;
         for member in &others {
-            let Some(response) = self.members.status(member).await else { continue };
-            let Some(own) = self.consensus.hash_at(response.revision) else { continue };
-            let equal = format_hash(own) == response.state_hash;
+            let Some((revision, theirs)) = self.comparable_hash(member).await else { continue };
+            let Some(own) = self.consensus.hash_at(revision) else { continue };
+            let equal = format_hash(own) == theirs;
             let result = if equal { "equal" } else { "different" };
             metrics::counter!("hactl_state_comparisons_total", "result" => result).increment(1);
             if !equal {
-                at = Some((response.revision, format_hash(own)));
+                at = Some((revision, format_hash(own)));
             }
         }
         let (revision, own) = at?;
@@ -145,6 +145,17 @@ impl Checker {
                 None
             }
         }
+    }
+
+    /// Returns a revision and the member's hash at it, preferably this member's own revision. A diverged member may
+    /// reject commands that the others apply, and then never reaches their revision.
+    async fn comparable_hash(&self, member: &rpc::pb::MemberInfo) -> Option<(u64, String)> {
+        let own_revision = self.consensus.replica().local_state().revision();
+        let response = self.members.status_at(member, own_revision).await?;
+        if !response.state_hash_at.is_empty() {
+            return Some((own_revision, response.state_hash_at));
+        }
+        (!response.state_hash.is_empty()).then_some((response.revision, response.state_hash))
     }
 
     fn report_mismatch(&self, problem: String) {

@@ -145,6 +145,10 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGTERM).expect("a signal");
     eventually("it ends", || if nix::sys::signal::kill(process, None).is_err() { Ok(()) } else { Err("it runs") });
     diverge(&data_dir, "kept-3");
+    // The victim rejects updates of the object that it lacks, so its revision stays behind that of the others.
+    for label in ["a=1", "b=1"] {
+        local.kubectl(&["label", "configmap", "kept-3", label]);
+    }
     local.ok(&["local", "start", &victim]);
 
     let remedy = format!("hactl cluster replace {victim} --data-dir {}", data_dir.display());
