@@ -29,6 +29,8 @@ pub struct ChangeChecker {
     /// The quota of the last state that was checked, in bytes.
     quota: u64,
     bytes: u64,
+    /// The smallest size since the quota was set, which may have been below the size of that time.
+    min_bytes: u64,
 }
 
 /// The recent desired replica counts and the active pods of one ReplicaSet.
@@ -80,7 +82,8 @@ impl ChangeChecker {
 
     /// Checks that a store above its quota does not grow.
     fn check_quota(&mut self, quota: u64, bytes: u64) -> Option<(&'static str, String)> {
-        let most = quota + quota / HEADROOM_DIVISOR + DELETION_MARK_BYTES;
+        self.min_bytes = if quota == self.quota { self.min_bytes.min(bytes) } else { bytes };
+        let most = self.min_bytes.max(quota + quota / HEADROOM_DIVISOR) + DELETION_MARK_BYTES;
         let grew = bytes > self.bytes && quota == self.quota;
         let before = std::mem::replace(&mut self.bytes, bytes);
         self.quota = quota;
@@ -259,6 +262,7 @@ mod tests {
             (1 << 20, 9 << 20, false),
             (1 << 20, 8 << 20, false),
             (1 << 20, 8 << 20, false),
+            (1 << 20, (8 << 20) + 150, false),
             (1 << 20, 9 << 20, true),
             (1 << 20, 1 << 20, false),
             (1 << 20, (1 << 20) + (1 << 16), false),
