@@ -266,7 +266,11 @@ impl RaftInstance {
             // Wait for a new leader, not for any metrics change: the request itself changes the metrics, and a leader
             // that is transferring leadership rejects at once.
             let moved = metrics.wait_until(|metrics| metrics.current_leader != before);
-            let _ = tokio::time::timeout_at(until, moved).await;
+            let has_stopped = matches!(tokio::time::timeout_at(until, moved).await, Ok(Err(_)));
+            if has_stopped {
+                // After a storage failure the wait ends at once, and this loop would spin.
+                tokio::time::sleep_until(until).await;
+            }
         }
     }
 
