@@ -154,7 +154,39 @@ fn tar_of(files: &[(&str, &[u8], u32)]) -> std::io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Stdio;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpSocket, TcpStream};
+
     use super::*;
+
+    #[tokio::test]
+    async fn silent_clients_do_not_stall_the_sample() {
+        // A socket that does not listen reserves the port, and shares it with the sample.
+        let reserved = TcpSocket::new_v4().expect("a socket");
+        reserved.set_reuseaddr(true).expect("set");
+        reserved.bind(([0, 0, 0, 0], 0).into()).expect("a port");
+        let port = reserved.local_addr().expect("bound").port();
+        let mut command = tokio::process::Command::new(concat!(env!("OUT_DIR"), "/sample-1"));
+        command.env("PORT", port.to_string()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut sample = command.spawn().expect("started");
+        sample.stdout.as_mut().expect("piped").read_u8().await.expect("it listens");
+
+        let mut clients = Vec::new();
+        for request in [["", "GET /"].repeat(30), vec!["GET /healthz HTTP/1.1\r\n\r\n"]].concat() {
+            let mut client = TcpStream::connect(("127.0.0.1", port)).await.expect("connected");
+            client.write_all(request.as_bytes()).await.expect("sent");
+            clients.push(client);
+        }
+
+        // One after the other, the silent clients would take two minutes.
+        let mut response = String::new();
+        let read = clients.last_mut().expect("a client").read_to_string(&mut response);
+        tokio::time::timeout(Duration::from_secs(60), read).await.expect("in time").expect("read");
+        assert!(response.ends_with("ok\n"), "{response}");
+    }
 
     #[test]
     fn pull_policy_follows_the_tag() {

@@ -2,7 +2,7 @@
 //! log.
 //!
 //! It listens on `PORT` (default 8080). It exits with `EXIT_CODE` (default 1) after `EXIT_AFTER` idle seconds, and with
-//! 1 on a request for `/exit`. `/healthz` returns `ok`.
+//! 1 on a request for `/exit`. `/healthz` returns `ok`. A client that sends nothing delays no other.
 #![no_std]
 #![no_main]
 #![no_builtins]
@@ -13,8 +13,23 @@ mod sys;
 use sys::{call, nr};
 
 const VERSION: &str = env!("HACTL_SAMPLE_VERSION");
-/// Timeout for each read of a client's request, in milliseconds.
-const READ_TIMEOUT_MS: i64 = 2000;
+const SECOND_NS: i64 = 1_000_000_000;
+/// Timeout for each read of a client's request.
+const READ_TIMEOUT_NS: i64 = 2 * SECOND_NS;
+/// Maximum number of connections whose request is incomplete. Further ones wait in the listen queue.
+const MAX_CLIENTS: usize = 128;
+
+/// A connection whose request is incomplete.
+struct Client {
+    file: i32,
+    address: [u8; 16],
+    time_left_ns: i64,
+    length: usize,
+    request: [u8; 2048],
+}
+
+/// It is not on the stack, so that unused entries take no memory.
+static mut CLIENTS: [Client; MAX_CLIENTS] = unsafe { core::mem::zeroed() };
 
 struct FixedSizeTextBuffer {
     bytes: [u8; 1024],
@@ -100,13 +115,12 @@ struct PollFd {
     happened: i16,
 }
 
-/// Waits until one of the file descriptors is readable and returns it, or returns `None` after the timeout.
-fn wait(files: [usize; 2], milliseconds: i64) -> Option<usize> {
-    let mut polls = files.map(|file| PollFd { file: file as i32, events: 1, happened: 0 });
-    let time = [milliseconds / 1000, milliseconds % 1000 * 1_000_000];
-    let time = if milliseconds < 0 { 0 } else { &raw const time as usize };
-    call(nr::PPOLL, &raw mut polls as usize, 2, time, 0, 8);
-    polls.iter().find(|poll| poll.happened != 0).map(|poll| poll.file as usize)
+/// Waits until a file descriptor is readable or the timeout expires, and returns the elapsed nanoseconds.
+fn wait(polls: &mut [PollFd], timeout_ns: i64) -> i64 {
+    // The kernel replaces this with the time that is left.
+    let mut time = [timeout_ns / SECOND_NS, timeout_ns % SECOND_NS];
+    call(nr::PPOLL, polls.as_mut_ptr() as usize, polls.len(), &raw mut time as usize, 0, 8);
+    timeout_ns - (time[0] * SECOND_NS + time[1])
 }
 
 fn hostname(text: &mut FixedSizeTextBuffer) {
@@ -117,26 +131,35 @@ fn hostname(text: &mut FixedSizeTextBuffer) {
     }
 }
 
-fn respond(client: usize, signals: usize, from: &[u8]) {
-    let mut request = [0_u8; 2048];
-    let mut length = 0;
-    loop {
-        match wait([signals, client], READ_TIMEOUT_MS) {
-            Some(file) if file == signals => sys::exit(0),
-            Some(_) => {}
-            None => return,
-        }
-        let got = call(nr::READ, client, request.as_mut_ptr() as usize + length, request.len() - length, 0, 0);
-        if got <= 0 {
-            return;
-        }
-        length += got as usize;
-        let read = request.get(..length).unwrap_or(&[]);
-        if length == request.len() || read.windows(4).any(|end| end == b"\r\n\r\n") {
-            break;
-        }
+impl Client {
+    /// Takes the next connection of `listener`. If that fails, `file` is negative.
+    fn accept(&mut self, listener: usize) {
+        let mut size = 16_u32;
+        self.file = call(nr::ACCEPT4, listener, &raw mut self.address as usize, &raw mut size as usize, 0, 0) as i32;
+        self.time_left_ns = READ_TIMEOUT_NS;
+        self.length = 0;
     }
-    let read = request.get(..length).unwrap_or(&[]);
+
+    /// Reads once, and responds if the request is complete. Returns whether more is expected.
+    fn read(&mut self) -> bool {
+        let free = self.request.get_mut(self.length..).unwrap_or(&mut []);
+        let got = call(nr::READ, self.file as usize, free.as_mut_ptr() as usize, free.len(), 0, 0);
+        if got <= 0 {
+            return false;
+        }
+        self.length += got as usize;
+        self.time_left_ns = READ_TIMEOUT_NS;
+
+        let read = self.request.get(..self.length).unwrap_or(&[]);
+        let is_complete = self.length == self.request.len() || read.windows(4).any(|end| end == b"\r\n\r\n");
+        if is_complete {
+            respond(self.file as usize, read, &self.address[4..8]);
+        }
+        !is_complete
+    }
+}
+
+fn respond(client: usize, read: &[u8], from: &[u8]) {
     let mut words = read.split(|byte| *byte == b' ' || *byte == b'\r');
     let method = words.next().unwrap_or(b"-");
     let path = words.next().unwrap_or(b"-");
@@ -198,20 +221,47 @@ fn run(environment: *const *const u8) -> ! {
         .number(usize::from(port))
         .add(b"\n")
         .send(1);
-    let patience = number(environment, b"EXIT_AFTER=").map_or(-1, |seconds| seconds as i64 * 1000);
+
+    let idle_seconds = number(environment, b"EXIT_AFTER=");
+    serve(signals, listener, idle_seconds.map_or(i64::MAX, |seconds| (seconds as i64).saturating_mul(SECOND_NS)));
+    sys::exit(number(environment, b"EXIT_CODE=").unwrap_or(1))
+}
+
+/// Serves clients until there has been none for `idle_timeout_ns`. Exits on a signal.
+fn serve(signals: usize, listener: usize, idle_timeout_ns: i64) {
+    // SAFETY: there is one thread, which calls this function once.
+    let clients = unsafe { &mut *&raw mut CLIENTS };
+    // The signals, the listener, and then each client. The kernel ignores a negative file descriptor.
+    let mut polls = [const { PollFd { file: -1, events: 1, happened: 0 } }; 2 + MAX_CLIENTS];
+    polls[0].file = signals as i32;
     loop {
-        match wait([signals, listener], patience) {
-            None if patience >= 0 => sys::exit(number(environment, b"EXIT_CODE=").unwrap_or(1)),
-            None => continue,
-            Some(file) if file == signals => sys::exit(0),
-            Some(_) => {}
+        let has_capacity = polls[2..].iter().any(|poll| poll.file < 0);
+        polls[1].file = if has_capacity { listener as i32 } else { -1 };
+        let open = polls[2..].iter().zip(&*clients).filter(|(poll, _)| poll.file >= 0);
+        let read_timeout_ns = open.map(|(_, client)| client.time_left_ns).min();
+
+        let elapsed_ns = wait(&mut polls, read_timeout_ns.unwrap_or(idle_timeout_ns));
+        if polls[0].happened != 0 {
+            sys::exit(0);
         }
-        let mut length = 16_u32;
-        let client = call(nr::ACCEPT4, listener, address.as_mut_ptr() as usize, &raw mut length as usize, 0, 0);
-        if client >= 0 {
-            let from = [address[4], address[5], address[6], address[7]];
-            respond(client as usize, signals, &from);
-            call(nr::CLOSE, client as usize, 0, 0, 0, 0);
+        let mut can_accept = polls[1].happened != 0;
+        if !can_accept && read_timeout_ns.is_none() && elapsed_ns >= idle_timeout_ns {
+            return;
+        }
+
+        for (poll, client) in polls[2..].iter_mut().zip(&mut *clients) {
+            if poll.file >= 0 {
+                client.time_left_ns -= elapsed_ns;
+                let stays_open = if poll.happened != 0 { client.read() } else { client.time_left_ns > 0 };
+                if !stays_open {
+                    call(nr::CLOSE, poll.file as usize, 0, 0, 0, 0);
+                    poll.file = -1;
+                }
+            } else if can_accept {
+                can_accept = false;
+                client.accept(listener);
+                poll.file = client.file;
+            }
         }
     }
 }
