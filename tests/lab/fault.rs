@@ -2,6 +2,7 @@
 //! `tests/faults.rs`. A fault that a machine does not support is an error, so that no test passes without its fault.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
@@ -30,6 +31,13 @@ pub enum Fault {
     /// The machine drops the packets that this address sends to it, for at most ten minutes. The other direction works,
     /// and so does traffic that the machine only forwards to its pods.
     CutFrom(Ipv4Addr),
+    /// No frame passes between the machine and this one on the same link, nor between their pods.
+    Sever(Ipv4Addr),
+    /// This percentage, below 100, of the frames from the other machines of its link is lost.
+    Loss(u8),
+    /// The frames from the other machines of its link arrive this many milliseconds late. Heal it before a power cycle.
+    /// Needs Linux 5.16 or later.
+    Delay(u64),
     /// The machine drops TCP and UDP packets with this destination port on its link, also those of established
     /// connections and of its pods. A power cycle heals it.
     BlockPort(Direction, u16),
@@ -84,7 +92,12 @@ impl Machine {
     fn supports(&self, fault: Fault) -> bool {
         match fault {
             Fault::StallRuntime => self.host.backend == Backend::Systemd,
-            Fault::Unplug | Fault::CutFrom(_) | Fault::BlockPort(..) => self.host.backend != Backend::Processes,
+            Fault::Unplug
+            | Fault::CutFrom(_)
+            | Fault::Sever(_)
+            | Fault::Loss(_)
+            | Fault::Delay(_)
+            | Fault::BlockPort(..) => self.host.backend != Backend::Processes,
             Fault::LinkDown => self.host.backend == Backend::Namespaces,
             Fault::Crash => self.host.backend != Backend::Systemd,
             Fault::PowerOff | Fault::Freeze => true,
@@ -105,6 +118,9 @@ impl Machine {
                 let (inject, heal) = drop_rules(&format!("lab_cut_{:x}", sender.to_bits()), &[sender.to_string()]);
                 self.sh(if is_active { &inject } else { &heal }).map(drop)
             }
+            Fault::Sever(peer) => self.set_severed(peer, is_active),
+            Fault::Loss(percent) => self.set_loss(percent, is_active),
+            Fault::Delay(ms) => self.set_delay(Duration::from_millis(ms), is_active),
             Fault::BlockPort(direction, port) => self.set_port_blocked(direction, port, is_active),
             Fault::StallRuntime => {
                 let signal = if is_active { "STOP" } else { "CONT" };

@@ -20,6 +20,7 @@ mod disk;
 mod docker;
 mod fault;
 mod host;
+mod link;
 mod machine;
 mod network;
 mod systemd;

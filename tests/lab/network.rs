@@ -77,6 +77,20 @@ fn configure(dir: &Path, script: &str) -> Result<String> {
     run(Command::new("nsenter").arg(namespace_option(dir)).args(["sh", "-ec", script]))
 }
 
+/// Calls `work` on a thread in the network namespace that is mounted in `dir`.
+pub(crate) fn enter<T: Send>(dir: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let entered = || {
+        setns(File::open(dir.join("net"))?, CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(entered).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+}
+
+/// Returns the hardware address of the machine with this address.
+pub(crate) fn hardware_address(address: Ipv4Addr) -> String {
+    format!("02:00:00:00:00:{:02x}", address.octets()[3])
+}
+
 impl Host {
     fn router_number(&self) -> u8 {
         if self.backend == Backend::Systemd { 254 } else { 1 }
@@ -98,7 +112,7 @@ impl Host {
         ))
     }
 
-    fn on_router(&self, script: &str) -> Result<()> {
+    pub fn on_router(&self, script: &str) -> Result<()> {
         configure(&self.dir.join("router"), script).map(drop)
     }
 
@@ -122,6 +136,14 @@ impl Lab {
 }
 
 impl Machine {
+    /// Calls `work` in the machine's network. The sockets that it creates stay there.
+    ///
+    /// # Errors
+    /// When the machine is off or has no network of its own, or `work` fails.
+    pub fn in_network<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        enter(&self.dir(), work)
+    }
+
     pub(crate) fn gateway(&self) -> Ipv4Addr {
         let [a, b, c, _] = self.address().octets();
         Ipv4Addr::new(a, b, c, self.host.router_number())
@@ -133,9 +155,9 @@ impl Machine {
         File::create(&namespace)?;
         run(Command::new("unshare").arg(namespace_option(&self.dir())).arg("true"))?;
         self.host.on_router(&format!(
-            "ip link add name {} group 1 up type veth peer name eth0 address 02:00:00:00:00:{:02x} netns {}",
+            "ip link add name {} group 1 up type veth peer name eth0 address {} netns {}",
             self.name(),
-            self.address().octets()[3],
+            hardware_address(self.address()),
             crate::shell_quote(&namespace.to_string_lossy()),
         ))?;
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Direction, Disk, Fault, Lab, Machine, Role, Spec, Topology, run, wait_for};
-use nix::sched::{CloneFlags, setns};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a packet counts as dropped, and a write as stalled.
@@ -31,11 +30,7 @@ fn with_lab(backend: Backend, check: impl FnOnce(&Lab) -> Result<()>) {
 }
 
 fn socket(machine: &Machine) -> Result<UdpSocket> {
-    let bind = || {
-        setns(File::open(machine.dir().join("net"))?, CloneFlags::CLONE_NEWNET)?;
-        Ok(UdpSocket::bind("0.0.0.0:0")?)
-    };
-    std::thread::scope(|scope| scope.spawn(bind).join().expect("no panic"))
+    machine.in_network(|| Ok(UdpSocket::bind("0.0.0.0:0")?))
 }
 
 /// Sends one packet, and fails unless it arrives.
@@ -81,6 +76,29 @@ fn network_faults_drop_packets_until_they_are_healed() {
             assert!(victim.inject(fault).is_err(), "{fault:?} needs another spec");
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_link_is_severed_lossy_or_slow_until_it_is_healed() {
+    with_lab(Backend::Namespaces, |lab| {
+        let victim = lab.add(Spec::new("a", 2, Role::Master))?;
+        let peer = lab.add(Spec::new("b", 3, Role::Master))?;
+        check_network_fault(&victim, &peer, Fault::Sever(peer.address()))?;
+
+        victim.inject(Fault::Loss(50))?;
+        wait_for("a packet is lost", TIMEOUT, || send(&peer, &victim).err().context("it arrived")).map(drop)?;
+        wait_for("a packet arrives", TIMEOUT, || send(&peer, &victim))?;
+        victim.heal(Fault::Loss(50))?;
+
+        let is_slow = || {
+            let since = Instant::now();
+            send(&peer, &victim).map(|()| since.elapsed() >= Duration::from_millis(100))
+        };
+        victim.inject(Fault::Delay(100))?;
+        assert!(wait_for("a delayed packet arrives", TIMEOUT, is_slow)?);
+        victim.heal(Fault::Delay(100))?;
+        wait_for("a packet is fast", TIMEOUT, || (!is_slow()?).then_some(()).context("it is slow"))
     });
 }
 
