@@ -7,6 +7,7 @@
 pub mod backoff;
 pub mod clock_step;
 pub mod command;
+pub mod dial;
 pub mod error;
 pub mod fs;
 pub mod health;

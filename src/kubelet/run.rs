@@ -202,6 +202,9 @@ impl Kubelet {
     fn announce_start(&self) {
         let PodWorkerContext { store, proxy, recorder, .. } = &*self.components.workers;
         let Config { node_name, node_uid, .. } = &self.config;
+        if self.has_rebooted {
+            proxy.announce_reboot(store);
+        }
         proxy.announce_existing(store);
         proxy.publish_site(&self.address.announced(), self.ownership.is_blocked(), self.uplink.client());
 
@@ -214,7 +217,7 @@ impl Kubelet {
 
     /// Records the addresses and disks that running pods use. Returns the UIDs of these pods.
     async fn adopt_pods(&self) -> BTreeSet<String> {
-        let PodWorkerContext { runtime, store, .. } = &*self.components.workers;
+        let PodWorkerContext { runtime, store, proxy, .. } = &*self.components.workers;
         let containers = match runtime.profile().with_timeout(runtime.list_containers(None)).await {
             Ok(containers) => containers,
             Err(error) => {
@@ -226,7 +229,10 @@ impl Kubelet {
         tracing::info!(containers = containers.len(), rebooted = self.has_rebooted, "starting kubelet");
 
         let running_pods = adopt(store, &containers);
-        if !running_pods.is_empty() {
+        if running_pods.is_empty() {
+            // A system container keeps its host's boot ID, so this is the only sign of its reboot.
+            proxy.announce_reboot(store);
+        } else {
             self.components.disks.refresh().await;
         }
         running_pods

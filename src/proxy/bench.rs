@@ -161,7 +161,13 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
         let (problems, _) = ProxyProblemReporter::new();
         let channels = sync::Channels::standalone(view.subscribe(), problems.clone());
 
-        let dns = dns::Server { view: view.subscribe(), problems, counters: Arc::default(), drain: Default::default() };
+        let dns = dns::Server {
+            view: view.subscribe(),
+            suspects: watch::Sender::default().subscribe(),
+            problems,
+            counters: Arc::default(),
+            drain: Default::default(),
+        };
         let own = (gateway(test_network_config().subnet), 53).into();
         task::spawn("bench-dns", dns.run(sockets::udp(own)?, sockets::tcp(own)?));
 

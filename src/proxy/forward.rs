@@ -3,12 +3,14 @@
 //!
 //! A master that cannot serve is tried last, and its open connections are closed. The Service `kubernetes` says which
 //! one that is. A node probes the masters itself only while it lacks the feed, so that they have no work for each node.
+//! A master on a suspected node is tried after the other ready ones, but keeps its connections.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::dial::{ATTEMPT_DELAY, HEDGE_DELAY};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use rpc::pki::PkiError;
@@ -20,6 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::channels::publish;
 use crate::feed::network_state::NetworkState;
+use crate::reachability::{Hints, Suspects};
 use crate::sockets;
 
 const MAX_CONNECTIONS: usize = 8192;
@@ -91,28 +94,56 @@ pub(crate) async fn track_masters(
     }
 }
 
-pub(crate) async fn serve_api(
-    view: watch::Receiver<NetworkState>,
-    avoided: watch::Receiver<AvoidedMasters>,
-    connections: TaskTracker,
-    listener: TcpListener,
-) {
+/// What the forwarder of API connections reads and writes.
+#[derive(Clone)]
+pub(crate) struct Channels {
+    /// The current network state.
+    pub view: watch::Receiver<NetworkState>,
+    /// The nodes that this node routes around.
+    pub suspects: watch::Receiver<Suspects>,
+    /// Reports slow masters to the failure detector.
+    pub hints: Hints,
+    /// The masters that clients should leave.
+    pub avoided: watch::Receiver<AvoidedMasters>,
+}
+
+impl Channels {
+    /// Returns the masters in the order in which they are tried, and the number that are neither avoided nor suspected.
+    fn masters(&self, recently_failed: &RecentlyFailedServers) -> (Vec<SocketAddr>, usize) {
+        let view = self.view.borrow().clone();
+        let suspects = self.suspects.borrow().clone();
+        let suspected: BTreeSet<IpAddr> =
+            suspects.iter().filter_map(|name| view.node(name)?.address.parse().ok()).collect();
+
+        let mut masters = view.masters();
+        recently_failed.order(&mut masters, |master| *master);
+        let avoided = self.avoided.borrow();
+        let rank = |master: &SocketAddr| (avoided.contains(master), suspected.contains(&master.ip()));
+        masters.sort_by_key(rank);
+        let healthy = masters.partition_point(|master| rank(master) == (false, false));
+        (masters, healthy)
+    }
+}
+
+pub(crate) async fn serve_api(channels: Channels, connections: TaskTracker, listener: TcpListener) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
-        let views = view.clone();
-        let avoided = avoided.clone();
+        let channels = channels.clone();
         let recently_failed = recently_failed.clone();
         connections.track_future(async move {
             let deadline = Instant::now() + MASTER_TIMEOUT;
             while Instant::now() < deadline {
-                let mut masters = views.borrow().masters();
-                recently_failed.order(&mut masters, |master| *master);
-                masters.sort_by_cached_key(|master| avoided.borrow().contains(master));
-                let connected = connect_any(&masters, rpc::dial::ATTEMPT_DELAY).await;
+                let (masters, healthy) = channels.masters(&recently_failed);
+                // A frozen or unready master accepts at once, and must not overtake a healthy one that is far away.
+                let delay = move |index: usize| if index < healthy { HEDGE_DELAY } else { ATTEMPT_DELAY };
+                let connected = connect_any(&masters, delay).await;
                 let passed_over = connected.as_ref().map_or(masters.len(), |(index, _)| *index);
-                masters.iter().take(passed_over).for_each(|master| recently_failed.add(*master));
+                for master in &masters[..passed_over] {
+                    recently_failed.add(*master);
+                    channels.hints.report(master.ip());
+                }
                 if let Some((index, master)) = connected {
-                    return relay_to_master(client, master, masters[index], avoided).await;
+                    return relay_to_master(client, master, masters[index], channels.avoided).await;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -121,14 +152,14 @@ pub(crate) async fn serve_api(
     sockets::serve(listener, MAX_CONNECTIONS, forward).await;
 }
 
-/// Connects to the first of `servers` that accepts, and returns its index. Each attempt starts `delay` after the one
+/// Connects to the first of `servers` that accepts, and returns its index. Attempt `i` starts `delay(i)` after the one
 /// before.
-pub async fn connect_any(servers: &[SocketAddr], delay: Duration) -> Option<(usize, TcpStream)> {
+pub async fn connect_any(servers: &[SocketAddr], delay: impl Fn(usize) -> Duration) -> Option<(usize, TcpStream)> {
     async fn connect(server: SocketAddr) -> std::io::Result<TcpStream> {
         tokio::time::timeout(rpc::transport::CONNECT_TIMEOUT, TcpStream::connect(server)).await?
     }
     let attempt = move |index: usize| connect(servers[index]);
-    rpc::dial::first_success_with_retries(servers.len(), attempt, move |_| delay).await.ok()
+    base::dial::first_success_with_retries(servers.len(), attempt, delay).await.ok()
 }
 
 /// Copies bytes in both directions until either connection ends or the server's machine stops responding.
@@ -188,7 +219,10 @@ mod tests {
         let view = watch::Sender::new(view_with(master_address, true));
         let confirmed = watch::Sender::new(());
         let avoided = watch::Sender::new(AvoidedMasters::new());
-        tokio::spawn(serve_api(view.subscribe(), avoided.subscribe(), TaskTracker::new(), listener));
+        let (_, suspects) = watch::channel(Suspects::default());
+        let (hints, _) = Hints::channel();
+        let channels = Channels { view: view.subscribe(), suspects, hints, avoided: avoided.subscribe() };
+        tokio::spawn(serve_api(channels, TaskTracker::new(), listener));
         tokio::spawn(track_masters(view.subscribe(), confirmed.subscribe(), avoided));
 
         let connect = async || {

@@ -18,7 +18,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use base::task;
+use base::{dial, task};
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
@@ -37,6 +37,8 @@ use crate::tables::services::node_ports;
 use crate::{forward, sockets};
 
 const MAX_CONNECTIONS: usize = 1024;
+/// Maximum number of connection attempts for one relayed connection. The kernel chooses an endpoint for each.
+const MAX_RELAY_ATTEMPTS: usize = 4;
 const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
@@ -400,7 +402,8 @@ impl NodePortServers {
             }),
             Some(target) => self.serve(loopback, move |client| {
                 draining.track_future(async move {
-                    if let Ok(server) = TcpStream::connect(target).await {
+                    let attempts = Vec::from([target; MAX_RELAY_ATTEMPTS].map(TcpStream::connect));
+                    if let Ok((_, server)) = dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
                         forward::relay(client, server).await;
                     }
                 })

@@ -84,6 +84,7 @@ impl Components {
         let (view_sender, view) = watch::channel(state.view);
         let (node_ports_sender, node_ports) = watch::channel(state.node_ports);
         let (floating_sender, floating) = watch::channel(state.floating);
+        let (suspects_sender, suspects) = watch::channel(state.suspects);
         let (is_current_sender, feed_is_current) = watch::channel(false);
         let (listening_sender, listening) = watch::channel(None);
         let (wireguard_key_sender, wireguard_key) = watch::channel(String::new());
@@ -106,11 +107,13 @@ impl Components {
         };
 
         let dataplane = supervisor::Channels {
+            node: config.node_name.clone(),
             link: link.clone(),
             view: view.clone(),
             feed_is_current: feed_is_current.clone(),
             node_ports,
             floating: floating_sender,
+            suspects: suspects_sender,
             listening: listening_sender,
             requests: requests.clone(),
             dns: dns.clone(),
@@ -128,6 +131,7 @@ impl Components {
                 view: view.clone(),
                 floating,
                 counts_bytes,
+                suspects: suspects.clone(),
                 node_ports: node_ports_sender,
                 problems: problems.clone(),
             },
@@ -145,7 +149,7 @@ impl Components {
                 counts_bytes: counts_bytes_sender,
                 traffic: traffic_sender,
             },
-            health: health::Channels { link: link.clone(), view, dns },
+            health: health::Channels { link: link.clone(), view, suspects, dns },
         };
 
         Self { feed, dataplane, host }

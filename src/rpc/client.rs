@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use rustls::ClientConfig;
@@ -13,7 +14,6 @@ use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
-use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use crate::tls::ReloadableTlsConfig;
 use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT, TcpTransport};
 
@@ -125,7 +125,7 @@ impl FailoverClient {
     }
 
     /// Connects to the first master that accepts, starting with the one that last worked, and returns its address and
-    /// channel. The attempts overlap; see [`crate::dial`].
+    /// channel. The attempts overlap; see [`base::dial`].
     ///
     /// # Errors
     /// Fails if no master accepts. The error lists the failure of each.

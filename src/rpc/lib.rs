@@ -41,7 +41,6 @@ pub mod plugin_registration {
 pub mod channel;
 pub mod client;
 pub mod clock;
-pub mod dial;
 pub mod http_proxy;
 pub mod identity;
 pub mod join;

@@ -7,7 +7,7 @@
 //!
 //! **Invariant:** each channel has one writer, and holds the current state, not a change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -26,6 +26,9 @@ pub struct ProxyLink {
     pub registration: Sender<Option<NodeRegistration>>,
     /// The pods that have an IP address on this node. Written by the kubelet.
     pub pods: Sender<LocalPods>,
+    /// The UIDs of the pods that other nodes may still take for Ready, although they have not been since a reboot.
+    /// Written by the kubelet.
+    pub starting_pods: Sender<BTreeSet<String>>,
     /// The host ports that pods request, including pods on the host network. The proxy does not use these ports.
     pub port_claims: Sender<HostPortClaims>,
     /// Number of sandboxes with host ports that have started. A flow that is older than the container runtime's rules

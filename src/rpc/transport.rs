@@ -7,16 +7,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::dial::ATTEMPT_DELAY;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
-use crate::dial::ATTEMPT_DELAY;
-
 /// Timeout for the TCP connection and the TLS handshake together. It allows for distant and slow machines;
-/// [`crate::dial`] skips dead ones sooner.
+/// [`base::dial`] skips dead ones sooner.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections that wait to be accepted; `net.core.somaxconn` may lower it. All nodes of a failed
 /// master connect at once, and a client that finds the queue full tries again only after a second or more.
@@ -82,7 +81,7 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
 /// Connects to one of the addresses of a name. One that drops packets does not use up the caller's timeout.
 async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let attempts = Vec::from_iter(addresses.into_iter().map(TcpStream::connect));
-    match crate::dial::first_success(attempts, |_| ATTEMPT_DELAY).await {
+    match base::dial::first_success(attempts, |_| ATTEMPT_DELAY).await {
         Ok((_, stream)) => Ok(stream),
         Err(mut errors) => Err(errors.pop().unwrap_or_else(|| io::Error::other("the name has no address"))),
     }

@@ -154,7 +154,7 @@ async fn connect(masters: &Backends) -> Option<TcpStream> {
     for _ in 0..MAX_ROUNDS {
         let order = masters.order();
         let addresses: Vec<SocketAddr> = order.iter().map(|(_, port)| (Ipv4Addr::LOCALHOST, *port).into()).collect();
-        if let Some((index, stream)) = proxy::forward::connect_any(&addresses, ATTEMPT_DELAY).await {
+        if let Some((index, stream)) = proxy::forward::connect_any(&addresses, |_| ATTEMPT_DELAY).await {
             masters.last.store(order[index].0, Ordering::Relaxed);
             return Some(stream);
         }

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base::dial::first_success;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode, Uri};
@@ -17,7 +18,6 @@ use hyper_util::rt::TokioExecutor;
 use kube::client::middleware::AuthLayer;
 use kube::client::{Body, ConfigExt};
 use parking_lot::{Mutex, MutexGuard};
-use rpc::dial::first_success;
 use rpc::http_proxy::HttpProxyConnector;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

@@ -114,6 +114,32 @@ impl ProxyClient {
         });
     }
 
+    /// Publishes the pods that were Ready before a reboot. Without a quorum they remain endpoints, so other nodes must
+    /// avoid this one until they are Ready again.
+    pub fn announce_reboot(&self, store: &Store) {
+        let Some(link) = &self.0 else { return };
+        let pods = store.pods().into_iter().filter_map(|object| object.parse().ok());
+        let ready = pods.filter(|pod: &core::Pod| {
+            pod.metadata.deletion_timestamp.is_none() && pod.status.as_ref().is_some_and(is_ready)
+        });
+        link.starting_pods.send_replace(ready.map(|pod| podspec::uid(&pod).to_owned()).collect());
+    }
+
+    /// Stops counting a pod as starting if it is Ready, or has finished.
+    pub fn status_generated(&self, uid: &str, status: &core::PodStatus) {
+        let Some(link) = &self.0 else { return };
+        if is_ready(status) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            link.starting_pods.send_if_modified(|pods| pods.remove(uid));
+        }
+    }
+
+    /// Stops counting any pod as starting. An assignment needs a quorum, with which the endpoints follow the pods.
+    pub fn assignment_applied(&self) {
+        if let Some(link) = &self.0 {
+            link.starting_pods.send_if_modified(|pods| !std::mem::take(pods).is_empty());
+        }
+    }
+
     /// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and
     /// pauses: it would compete for that node's floating addresses and tunnels.
     pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::FailoverClient>) {
@@ -174,10 +200,29 @@ impl ProxyClient {
     }
 }
 
+fn is_ready(status: &core::PodStatus) -> bool {
+    status.conditions.iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::pod::checkpoint::PolicyIdentity;
+
+    #[test]
+    fn a_pod_is_starting_until_it_is_ready_or_finished_or_the_masters_are_back() {
+        let link = Arc::new(ProxyLink::default());
+        let proxy = ProxyClient(Some(link.clone()));
+        link.starting_pods.send_replace(["a", "b", "c"].map(String::from).into());
+        for (uid, phase, ready) in [("a", "Running", "True"), ("b", "Running", "False"), ("c", "Failed", "False")] {
+            let status = serde_json::json!({"phase": phase, "conditions": [{"type": "Ready", "status": ready}]});
+            proxy.status_generated(uid, &serde_json::from_value(status).expect("a status"));
+        }
+        assert_eq!(Vec::from_iter(link.starting_pods.borrow().clone()), ["b"]);
+
+        proxy.assignment_applied();
+        assert!(link.starting_pods.borrow().is_empty());
+    }
 
     #[test]
     fn a_pod_without_an_object_is_announced_from_its_record() {

@@ -5,6 +5,7 @@
 //! ```
 //!
 //! The endpoint is chosen for each request, so a pooled connection to a pod is unused as soon as the pod is not ready.
+//! `failover` covers the seconds until then.
 //!
 //! **Invariant:** only aggregated API servers are shown the front-proxy certificate, and no redirect is followed.
 
@@ -14,8 +15,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use apiserver::{AggregatedApiTransport, ProxiedClientRequest, StreamError, StreamOpener};
-use axum::body::Body;
-use base::task;
+use axum::body::{Body, HttpBody as _};
+use base::{dial, task};
 use bytes::Bytes;
 use control::aggregation::endpoints::{self, BackendEndpoint};
 use control::aggregation::{RemoteApiService, front_proxy_key};
@@ -33,6 +34,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::call_limiter::CallLimiter;
 use super::connector::BackendConnector;
+use super::failover::{self, Prober};
 use super::front_proxy;
 
 /// Maximum number of endpoints that have a connection pool. The least recently used pool is closed first.
@@ -65,7 +67,76 @@ struct ConnectionPoolKey {
 struct ConnectionPool {
     client: Client<BackendConnector, Body>,
     calls: Arc<CallLimiter>,
+    prober: Arc<Prober>,
     last_used: Instant,
+}
+
+impl ConnectionPool {
+    async fn send(&self, request: Request<Body>) -> Result<Response<Body>, BackendError> {
+        let response = self.client.request(request).await.map_err(failed)?;
+        self.prober.record_response();
+        Ok(response.map(Body::new))
+    }
+}
+
+/// The endpoints for one request. They are the same if there is only one.
+struct Route {
+    first: ConnectionPool,
+    second: ConnectionPool,
+    /// Whether `second` would survive the failure of the node of `first`.
+    spans_nodes: bool,
+}
+
+impl Route {
+    /// Returns when the request should also be sent to the second endpoint.
+    async fn wait_for_failure(&self) {
+        if !self.spans_nodes {
+            std::future::pending::<()>().await;
+        }
+        self.first.prober.wait_for_failure(&self.second.prober).await;
+    }
+}
+
+/// A call to a webhook, whose attempts share its timeouts.
+struct WebhookCall<'a> {
+    request: WebhookRequest<'a>,
+    url: Uri,
+    queued_at: Instant,
+    /// When an attempt first got a permit.
+    sent_at: OnceLock<Instant>,
+}
+
+impl WebhookCall<'_> {
+    /// Posts the request to one endpoint.
+    ///
+    /// The wait for a permit does not count towards the webhook's timeout. Otherwise a backlog would look like a
+    /// failure of the webhook, which its failure policy may ignore.
+    async fn attempt(&self, pool: &ConnectionPool) -> Result<Bytes, BackendError> {
+        let call = &self.request;
+        let now = Instant::now();
+        let sent_at = self.sent_at.get().copied().unwrap_or(now);
+        let wait_left = call.timeout.saturating_sub(sent_at - self.queued_at);
+        let call_left = call.timeout.saturating_sub(now - sent_at);
+
+        // One server often has several webhooks, of which only one may hang.
+        let flow = format!("{} {}", self.url.path(), call.flow.as_str());
+        let Ok(Ok(_permit)) = timeout(wait_left, pool.calls.acquire(&flow)).await else {
+            return Err(BackendError::Overloaded);
+        };
+        self.sent_at.get_or_init(Instant::now);
+
+        let request = Request::post(self.url.clone())
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::ACCEPT, "application/json, */*")
+            .header(header::USER_AGENT, "kube-apiserver-admission")
+            .body(Body::from(call.body.clone()))
+            .map_err(invalid_url)?;
+        let exchange = async {
+            let response = pool.send(request).await?;
+            apiserver::read_response(response, call.max_response_bytes).await
+        };
+        timeout(call_left, exchange).await.unwrap_or(Err(BackendError::Timeout))
+    }
 }
 
 /// The connections of a master to webhooks and aggregated API servers.
@@ -124,6 +195,7 @@ impl BackendHttpsClient {
         let endpoint = key.endpoint.clone();
         let proxied = key.proxied;
         let connector = BackendConnector { endpoint, server_name, proxied, tls, streams: self.streams.clone() };
+        let prober = Arc::new(Prober::new(connector.clone()));
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
@@ -133,19 +205,28 @@ impl BackendHttpsClient {
             BackendEndpoint::Pod { .. } => MAX_CALLS_PER_POD,
             BackendEndpoint::Host { .. } => MAX_CALLS_PER_HOST,
         }));
-        Ok(ConnectionPool { client, calls, last_used: Instant::now() })
+        Ok(ConnectionPool { client, calls, prober, last_used: Instant::now() })
     }
 
-    /// Posts to a webhook. If the connection fails before a response begins, tries once more on the next endpoint,
-    /// because the webhook may have closed an idle connection or its pod may have just stopped.
-    ///
-    /// The wait for a permit does not count towards the webhook's timeout. Otherwise a backlog would look like a
-    /// failure of the webhook, which its failure policy may ignore.
+    /// Chooses among the endpoints of one backend. They take turns, but those that failed a probe come last.
+    async fn route(&self, mut keys: Vec<ConnectionPoolKey>, server_name: &str) -> Result<Route, BackendError> {
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
+        keys.rotate_left(turn);
+        keys.sort_by_cached_key(|key| self.pools.lock().get(key).is_some_and(|pool| pool.prober.has_failed()));
+        dial::spread(&mut keys, 2, |one, other| machine_of(one) == machine_of(other));
+
+        let mut keys = keys.into_iter();
+        let first = keys.next().ok_or_else(|| BackendError::NoEndpoints(server_name.to_owned()))?;
+        let second = keys.next().unwrap_or_else(|| first.clone());
+        let spans_nodes = machine_of(&first) != machine_of(&second);
+        Ok(Route { first: self.pool(first).await?, second: self.pool(second).await?, spans_nodes })
+    }
+
+    /// Posts to a webhook. Tries once more on the next endpoint if the connection fails, because the webhook may have
+    /// closed an idle connection or its pod may have just stopped, and also if the endpoint fails a probe meanwhile.
     async fn post(&self, call: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
         let config = call.config;
         let url: Uri = config.url(call.timeout).parse().map_err(invalid_url)?;
-        // One server often has several webhooks, of which only one may hang.
-        let flow = format!("{} {}", url.path(), call.flow.as_str());
         let server_name = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let endpoints = match &config.address {
             WebhookAddress::Service { service, .. } => endpoints::resolve(&self.replica.local_state(), service)?,
@@ -153,43 +234,17 @@ impl BackendHttpsClient {
                 vec![BackendEndpoint::Host { host: server_name.clone(), port: url.port_u16().unwrap_or(443) }]
             }
         };
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
-        let mut failure = BackendError::NoEndpoints(server_name.clone());
-        let mut wait_left = call.timeout;
-        let mut call_left = call.timeout;
-        for attempt in turn..turn + 2 {
-            let Some(endpoint) = endpoints.get(attempt).or(endpoints.first()).cloned() else { break };
-            let server_name = server_name.clone();
-            let ca_bundle = Some(config.ca_bundle.clone());
-            let key = ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, proxied: None };
-            let pool = self.pool(key).await?;
+        let keys = Vec::from_iter(endpoints.into_iter().map(|endpoint| ConnectionPoolKey {
+            endpoint,
+            server_name: server_name.clone(),
+            ca_bundle: Some(config.ca_bundle.clone()),
+            front_proxy_revision: None,
+            proxied: None,
+        }));
+        let route = self.route(keys, &server_name).await?;
 
-            let queued = Instant::now();
-            let Ok(Ok(_permit)) = timeout(wait_left, pool.calls.acquire(&flow)).await else {
-                return Err(BackendError::Overloaded);
-            };
-            wait_left = wait_left.saturating_sub(queued.elapsed());
-
-            let request = Request::post(url.clone())
-                .header(header::CONTENT_TYPE, "application/json")
-                .header(header::ACCEPT, "application/json, */*")
-                .header(header::USER_AGENT, "kube-apiserver-admission")
-                .body(Body::from(call.body.clone()))
-                .map_err(invalid_url)?;
-            let started = Instant::now();
-            let response = timeout(call_left, pool.client.request(request)).await.map_err(|_| BackendError::Timeout)?;
-            call_left = call_left.saturating_sub(started.elapsed());
-            match response {
-                Ok(response) => {
-                    let body = apiserver::read_response(response.map(Body::new), call.max_response_bytes);
-                    return timeout(call_left, body).await.unwrap_or(Err(BackendError::Timeout));
-                }
-                // The first endpoint might have responded, had it been called.
-                Err(_) if failure == BackendError::Overloaded => {}
-                Err(error) => failure = failed(error),
-            }
-        }
-        Err(failure)
+        let call = WebhookCall { request: call, url, queued_at: Instant::now(), sent_at: OnceLock::new() };
+        failover::race(call.attempt(&route.first), route.wait_for_failure(), call.attempt(&route.second)).await
     }
 }
 
@@ -200,19 +255,30 @@ impl AggregatedApiTransport for BackendHttpsClient {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         *request.uri_mut() =
             format!("https://{server_name}:{}{path}", api.service.port).parse().map_err(invalid_url)?;
-        let key = {
+        let keys = {
             let state = self.replica.local_state();
-            let mut endpoints = endpoints::resolve(&state, &api.service)?;
-            ConnectionPoolKey {
-                endpoint: endpoints.swap_remove(self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()),
-                server_name,
+            let endpoints = endpoints::resolve(&state, &api.service)?;
+            let front_proxy_revision = Some(state.get(&front_proxy_key()).map_or(0, |record| record.revision));
+            Vec::from_iter(endpoints.into_iter().map(|endpoint| ConnectionPoolKey {
+                endpoint,
+                server_name: server_name.clone(),
                 ca_bundle: (!api.insecure_skip_tls_verify).then(|| api.ca_bundle.clone()),
-                front_proxy_revision: Some(state.get(&front_proxy_key()).map_or(0, |record| record.revision)),
+                front_proxy_revision,
                 proxied: request.extensions().get::<ProxiedClientRequest>().copied(),
-            }
+            }))
         };
-        let pool = self.pool(key).await?;
-        Ok(pool.client.request(request).await.map_err(failed)?.map(Body::new))
+        let route = self.route(keys, &server_name).await?;
+
+        // An upgrade may start a command, as `exec` does.
+        let is_read = request.method().is_safe() && !request.headers().contains_key(header::UPGRADE);
+        if is_read && request.body().is_end_stream() {
+            let head = request.map(drop);
+            let first = route.first.send(head.clone().map(|()| Body::empty()));
+            let second = route.second.send(head.map(|()| Body::empty()));
+            return failover::race(first, route.wait_for_failure(), second).await;
+        }
+
+        route.first.send(request).await
     }
 }
 
@@ -258,12 +324,20 @@ impl WebhookClient for MasterWebhookClient {
     }
 }
 
+/// Returns the name of the node or host of an endpoint.
+fn machine_of(key: &ConnectionPoolKey) -> &str {
+    match &key.endpoint {
+        BackendEndpoint::Pod { node, .. } => node,
+        BackendEndpoint::Host { host, .. } => host,
+    }
+}
+
 fn invalid_url(error: impl std::fmt::Display) -> BackendError {
     BackendError::InvalidUrl(error.to_string())
 }
 
 /// Converts an error to its innermost cause, because the outer layers of the HTTP client only say that it failed.
-fn failed(error: impl std::error::Error + 'static) -> BackendError {
+pub(super) fn failed(error: impl std::error::Error + 'static) -> BackendError {
     let mut cause: &(dyn std::error::Error + 'static) = &error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// Timeout for opening a connection, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A byte stream to a backend.
 pub(super) trait BackendStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -46,7 +46,8 @@ pub(super) struct BackendConnector {
 }
 
 impl BackendConnector {
-    async fn connect(self) -> io::Result<Box<dyn BackendStream>> {
+    /// Connects and completes the TLS handshake, without a timeout.
+    pub(super) async fn connect(self) -> io::Result<Box<dyn BackendStream>> {
         let plain: Box<dyn BackendStream> = match self.endpoint {
             BackendEndpoint::Host { host, port } => {
                 let stream = TcpStream::connect((host.as_str(), port)).await?;

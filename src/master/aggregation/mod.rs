@@ -5,6 +5,7 @@ pub(crate) mod availability;
 mod call_limiter;
 pub(crate) mod client;
 mod connector;
+mod failover;
 pub(crate) mod front_proxy;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Tests of the HTTPS client against a TLS server behind fake node streams, and of the availability of APIServices.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use apiserver::{
@@ -50,6 +50,7 @@ impl SecretEncryptor for FakeEncryptor {
 struct FakeNode {
     tls: tokio_rustls::TlsAcceptor,
     connections: AtomicUsize,
+    requests: Arc<AtomicUsize>,
 }
 
 async fn respond(request: http::Request<hyper::body::Incoming>) -> Result<http::Response<Body>, http::Error> {
@@ -79,10 +80,15 @@ impl StreamOpener for FakeNode {
         }
         let (near, far) = tokio::io::duplex(1 << 16);
         let accepted = self.tls.accept(far);
+        let requests = self.requests.clone();
+        let handler = hyper::service::service_fn(move |request| {
+            requests.fetch_add(1, Ordering::Relaxed);
+            respond(request)
+        });
         tokio::spawn(async move {
             let Ok(stream) = accepted.await else { return };
             let server = hyper::server::conn::http1::Builder::new();
-            let _ = server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(respond)).await;
+            let _ = server.serve_connection(TokioIo::new(stream), handler).await;
         });
         let broken = |error: std::io::Error| StreamError::Internal(error.to_string());
         let (read, write) = tokio::io::split(near);
@@ -140,7 +146,7 @@ async fn client_and_node() -> (Arc<BackendHttpsClient>, Arc<FakeNode>, Bytes) {
     let subject = ApiServerSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
     let certificate_pem = cas.issue_api(&request, &subject, HOUR, now).expect("a certificate");
     let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration");
-    let node = Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0) });
+    let node = Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0), requests: Arc::default() });
     let replica = store().await;
     let created = front_proxy::plan(&replica.local_state(), &FakeEncryptor("a"), "a", "", jiff::Timestamp::now());
     replica.propose(created.expect("planned").expect("a command")).await.expect("proposed");
@@ -209,6 +215,81 @@ async fn a_backlog_delays_no_other_flow_and_is_not_a_failure_of_the_webhook() {
     node.connections.store(MAX_CONNECTIONS, Ordering::Relaxed);
     let results = futures::future::join_all((0..20).map(|_| call("tenant", "/slow"))).await;
     assert!(results.contains(&Err(BackendError::Overloaded)), "{results:?}");
+}
+
+/// The nodes `n1` and `n2`. Nothing arrives from `n2` while it is cut.
+struct TwoNodes {
+    server: Arc<FakeNode>,
+    is_cut: Arc<AtomicBool>,
+    /// Whether new connections to both nodes take a second.
+    is_slow: AtomicBool,
+}
+
+#[async_trait::async_trait]
+impl StreamOpener for TwoNodes {
+    async fn logs(&self, _: &UserIdentity, _: PodRef, _: PodLogOptions) -> Result<PodLogStream, StreamError> {
+        Err(StreamError::NotFound("no logs".into()))
+    }
+
+    async fn open(
+        &self,
+        user: &UserIdentity,
+        pod: PodRef,
+        request: PodStreamRequest,
+    ) -> Result<PodStream, StreamError> {
+        if self.is_slow.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let served = PodRef { name: "ready".into(), node: "n1".into(), ..PodRef::default() };
+        let PodStream { input, output } = self.server.open(user, served, request).await?;
+        let is_cut = self.is_cut.clone();
+        let output = output.filter(move |_| std::future::ready(pod.node == "n1" || !is_cut.load(Ordering::Relaxed)));
+        Ok(PodStream { input, output: output.boxed() })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_webhook_call_is_repeated_within_a_second_if_its_node_is_dead_but_not_if_it_is_slow() {
+    let replica = store().await;
+    put(&replica, ("", "nodes"), json!({"metadata": {"name": "n2", "uid": "n2"}})).await;
+    let pod = json!({"metadata": {"namespace": "n", "name": "far", "uid": "far"}, "spec": {"nodeName": "n2"}});
+    put(&replica, ("", "pods"), pod).await;
+    let endpoints = ["ready", "far"].map(|pod| json!({"targetRef": {"kind": "Pod", "name": pod}}));
+    let labels = json!({"kubernetes.io/service-name": "hook"});
+    let metadata = json!({"namespace": "n", "name": "hook", "uid": "slice-hook", "labels": labels});
+    let slice = json!({"metadata": metadata, "ports": [{"name": "https", "port": 8443}], "endpoints": endpoints});
+    put(&replica, ("discovery.k8s.io", "endpointslices"), slice).await;
+
+    let (_, server, ca_bundle) = client_and_node().await;
+    let nodes = Arc::new(TwoNodes { server, is_cut: Arc::default(), is_slow: false.into() });
+    let client = Arc::new(BackendHttpsClient::new(replica, nodes.clone(), Arc::new(FakeEncryptor("a"))));
+    let webhooks = MasterWebhookClient::new(tokio::runtime::Handle::current());
+    webhooks.attach(&client);
+    let call = async |path: &str| {
+        let address = WebhookAddress::Service { service: service("hook", 443), path: path.into() };
+        let config = &WebhookClientConfig { address, ca_bundle: ca_bundle.clone() };
+        let flow = &Flow::of_control_plane("a", "pods");
+        let timeout = Duration::from_secs(10);
+        let request = WebhookRequest { config, flow, body: Bytes::new(), timeout, max_response_bytes: 100 };
+        webhooks.post(request).await.expect("a response");
+    };
+
+    // These calls also leave a pooled connection to each node.
+    call("/slow").await;
+    call("/slow").await;
+    assert_eq!(nodes.server.requests.load(Ordering::Relaxed), 2);
+
+    nodes.is_slow.store(true, Ordering::Relaxed);
+    call("/slow").await;
+    assert_eq!(nodes.server.requests.load(Ordering::Relaxed), 3);
+
+    nodes.is_slow.store(false, Ordering::Relaxed);
+    nodes.is_cut.store(true, Ordering::Relaxed);
+    let started = tokio::time::Instant::now();
+    for _ in 0..10 {
+        call("").await;
+    }
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
 }
 
 #[tokio::test]

@@ -1,11 +1,14 @@
 //! Relays log, exec and port-forward streams to nodes that are connected to another master. All other masters are asked
-//! at once, and the one that has the node's session responds.
+//! at once, and the one that has the node's session responds. While one is silent the others are asked again,
+//! because the nodes of a dead master move to them.
 //!
 //! **Invariant:** no frame passes through the Raft thread on either side, because a log stream may arrive at full
 //! network speed.
 
+use std::time::Duration;
+
 use apiserver::StreamError;
-use futures::stream::FuturesUnordered;
+use base::dial;
 use futures::{StreamExt, future};
 use rpc::pb;
 use rpc::peer::{PeerPool, TrafficClass};
@@ -33,32 +36,36 @@ pub struct GrpcStreamRelay {
 impl StreamRelay for GrpcStreamRelay {
     async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedStream>, StreamError> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
-        let mut attempts: FuturesUnordered<_> = others
-            .map(|member| {
-                let mut client = self.peers.client(member.id, &member.peer_address, TrafficClass::Relay);
-                let first = pb::StreamFrame { open: Some(open.clone()), ..Default::default() };
-                async move {
-                    // The request stream ends when `down` is dropped.
-                    let (down, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
-                    let frames = ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok()));
-                    let up = client.relay(futures::stream::iter([first]).chain(frames)).await?;
-                    Ok::<_, Status>(EstablishedStream { up: up.into_inner().boxed(), down })
-                }
-            })
-            .collect();
+        let others = Vec::from_iter(others);
+        let attempt = |index: usize| {
+            let member = &others[index];
+            let mut client = self.peers.client(member.id, &member.peer_address, TrafficClass::Relay);
+            let first = pb::StreamFrame { open: Some(open.clone()), ..Default::default() };
+            async move {
+                // The request stream ends when `down` is dropped.
+                let (down, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
+                let frames = ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok()));
+                let up = client.relay(futures::stream::iter([first]).chain(frames)).await?;
+                Ok::<_, Status>(EstablishedStream { up: up.into_inner().boxed(), down })
+            }
+        };
+        let errors = match dial::first_success_with_retries(others.len(), attempt, |_| Duration::ZERO).await {
+            Ok((_, stream)) => return Ok(Some(stream)),
+            Err(errors) => errors,
+        };
+
         let mut denied = None;
         let mut timed_out = None;
         let mut overloaded = None;
-        while let Some(response) = attempts.next().await {
-            match response {
-                Ok(stream) => return Ok(Some(stream)),
-                Err(status) if status.code() == tonic::Code::NotFound => {}
+        for status in errors {
+            match status.code() {
+                tonic::Code::NotFound => {}
                 // The node has a session on that master, but does not accept the stream.
-                Err(status) if status.code() == tonic::Code::DeadlineExceeded => timed_out = Some(status),
-                Err(status) if status.code() == tonic::Code::ResourceExhausted => overloaded = Some(status),
+                tonic::Code::DeadlineExceeded => timed_out = Some(status),
+                tonic::Code::ResourceExhausted => overloaded = Some(status),
                 // Every master is asked, so a denial counts only if no other master opens the stream.
-                Err(status) if status.code() == tonic::Code::PermissionDenied => denied = Some(status),
-                Err(status) => tracing::debug!(message = status.message(), "a master did not relay a stream"),
+                tonic::Code::PermissionDenied => denied = Some(status),
+                _ => tracing::debug!(message = status.message(), "a master did not relay a stream"),
             }
         }
         if let Some(status) = overloaded {

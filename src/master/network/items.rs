@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use base64::Engine as _;
-use control::admission::node_restriction::WIREGUARD_KEY;
+use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use control::controllers::network::load_balancer;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{at, entry, int, items, text};
@@ -56,6 +56,7 @@ pub fn node(node: &Value) -> pb::NodeNetwork {
         zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
         excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),
+        hollow: label(HOLLOW).is_some(),
     }
 }
 
@@ -107,6 +108,7 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> p
         distribution: text(spec, "trafficDistribution").into(),
         builtin: builtin.into(),
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
+        hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
     }
 }
 

@@ -33,8 +33,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum silence of a node from which a stream is requested. That of a healthy node is at most a second.
 const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(3);
 /// Time to wait for a node that has no session with any master. A node reconnects within a second when its master
-/// stops.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// stops, and after three seconds when its master's machine dies.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of stream frames buffered for a slow reader.
 const MAX_BUFFERED_FRAMES: usize = 16;
@@ -183,13 +183,25 @@ impl StreamOpener for StreamDialer {
 }
 
 impl StreamDialer {
+    async fn wait_for_session(&self, node: &str) {
+        while !self.sessions.connected().contains_key(node) {
+            tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
+        }
+    }
+
     async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedStream, StreamError> {
         let since = Instant::now();
         loop {
             if let Some(opened) = self.sessions.open_stream(open.clone()).await {
                 return opened.map_err(open_error);
             }
-            if let Some(opened) = self.relay.open(open.clone()).await? {
+            // A dead master keeps the relay waiting, and its nodes may move here meanwhile.
+            let relayed = tokio::select! {
+                biased;
+                relayed = self.relay.open(open.clone()) => relayed?,
+                () = self.wait_for_session(&open.node) => continue,
+            };
+            if let Some(opened) = relayed {
                 return Ok(opened);
             }
             if !super::may_reconnect(&self.sessions.state(), &open.node) || since.elapsed() > RECONNECT_TIMEOUT {
@@ -416,6 +428,27 @@ mod tests {
         let Err(StreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
         assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
         assert!(requested.try_recv().is_err());
+    }
+
+    /// A relay that waits for a dead master.
+    struct SilentRelay;
+
+    #[async_trait::async_trait]
+    impl StreamRelay for SilentRelay {
+        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedStream>, StreamError> {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_follows_a_node_that_leaves_a_dead_master() {
+        let streams = StreamDialer { sessions: sessions(), relay: Arc::new(SilentRelay) };
+        let mut dial = std::pin::pin!(streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }));
+        assert!(tokio::time::timeout(Duration::from_secs(3), &mut dial).await.is_err());
+
+        let mut requested = connect_node(&streams.sessions);
+        assert!(tokio::time::timeout(2 * RECONNECT_POLL_INTERVAL, &mut dial).await.is_err());
+        assert!(requested.try_recv().is_ok());
     }
 
     /// Sets a flag when it is dropped, to show that a stream has ended.

@@ -6,7 +6,7 @@
 //!   hactl run (supervisor)                                   hactl dataplane (server)
 //!     at its start    ◀── listening sockets, Snapshot ──       the running one, at <data dir>/proxy/dataplane.sock
 //!     if necessary    ─── listening sockets, Snapshot ─▶       a new one, which takes that path over; the old one drains
-//!     then            ─── Update ─▶        ◀── Report ──       on every change, and once a second
+//!     then            ─── Update ─▶        ◀── Report ──       on every change or new suspects, and once a second
 //! ```
 //!
 //! The server keeps the whole view, also the policies that it does not use: the checkpoint on disk lags behind the

@@ -4,7 +4,7 @@
 //! [`DataplaneStateMessage`], then one byte for each listening socket of a node port. It is the only part that
 //! different builds exchange, so its fields are append-only. [`SupervisorMessage`] and
 //! [`DataplaneActivityReport`] pass only between processes of one binary. Every message is protobuf behind a 32-bit
-//! length.
+//! length. The only thing that the server sends unasked is the byte [`REPORT_READY`], between two messages.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -15,15 +15,19 @@ use imbl::ordmap::DiffItem;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use prost::Message;
 use rpc::pb;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 
 use super::listeners::DataplaneListeners;
 use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{NodePorts, ServiceHostPort};
+use crate::reachability::Suspects;
 
 const HANDSHAKE_VERSION: u8 = 1;
+/// Asks the supervisor to fetch a report now. No valid length begins with this byte.
+pub const REPORT_READY: u8 = 0xff;
 /// Twice the limit of a message of the feed.
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
 /// Leaves space for sockets that a later version may add.
@@ -59,6 +63,17 @@ struct DataplaneStateMessage {
     /// How many sockets follow this message.
     #[prost(uint64, tag = "6")]
     node_port_sockets: u64,
+    #[prost(message, required, tag = "7")]
+    suspects: SuspectsMessage,
+    #[prost(string, tag = "8")]
+    table: String,
+}
+
+/// The wire form of [`Suspects`].
+#[derive(Message)]
+pub struct SuspectsMessage {
+    #[prost(string, repeated, tag = "1")]
+    nodes: Vec<String>,
 }
 
 /// All node ports of one Service; none when it has lost them.
@@ -109,6 +124,12 @@ pub struct SupervisorMessage {
     /// Whether the dataplane should buffer debug log lines too.
     #[prost(bool, tag = "5")]
     pub debug_log: bool,
+    /// Whether the supervisor's process has yet to apply the node's rules and routes.
+    #[prost(bool, tag = "6")]
+    pub rules_are_pending: bool,
+    /// Whether pods that other nodes take for Ready are still starting after a reboot.
+    #[prost(bool, tag = "7")]
+    pub is_starting: bool,
 }
 
 /// A message from the dataplane to its supervisor with its activity since the previous report.
@@ -132,6 +153,9 @@ pub struct DataplaneActivityReport {
     /// The state of the floating addresses; absent if it has not changed.
     #[prost(message, optional, tag = "6")]
     pub floating: Option<FloatingIpMessage>,
+    /// The nodes to route around; absent if they have not changed.
+    #[prost(message, optional, tag = "7")]
+    pub suspects: Option<SuspectsMessage>,
 }
 
 /// One line for the supervisor's log.
@@ -158,6 +182,10 @@ pub struct DataplaneHandoverState {
     pub node_ports: NodePorts,
     /// The floating addresses that this node holds or cannot use.
     pub floating: FloatingIpState,
+    /// The nodes that this node routes around.
+    pub suspects: Suspects,
+    /// Name of the node's nftables table.
+    pub table: String,
     /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait
     /// forever.
     pub node_port_sockets: Vec<Arc<OwnedFd>>,
@@ -179,6 +207,18 @@ impl From<FloatingIpMessage> for FloatingIpState {
             rejected: status.rejected.into_iter().map(|(address, why)| (address.into(), why)).collect(),
             ..Self::default()
         }
+    }
+}
+
+impl From<&Suspects> for SuspectsMessage {
+    fn from(suspects: &Suspects) -> Self {
+        Self { nodes: suspects.iter().map(str::to_owned).collect() }
+    }
+}
+
+impl From<SuspectsMessage> for Suspects {
+    fn from(message: SuspectsMessage) -> Self {
+        Self::from_iter(message.nodes)
     }
 }
 
@@ -231,8 +271,31 @@ pub async fn receive<M: Message + Default>(stream: &mut UnixStream) -> io::Resul
     Ok(M::decode(&*receive_bytes(stream).await?)?)
 }
 
-async fn receive_bytes(stream: &mut UnixStream) -> io::Result<Vec<u8>> {
-    let length = stream.read_u32().await? as usize;
+/// Reads the supervisor's next message, and asks for it once if `suspects` changes first. Not cancellation safe.
+pub async fn receive_update(
+    stream: &mut UnixStream,
+    mut suspects: watch::Receiver<Suspects>,
+) -> io::Result<SupervisorMessage> {
+    let (mut reader, mut writer) = stream.split();
+    let mut receiving = std::pin::pin!(receive_bytes(&mut reader));
+    let bytes = tokio::select! {
+        bytes = &mut receiving => bytes?,
+        Ok(()) = suspects.changed() => {
+            writer.write_u8(REPORT_READY).await?;
+            receiving.await?
+        }
+    };
+    Ok(SupervisorMessage::decode(&*bytes)?)
+}
+
+async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut length = stream.read_u32().await?;
+    // The server's request has crossed the supervisor's message. The report that follows has the news.
+    if length.to_be_bytes()[0] == REPORT_READY {
+        length = (length << 8) | u32::from(stream.read_u8().await?);
+    }
+
+    let length = length as usize;
     if length > MAX_MESSAGE_BYTES {
         return Err(io::Error::other(format!("a message of {length} bytes exceeds the limit")));
     }
@@ -258,6 +321,8 @@ pub async fn send_handshake(
             node_ports: diff_node_ports(&NodePorts::new(), &state.node_ports),
             floating: (&state.floating).into(),
             node_port_sockets: count,
+            suspects: (&state.suspects).into(),
+            table: state.table,
         };
         snapshot.encode_to_vec()
     });
@@ -291,11 +356,21 @@ pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Dataplane
     let listeners = DataplaneListeners::from_descriptors(descriptors)?;
     let bytes = receive_bytes(stream).await?;
     let decoded = blocking(move || {
-        let DataplaneStateMessage { node, binary, view, node_ports: ports, floating, node_port_sockets } =
-            DataplaneStateMessage::decode(&*bytes)?;
+        let DataplaneStateMessage {
+            node,
+            binary,
+            view,
+            node_ports: ports,
+            floating,
+            node_port_sockets,
+            suspects,
+            table,
+        } = DataplaneStateMessage::decode(&*bytes)?;
         let view = NetworkState::default().updated(view)?;
         let mut state = DataplaneHandoverState { node, binary, view, floating: floating.into(), ..Default::default() };
         patch_node_ports(&mut state.node_ports, ports);
+        state.suspects = suspects.into();
+        state.table = table;
         io::Result::Ok((state, node_port_sockets))
     });
     let (mut state, node_port_sockets) = decoded.await?;

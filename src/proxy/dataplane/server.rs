@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd as _, RawFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,9 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
 use super::log::DataplaneLogBuffer;
-use super::protocol::{
-    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorMessage,
-};
+use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity};
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::channels::publish;
 use crate::dns::DnsCounters;
@@ -30,6 +29,7 @@ use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{self, NodePortServers, NodePorts};
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::{self, Hints, Suspects, passive};
 use crate::sockets::Drain;
 use crate::traffic::IngressTrafficCounters;
 use crate::{Error, dns, floating, forward, ingress, traffic};
@@ -107,11 +107,13 @@ pub async fn serve(
     let sockets = listeners.to_async().map_err(Error::context("failed to use the listening sockets"))?;
 
     let drain = Drain::default();
-    let control = DataplaneControlServer::new(listeners, state, log, &drain);
+    let (hints, queued_hints) = Hints::channel();
+    let control = DataplaneControlServer::new(listeners, state, log, hints, &drain);
     // A failure ends this process. The supervisor reports that, and starts another.
     let health = Registry::<()>::default();
     let mut servers = Tasks::new(&drain.shutdown, &health);
     control.start_servers(&servers, sockets, &drain);
+    control.start_detector(&servers, queued_hints);
     // The elections continue after the shutdown, to release their addresses.
     let mut elections = Tasks::new(&CancellationToken::new(), &health);
     control.start_elections(&elections, &drain);
@@ -164,12 +166,18 @@ async fn expire_feed_is_current(feed_is_current: watch::Sender<bool>, mut confir
 struct DataplaneControlServer {
     view: watch::Sender<NetworkState>,
     node_ports: watch::Sender<NodePorts>,
+    /// Whether the kernel has the node's rules. They outlive a supervisor, so this never becomes false again.
+    has_rules: watch::Sender<bool>,
+    is_starting: watch::Sender<bool>,
     floating: watch::Sender<FloatingIpState>,
+    suspects: watch::Sender<Suspects>,
+    hints: Hints,
     requests: Arc<IngressTrafficCounters>,
     dns: Arc<DnsCounters>,
     problems: ProxyProblemReporter,
     node: DataplaneNodeIdentity,
     binary: String,
+    table: String,
     listeners: DataplaneListeners,
     port_servers: NodePortServers,
     log: Arc<DataplaneLogBuffer>,
@@ -183,11 +191,13 @@ impl DataplaneControlServer {
         listeners: DataplaneListeners,
         state: DataplaneHandoverState,
         log: Arc<DataplaneLogBuffer>,
+        hints: Hints,
         drain: &Drain,
     ) -> Self {
         let view = watch::Sender::new(state.view);
         let node_ports = watch::Sender::new(state.node_ports);
         let (problems, queued_problems) = ProxyProblemReporter::new();
+        let suspects = watch::Sender::new(state.suspects);
 
         let channels = ports::Channels {
             view: view.subscribe(),
@@ -200,12 +210,17 @@ impl DataplaneControlServer {
         Self {
             view,
             node_ports,
+            has_rules: watch::Sender::new(!state.floating.held.is_empty()),
+            is_starting: watch::Sender::new(false),
             floating: watch::Sender::new(state.floating),
+            suspects,
+            hints,
             requests: Arc::default(),
             dns: Arc::default(),
             problems,
             node: state.node,
             binary: state.binary,
+            table: state.table,
             listeners,
             port_servers,
             log,
@@ -220,11 +235,19 @@ impl DataplaneControlServer {
         let tracker = forward::track_masters(self.view.subscribe(), self.feed_confirmations.subscribe(), sender);
         tasks.essential("dataplane-masters", tracker);
 
-        let api = forward::serve_api(self.view.subscribe(), avoided, drain.connections.clone(), sockets.api);
+        let channels = forward::Channels {
+            view: self.view.subscribe(),
+            suspects: self.suspects.subscribe(),
+            hints: self.hints.clone(),
+            avoided,
+        };
+        let api = forward::serve_api(channels, drain.connections.clone(), sockets.api);
         tasks.essential("dataplane-api", drain.connections.track_future(api));
 
         let channels = ingress::Channels {
             view: self.view.subscribe(),
+            suspects: self.suspects.subscribe(),
+            hints: self.hints.clone(),
             problems: self.problems.clone(),
             requests: self.requests.clone(),
             drain: drain.clone(),
@@ -232,14 +255,31 @@ impl DataplaneControlServer {
         let ingress = ingress::run(channels, self.listeners.gateway, sockets.http, sockets.https);
         tasks.essential("dataplane-ingress", drain.connections.track_future(ingress));
 
+        let hints = passive::run(self.table.clone(), self.view.subscribe(), self.hints.clone(), self.problems.clone());
+        tasks.essential("dataplane-hints", hints);
+
         let server = dns::Server {
             view: self.view.subscribe(),
             problems: self.problems.clone(),
+            suspects: self.suspects.subscribe(),
             counters: self.dns.clone(),
             drain: drain.clone(),
         };
         let dns = server.run(sockets.dns_udp, sockets.dns_tcp);
         tasks.graceful().essential("dataplane-dns", drain.connections.track_future(dns));
+    }
+
+    /// Starts the failure detector, which writes `suspects`.
+    fn start_detector(&self, tasks: &Tasks, hints: mpsc::Receiver<IpAddr>) {
+        let channels = reachability::Channels {
+            view: self.view.subscribe(),
+            hints,
+            is_starting: self.is_starting.subscribe(),
+            suspects: self.suspects.clone(),
+            problems: self.problems.clone(),
+        };
+        let detector = reachability::run(channels, self.node.node_name.clone(), self.listeners.gateway);
+        tasks.essential("dataplane-reachability", detector);
     }
 
     /// Starts the elections for the floating addresses of Services.
@@ -248,6 +288,8 @@ impl DataplaneControlServer {
         let channels = floating::services::Channels {
             view: self.view.subscribe(),
             feed_is_current: feed_is_current.subscribe(),
+            has_rules: self.has_rules.subscribe(),
+            suspects: self.suspects.subscribe(),
             state: self.floating.clone(),
             problems: self.problems.clone(),
             drain: drain.clone(),
@@ -301,9 +343,11 @@ impl DataplaneControlServer {
         let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
+            table: self.table.clone(),
             view: self.view.borrow().clone(),
             node_ports: self.node_ports.borrow().clone(),
             floating: self.floating.borrow().clone(),
+            suspects: self.suspects.borrow().clone(),
             node_port_sockets: self.port_servers.listeners(),
         };
         protocol::send_handshake(&mut stream, &self.listeners, state).await?;
@@ -317,19 +361,27 @@ impl DataplaneControlServer {
     async fn respond(&mut self, stream: &mut UnixStream) -> io::Result<()> {
         let mut floating = self.floating.subscribe();
         floating.mark_changed();
+        let mut suspects = self.suspects.subscribe();
+        let mut reported_suspects = None;
         loop {
-            let update: SupervisorMessage = protocol::receive(stream).await?;
+            let update = protocol::receive_update(stream, suspects.clone()).await?;
             if let Some(changes) = update.view {
                 let view = self.view.borrow().clone();
                 self.view.send_replace(blocking(move || view.updated(changes)).await?);
             }
             self.node_ports.send_modify(|ports| protocol::patch_node_ports(ports, update.node_ports));
             self.port_servers.reconcile();
+            if !update.rules_are_pending {
+                publish(&self.has_rules, true);
+            }
+            publish(&self.is_starting, update.is_starting);
             if update.feed_is_current {
                 self.feed_confirmations.send_replace(());
             }
             let requests = if update.collect_requests { self.requests.take() } else { Default::default() };
+            let current = suspects.borrow_and_update().clone();
             let report = DataplaneActivityReport {
+                suspects: (reported_suspects.as_ref() != Some(&current)).then(|| (&current).into()),
                 problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),
@@ -338,6 +390,7 @@ impl DataplaneControlServer {
                 floating: Some(floating.borrow_and_update()).filter(|now| now.has_changed()).map(|now| (&*now).into()),
             };
             protocol::send(stream, &report).await?;
+            reported_suspects = Some(current);
         }
     }
 }

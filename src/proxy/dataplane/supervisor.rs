@@ -33,10 +33,13 @@ use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePorts;
 use crate::problems::ProxyProblemReporter;
-use crate::tables::{DataplanePorts, gateway};
+use crate::reachability::Suspects;
+use crate::tables::{DataplanePorts, gateway, table_name};
 use crate::traffic::IngressTrafficCounters;
 use crate::{Config, Error};
 
+/// Maximum number of nodes that record an Event about one failed node.
+const MAX_REPORTERS: usize = 4;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A dataplane process that does not respond for this many seconds is replaced. If it was only slow, it drains and no
 /// connection is lost.
@@ -58,6 +61,8 @@ pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>
 
 /// What the supervisor sends to the dataplane, and where it puts the reports.
 pub struct Channels {
+    /// Name of the Node object.
+    pub node: String,
     /// The channels to the kubelet.
     pub link: Arc<ProxyLink>,
     /// The current network state.
@@ -68,6 +73,8 @@ pub struct Channels {
     pub node_ports: watch::Receiver<NodePorts>,
     /// The state of the floating addresses, which the dataplane decides.
     pub floating: watch::Sender<FloatingIpState>,
+    /// The nodes to route around, which the dataplane decides.
+    pub suspects: watch::Sender<Suspects>,
     /// Where the dataplane listens.
     pub listening: watch::Sender<DataplaneListenStatus>,
     /// The Ingress proxy's request counters.
@@ -251,6 +258,8 @@ impl DataplaneSupervisor {
             view: channels.view.borrow().clone(),
             node_ports: channels.node_ports.borrow().clone(),
             floating: channels.floating.borrow().clone(),
+            suspects: channels.suspects.borrow().clone(),
+            table: table_name(&self.config.bridge),
             node_port_sockets: std::mem::take(&mut self.node_port_sockets),
         };
         let mut server = DataplaneConnection {
@@ -307,6 +316,38 @@ impl DataplaneSupervisor {
     }
 }
 
+/// Passes the suspects on to the rules, and reports their changes to the operator.
+fn publish_suspects(channels: &Channels, new: Suspects) {
+    let old = channels.suspects.borrow().clone();
+    publish(&channels.suspects, new.clone());
+
+    let changes = metrics::counter!("hactl_proxy_route_changes_total");
+    for node in new.difference(&old) {
+        tracing::warn!(node, "routing around an unreachable node");
+        changes.increment(1);
+    }
+    for node in old.difference(&new) {
+        tracing::info!(node, "routing to a node again");
+        changes.increment(1);
+    }
+    metrics::gauge!("hactl_proxy_unreachable_nodes").set(new.iter().count() as f64);
+
+    // A node that is cut off suspects all others, so a change gets one Event, however many nodes it has.
+    let view = channels.view.borrow().clone();
+    let first = new.difference(&old).find(|suspect| reporters(&view, &new, suspect).contains(&channels.node.as_str()));
+    if let Some(node) = first {
+        let message = format!("node {node} does not respond; new connections go to endpoints on other nodes");
+        channels.problems.report("", "PeerUnreachable", message);
+    }
+}
+
+/// Returns the nodes that record an Event about `suspect`: the next reachable ones by name. Every node sees a machine
+/// fail, and their writes would compete with the failover.
+pub(super) fn reporters<'a>(view: &'a NetworkState, suspects: &Suspects, suspect: &str) -> Vec<&'a str> {
+    let ring = view.nodes_after(suspect).chain(view.nodes("").take_while(|(name, _)| *name < suspect));
+    ring.map(|(name, _)| name).filter(|name| !suspects.contains(name)).take(MAX_REPORTERS).collect()
+}
+
 /// Tells the machine's agent that the dataplane has failed, so that it does not confirm a new binary.
 fn record_failure(channels: &Channels) {
     channels.link.dataplane.send_modify(|health| {
@@ -343,8 +384,10 @@ impl DataplaneConnection {
                 Ok(()) = views.changed() => false,
                 Ok(()) = node_ports.changed() => false,
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => false,
-                // The server sends nothing unasked, so this is the end of the connection.
-                read = self.stream.read_u8() => return Err(read.err().unwrap_or(io::ErrorKind::InvalidData.into())),
+                read = self.stream.read_u8() => match read? {
+                    protocol::REPORT_READY => false,
+                    _ => return Err(io::ErrorKind::InvalidData.into()),
+                },
             };
         }
         Ok(())
@@ -360,6 +403,8 @@ impl DataplaneConnection {
             view: blocking(move || view.update_since(&old)).await,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
             feed_is_current: *channels.feed_is_current.borrow(),
+            rules_are_pending: !matches!(*channels.link.pod_network.borrow(), Some(Ok(_))),
+            is_starting: !channels.link.starting_pods.borrow().is_empty(),
             collect_requests,
             debug_log: tracing::enabled!(tracing::Level::DEBUG),
         };
@@ -371,6 +416,9 @@ impl DataplaneConnection {
     async fn exchange(&mut self, channels: &Channels, update: &SupervisorMessage) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
+        if let Some(suspects) = report.suspects {
+            publish_suspects(channels, suspects.into());
+        }
         report.log.iter().for_each(log::emit);
         for problem in report.problems {
             channels.problems.report(&problem.about, &problem.reason, problem.message);

@@ -17,6 +17,7 @@ use super::*;
 use crate::bench::{dns_query, service, slice};
 use crate::feed::network_state::NetworkState;
 use crate::ports::{NodePorts, ServiceHostPort};
+use crate::reachability::Suspects;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -151,6 +152,47 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
     let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
     let (_, state) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
     assert_eq!(state.node_port_sockets.len(), 1, "the next server gets it too");
+}
+
+#[tokio::test]
+async fn the_handshake_carries_the_suspects() {
+    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let (mut ours, mut theirs) = UnixStream::pair().expect("a pair");
+    let state = DataplaneHandoverState { suspects: Suspects::from_iter(["b"]), ..Default::default() };
+
+    protocol::send_handshake(&mut ours, &listeners, state.clone()).await.expect("sent");
+    let (_, received) = protocol::receive_handshake(&mut theirs).await.expect("a handshake");
+    assert_eq!(received.suspects, state.suspects);
+}
+
+#[tokio::test]
+async fn a_new_suspect_wakes_the_supervisor_and_may_cross_its_message() {
+    for is_crossing in [false, true] {
+        let (mut ours, mut theirs) = UnixStream::pair().expect("a pair");
+        let (sender, suspects) = tokio::sync::watch::channel(Suspects::default());
+        sender.send_replace(Suspects::from_iter(["b"]));
+        tokio::spawn(async move {
+            protocol::receive_update(&mut theirs, suspects).await?;
+            protocol::send(&mut theirs, &DataplaneActivityReport { dns_queries: 7, ..Default::default() }).await
+        });
+
+        tokio::time::timeout(TIMEOUT, ours.readable()).await.expect("it is woken").expect("open");
+        if !is_crossing {
+            assert_eq!(ours.read_u8().await.expect("a byte"), protocol::REPORT_READY);
+        }
+        protocol::send(&mut ours, &SupervisorMessage::default()).await.expect("sent");
+        assert_eq!(protocol::receive::<DataplaneActivityReport>(&mut ours).await.expect("a report").dns_queries, 7);
+    }
+}
+
+#[test]
+fn only_a_few_reachable_nodes_record_an_event_about_a_suspect() {
+    let mut view = NetworkState::default();
+    for index in 0..500 {
+        view.set(&format!("node/n{index:03}"), Some(Item::Node(pb::NodeNetwork::default())));
+    }
+    let suspects = Suspects::from_iter(["n497", "n498"]);
+    assert_eq!(supervisor::reporters(&view, &suspects, "n497"), ["n499", "n000", "n001", "n002"]);
 }
 
 #[test]

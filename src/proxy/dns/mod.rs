@@ -25,6 +25,7 @@ use tokio_util::codec::LengthDelimitedCodec;
 
 use crate::feed::network_state::NetworkState;
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::Suspects;
 use crate::sockets::{self, Drain, FairConcurrencyLimiter};
 use upstream::UpstreamDnsResolver;
 use zone::{LookupResult, TTL_S};
@@ -58,7 +59,7 @@ struct PendingDnsResponse {
 
 impl PendingDnsResponse {
     /// Resolves a DNS query from the network state as far as possible. Returns `None` if `bytes` is not a query.
-    fn for_query(view: &NetworkState, bytes: &[u8]) -> Option<Self> {
+    fn for_query(view: &NetworkState, suspects: &Suspects, bytes: &[u8]) -> Option<Self> {
         let request = Header::from_bytes(bytes)
             .ok()
             .filter(|header| header.metadata.message_type == MessageType::Query)?
@@ -72,13 +73,13 @@ impl PendingDnsResponse {
         let bytes = &bytes[..bytes.len().min(MAX_DATAGRAM_BYTES.into())];
         response.message.metadata.response_code = match Message::from_vec(bytes) {
             Ok(_) if request.op_code != OpCode::Query => ResponseCode::NotImp,
-            Ok(question) if question.queries.len() == 1 => response.fill(view, question),
+            Ok(question) if question.queries.len() == 1 => response.fill(view, suspects, question),
             _ => ResponseCode::FormErr,
         };
         Some(response)
     }
 
-    fn fill(&mut self, view: &NetworkState, question: Message) -> ResponseCode {
+    fn fill(&mut self, view: &NetworkState, suspects: &Suspects, question: Message) -> ResponseCode {
         if question.edns.is_some() {
             self.max_datagram_bytes = question.max_payload().min(MAX_DATAGRAM_BYTES);
             self.message.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
@@ -91,7 +92,7 @@ impl PendingDnsResponse {
             return ResponseCode::Refused;
         }
         for _ in 0..MAX_CNAME_CHAIN {
-            let (mut records, code) = match zone::find(view, &name, kind) {
+            let (mut records, code) = match zone::find(view, suspects, &name, kind) {
                 LookupResult::Records(records) => (records, ResponseCode::NoError),
                 LookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
                 LookupResult::OutsideZone => {
@@ -145,6 +146,8 @@ impl PendingDnsResponse {
 pub struct Server {
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
+    /// The nodes that this node routes around.
+    pub suspects: watch::Receiver<Suspects>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// The query and failure counters.
@@ -165,6 +168,11 @@ impl Server {
         tokio::join!(self.drain.shutdown.run_until_cancelled(streams), self.serve_udp(&upstream, Arc::new(udp)));
     }
 
+    fn resolve(&self, query: &[u8]) -> Option<PendingDnsResponse> {
+        let suspects = self.suspects.borrow().clone();
+        PendingDnsResponse::for_query(&self.view.borrow(), &suspects, query)
+    }
+
     /// Serves DNS over UDP. Send errors are ignored, because the client retries.
     async fn serve_udp(&self, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
         let limiter = FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES);
@@ -177,7 +185,7 @@ impl Server {
                 received = socket.recv_from(&mut bytes) => received,
             };
             let Ok((length, client)) = received else { continue };
-            let Some(mut response) = PendingDnsResponse::for_query(&self.view.borrow(), &bytes[..length]) else {
+            let Some(mut response) = self.resolve(&bytes[..length]) else {
                 continue;
             };
             self.counters.queries.fetch_add(1, Ordering::Relaxed);
@@ -201,7 +209,7 @@ impl Server {
         let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
         loop {
             let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;
-            let mut response = PendingDnsResponse::for_query(&self.view.borrow(), &question)?;
+            let mut response = self.resolve(&question)?;
             self.counters.queries.fetch_add(1, Ordering::Relaxed);
             response.complete(&upstream).await;
             tokio::time::timeout(IDLE_TIMEOUT, frames.send(bytes::Bytes::from(response.message.to_vec().ok()?)))

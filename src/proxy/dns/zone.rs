@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use rpc::pb::{self, feed_item::Item};
 
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
+use crate::reachability::Suspects;
 
 const DOMAIN: &str = "cluster.local.";
 /// TTL of the cluster's DNS records and of negative responses, in seconds.
@@ -47,11 +48,14 @@ fn name_of(service: &str, endpoint: Option<&pb::Endpoint>) -> Option<Name> {
 }
 
 /// Looks up the records of type `kind` for `name` in the cluster's zone.
-pub fn find(view: &NetworkState, name: &Name, kind: RecordType) -> LookupResult {
+///
+/// A headless Service's records leave out the endpoints on `suspects`. A name never loses its last record that way, so
+/// the name of a single pod always resolves.
+pub fn find(view: &NetworkState, suspects: &Suspects, name: &Name, kind: RecordType) -> LookupResult {
     let lower = name.to_lowercase();
     let labels = Vec::from_iter(lower.iter().map(|label| std::str::from_utf8(label).unwrap_or_default()));
     let records = match &labels[..] {
-        [below @ .., "cluster", "local"] => records(view, below, kind),
+        [below @ .., "cluster", "local"] => records(view, suspects, below, kind),
         [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| ptr_records(view, network.addr())) {
             Some(pointers) => non_empty(pointers),
             None => return LookupResult::OutsideZone,
@@ -67,7 +71,7 @@ fn non_empty(records: Vec<RData>) -> Option<Vec<RData>> {
     (!records.is_empty()).then_some(records)
 }
 
-fn records(view: &NetworkState, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+fn records(view: &NetworkState, suspects: &Suspects, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
     match labels {
         [] => Some(vec![soa_record()?.data]),
         ["dns-version"] => Some(vec![RData::TXT(TXT::try_from("1.1.0".to_owned()).ok()?)]),
@@ -77,18 +81,27 @@ fn records(view: &NetworkState, labels: &[&str], kind: RecordType) -> Option<Vec
             [".", ":"].iter().find_map(|by| Some(vec![dashed.replace('-', by).parse::<IpAddr>().ok()?.into()]))
         }
         [below @ .., service, namespace, "svc"] => {
-            service_records(view, &format!("{namespace}/{service}"), below, kind)
+            service_records(view, suspects, &format!("{namespace}/{service}"), below, kind)
         }
         _ => None,
     }
 }
 
-fn service_records(view: &NetworkState, name: &str, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+fn service_records(
+    view: &NetworkState,
+    suspects: &Suspects,
+    name: &str,
+    below: &[&str],
+    kind: RecordType,
+) -> Option<Vec<RData>> {
     let service = view.service(name)?;
     let addresses = |of: &dyn Fn(&pb::Endpoint) -> bool| {
-        let ready = view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint));
+        let mut ready = Vec::from_iter(view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint)));
+        if service.hides_unreachable {
+            suspects.avoid(&mut ready, |endpoint| endpoint.node.as_str());
+        }
         non_empty(
-            BTreeSet::<IpAddr>::from_iter(ready.filter_map(|one| one.address.parse().ok()))
+            BTreeSet::<IpAddr>::from_iter(ready.iter().filter_map(|one| one.address.parse().ok()))
                 .into_iter()
                 .map(RData::from)
                 .collect(),
@@ -99,7 +112,7 @@ fn service_records(view: &NetworkState, name: &str, below: &[&str], kind: Record
             let target = Name::from_ascii(&service.external_name).ok()?.append_domain(&Name::root()).ok()?;
             Some(vec![RData::CNAME(CNAME(target))])
         }
-        [] if kind == RecordType::SRV => Some(srv_records(view, name, service, &service.ports)),
+        [] if kind == RecordType::SRV => Some(srv_records(view, suspects, name, service, &service.ports)),
         [] if service.cluster_ips.is_empty() => addresses(&|_| true),
         [] => Some(parse_valid::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),
         [wanted] => {
@@ -112,13 +125,19 @@ fn service_records(view: &NetworkState, name: &str, below: &[&str], kind: Record
                 .ports
                 .iter()
                 .find(|one| one.name == port && crate::tables::protocol_name(one.protocol()) == protocol)?;
-            non_empty(srv_records(view, name, service, std::slice::from_ref(port)))
+            non_empty(srv_records(view, suspects, name, service, std::slice::from_ref(port)))
         }
         _ => None,
     }
 }
 
-fn srv_records(view: &NetworkState, name: &str, service: &pb::Service, ports: &[pb::Port]) -> Vec<RData> {
+fn srv_records(
+    view: &NetworkState,
+    suspects: &Suspects,
+    name: &str,
+    service: &pb::Service,
+    ports: &[pb::Port],
+) -> Vec<RData> {
     let server = |port, endpoint| Some(RData::SRV(SRV::new(0, 100, port, name_of(name, endpoint)?)));
     let ports = ports.iter().take(MAX_SRV_RECORDS);
     if !service.cluster_ips.is_empty() {
@@ -126,8 +145,11 @@ fn srv_records(view: &NetworkState, name: &str, service: &pb::Service, ports: &[
     }
     let index = view.port_index(name);
     let targets = ports.flat_map(|port| index.targets(port, MAX_SRV_RECORDS)).take(MAX_SRV_RECORDS);
-    let ready = targets.filter(|(_, endpoint)| endpoint.ready);
-    ready.filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
+    let mut ready = Vec::from_iter(targets.filter(|(_, endpoint)| endpoint.ready));
+    if service.hides_unreachable {
+        suspects.avoid(&mut ready, |(_, endpoint)| endpoint.node.as_str());
+    }
+    ready.into_iter().filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
 }
 
 /// Returns the PTR records of `address`, or `None` if it is outside the cluster's pod and Service CIDRs.

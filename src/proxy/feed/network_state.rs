@@ -4,6 +4,7 @@
 //! A Service is named `NAMESPACE/NAME` throughout this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -24,13 +25,22 @@ pub struct NetworkState {
     index: OrdSet<(ServiceIndexKey, Arc<str>)>,
 }
 
-/// A key of the index that finds Services and EndpointSlices by address or node port.
+/// A key of the index that finds Services and EndpointSlices by address, node port or node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceIndexKey {
     /// An IP address of a Service or of an endpoint.
     Address(IpAddr),
     /// A node port of a Service.
     NodePort(u32),
+    /// A hash of the name of an endpoint's node.
+    Node(u64),
+}
+
+impl ServiceIndexKey {
+    /// Returns the key of the EndpointSlices that have an endpoint on the node `name`.
+    pub fn for_node(name: &str) -> Self {
+        Self::Node(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
+    }
 }
 
 /// Parses each string and skips the invalid ones, so that unparsed text from the feed never reaches the kernel.
@@ -50,7 +60,9 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
             addresses.flat_map(|all| parse_valid(all)).map(ServiceIndexKey::Address).chain(ports).collect()
         }
         Item::Slice(slice) => {
-            slice.endpoints.iter().filter_map(|one| one.address.parse().ok()).map(ServiceIndexKey::Address).collect()
+            let addresses = slice.endpoints.iter().filter_map(|one| one.address.parse().ok());
+            let nodes = slice.endpoints.iter().map(|one| ServiceIndexKey::for_node(&one.node));
+            addresses.map(ServiceIndexKey::Address).chain(nodes).collect()
         }
         _ => Vec::new(),
     }
@@ -58,7 +70,13 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
 
 fn item_digest(key: &str, item: &Item) -> u64 {
     let mut bytes = key.as_bytes().to_vec();
-    item.encode(&mut bytes);
+    match item {
+        // Nodes compare digests during an upgrade, and older versions drop this field.
+        Item::Service(service) if service.hides_unreachable => {
+            Item::Service(pb::Service { hides_unreachable: false, ..service.clone() }).encode(&mut bytes);
+        }
+        _ => item.encode(&mut bytes),
+    }
     u64::from_be_bytes(digest(&bytes))
 }
 

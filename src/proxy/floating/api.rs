@@ -17,7 +17,7 @@ use crate::Error;
 use crate::channels::publish;
 use crate::kernel::nft::NftRunner;
 
-/// How often the holder checks that the process that owns its table still runs.
+/// How often a master checks that the process that owns its table still runs.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the shutdown waits for the announcement that releases the address.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,12 +37,12 @@ pub fn hold(
 ) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
         let prefix = rpc::link::interface_prefix(cluster_id);
-        let script = script(&format!("hactl-{prefix}-api-{}", api.port()), address, api);
-        NftRunner::default().run(&script).await?;
+        let table = Table::new(format!("hactl-{prefix}-api-{}", api.port()), address, api);
+        NftRunner::default().run(&table.script()).await?;
 
         let (desired, candidacies) = watch::channel(DesiredFloatingIps::new());
         let (state, results) = watch::channel(FloatingIpState::default());
-        let holder = Holder { address, script, ready, desired, results };
+        let holder = Holder { address, table, ready, desired, results };
 
         // The caller reports a failure.
         let mut tasks = Tasks::new(&shutdown, &Registry::<()>::default());
@@ -59,10 +59,10 @@ pub fn hold(
     })
 }
 
-/// Enters this master in the election, and forwards the address while the master holds it.
+/// Enters this master in the election, and keeps its table in line with the result.
 struct Holder {
     address: SocketAddrV4,
-    script: String,
+    table: Table,
     ready: watch::Receiver<bool>,
     desired: watch::Sender<DesiredFloatingIps>,
     results: watch::Receiver<FloatingIpState>,
@@ -71,8 +71,12 @@ struct Holder {
 impl Holder {
     /// Runs until `stop`. It then withdraws from the election, which releases the address and returns too.
     async fn run(mut self, stop: CancellationToken) {
-        let mut owner: Option<Child> = None;
         while !stop.is_cancelled() {
+            let is_held = !self.results.borrow().held.is_empty();
+            if let Err(error) = self.table.apply(is_held).await {
+                tracing::error!(%error, "failed to forward virtual-ip");
+            }
+
             let priority = 1 + u8::from(*self.ready.borrow_and_update());
             let candidate = Candidate { priority, backends_digest: 0 };
             publish(&self.desired, [(*self.address.ip(), candidate)].into());
@@ -83,13 +87,6 @@ impl Holder {
                 Ok(()) = self.results.changed() => log_state(&self.results.borrow()),
                 // `Child::wait` would close the owner's input, and so end it.
                 () = tokio::time::sleep(OWNER_CHECK_INTERVAL) => {}
-            }
-
-            if self.results.borrow().held.is_empty() {
-                owner = None;
-            } else if owner.as_mut().is_none_or(|owner| !matches!(owner.try_wait(), Ok(None))) {
-                let spawned = spawn_table_owner(&self.script).await;
-                owner = spawned.inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip")).ok();
             }
         }
         self.desired.send_replace(DesiredFloatingIps::new());
@@ -104,23 +101,69 @@ fn log_state(state: &FloatingIpState) {
     }
 }
 
-/// Returns the nftables script that forwards the virtual IP. The table is owned by the process that creates it, so it
-/// survives firewall reloads and disappears with that process.
-fn script(table: &str, address: SocketAddrV4, api: SocketAddr) -> String {
-    let translation = if IpAddr::is_unspecified(&api.ip()) {
-        format!("redirect to :{}", api.port())
-    } else {
-        format!("dnat to {api}")
-    };
-    let rule = format!("ip daddr {} tcp dport {} {translation}", address.ip(), address.port());
-    let chains = ["prerouting", "output"]
-        .map(|hook| format!("chain nat-{hook} {{ type nat hook {hook} priority -150; {rule}; }};"));
-    format!("table ip {table} {{ flags owner; {} }}\n", chains.join(" "))
+/// The nftables table that forwards the virtual IP. It is owned by the process that creates it, so it survives firewall
+/// reloads and disappears with that process.
+struct Table {
+    name: String,
+    /// The expression that matches connections to the virtual IP.
+    destination: String,
+    /// The statement that sends them to this master.
+    translation: String,
+    /// The owning process, and whether its table is that of a holder.
+    owner: Option<(Child, bool)>,
+}
+
+impl Table {
+    fn new(name: String, address: SocketAddrV4, api: SocketAddr) -> Self {
+        let destination = format!("ip daddr {} tcp dport {}", address.ip(), address.port());
+        let translation = if IpAddr::is_unspecified(&api.ip()) {
+            format!("redirect to :{}", api.port())
+        } else {
+            format!("dnat to {api}")
+        };
+        Self { name, destination, translation, owner: None }
+    }
+
+    /// Returns the script that creates the table. Connections that arrive from the address's link are always forwarded,
+    /// because clients follow an announcement faster than a rule can be added. Those of this machine and its pods go to
+    /// the holder while the chain `held` is empty.
+    fn script(&self) -> String {
+        let Self { name, destination, translation, .. } = self;
+        let from_link = format!("{destination} fib daddr . iif oif exists {translation};");
+        let chains = [("prerouting", from_link.as_str()), ("output", "")].map(|(hook, rule)| {
+            format!("chain nat-{hook} {{ type nat hook {hook} priority -150; {rule} jump held; }};")
+        });
+        format!("table ip {name} {{ flags owner; chain held {{ }}; {} }}\n", chains.join(" "))
+    }
+
+    /// Creates the table if it has no running owner, and fills or empties the chain `held`.
+    async fn apply(&mut self, is_held: bool) -> std::io::Result<()> {
+        let running = self.owner.take_if(|(owner, _)| matches!(owner.try_wait(), Ok(None)));
+        let (mut owner, was_held) = match running {
+            Some(running) => running,
+            None => (spawn_table_owner(&self.script()).await?, false),
+        };
+
+        if is_held != was_held {
+            let command = if is_held {
+                format!("add rule ip {} held {} {}\n", self.name, self.destination, self.translation)
+            } else {
+                format!("flush chain ip {} held\n", self.name)
+            };
+            send(&mut owner, &command).await?;
+        }
+        self.owner = Some((owner, is_held));
+        Ok(())
+    }
+}
+
+async fn send(owner: &mut Child, line: &str) -> std::io::Result<()> {
+    owner.stdin.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?.write_all(line.as_bytes()).await
 }
 
 /// Starts an `nft` process that creates and owns the table. It exits when its input closes, and therefore whenever this
 /// process ends.
-#[expect(clippy::disallowed_methods, reason = "the child runs for as long as this master holds the address")]
+#[expect(clippy::disallowed_methods, reason = "the child runs for as long as this master does")]
 async fn spawn_table_owner(script: &str) -> std::io::Result<Child> {
     let mut child = Command::new("nft")
         .arg("--interactive")
@@ -128,6 +171,6 @@ async fn spawn_table_owner(script: &str) -> std::io::Result<Child> {
         .stdout(Stdio::null())
         .kill_on_drop(true)
         .spawn()?;
-    child.stdin.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?.write_all(script.as_bytes()).await?;
+    send(&mut child, script).await?;
     Ok(child)
 }

@@ -4,32 +4,82 @@
 //! ```text
 //!   Listening ── timeout ──▶ Probing ── no response ──▶ Holding
 //!       ▲◀── a holder or a conflict ──┘                    │
-//!       └─────────── a holder of higher priority ──────────┘
+//!       └──────────────── a better holder ─────────────────┘
 //! ```
+//! A machine that is cut off cannot know whether it is the only survivor, so it holds the address too. A holder that
+//! receives no traffic at all, or was stalled, therefore becomes *tentative*: its announcements change no ARP cache,
+//! and it yields to a holder that is not tentative. Clients then do not notice its return. A holder that stays
+//! tentative is probed like a silent one, because its link may work in only one direction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::Candidate;
+
 /// An Ethernet hardware address.
 pub type MacAddress = [u8; 6];
 
-const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(300);
-const HOLDER_TIMEOUT: Duration = Duration::from_millis(1000);
-const PROBES: u8 = 2;
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between announcements while there are few addresses.
+pub const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between announcements with many addresses, and that of versions that do not state theirs.
+pub const MAX_INTERVAL: Duration = Duration::from_millis(300);
+/// How often a holder needs [`Election::observe_traffic`].
+pub const TRAFFIC_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Limits the rate of the announcements that respond to probes and to other holders.
+const MIN_ANNOUNCEMENT_GAP: Duration = Duration::from_millis(10);
+/// A holder is replaced after this many missed announcements in a row, if it also ignores all probes.
+const MISSED_ANNOUNCEMENTS: u32 = 4;
+const PROBES: u32 = 4;
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_SKEW: Duration = Duration::from_millis(50);
+/// A machine that misses its deadline by this much may have been replaced.
+const STALL_LIMIT: Duration = Duration::from_millis(250);
+/// A holder becomes tentative after this long without traffic. It still serves the address, so an idle link, or a
+/// driver that updates its counters rarely, does no harm.
+const SILENCE_LIMIT: Duration = Duration::from_millis(500);
+/// Long enough to receive an announcement of any other holder.
+const TENTATIVE_PERIOD: Duration = Duration::from_millis(400);
+/// A holder counts as new for this long. If it took the address because it was cut off, it is tentative by then.
+const NEW_HOLDER_PERIOD: Duration = Duration::from_secs(2);
+/// A machine that was away does not preempt for this long, because its priority may be outdated.
+const RETURN_DELAY: Duration = Duration::from_secs(3);
+/// A machine whose priority has risen does not preempt for this long, because the holder's often rises too.
+const PROMOTION_DELAY: Duration = Duration::from_secs(1);
 /// Delay before probing again for an address that a machine outside the cluster uses.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_KNOWN_MEMBERS: usize = 1024;
 
-/// This machine's role in the election for a floating address.
+/// A holder's claim to the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ElectionPhase {
+pub struct Announcement {
+    /// The holder's entry in the election. The priority 0 releases the address.
+    pub candidate: Candidate,
+    /// The longest time until the next announcement, from [`MIN_INTERVAL`] to [`MAX_INTERVAL`].
+    pub interval: Duration,
+    /// Whether the holder may have been replaced without noticing.
+    pub is_tentative: bool,
+    /// Whether the holder has only just taken the address, so that an equal one has more connections to lose.
+    pub is_new: bool,
+}
+
+/// What the machines of an election broadcast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Message {
+    /// The sender holds the address.
+    Announcement(Announcement),
+    /// Asks whether the address is in use. With the sender's priority, it also makes other candidates wait.
+    Probe(Option<u8>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
     /// Waits until the holder's announcements stop.
     Listening,
     /// Checks that no other machine uses the address. Holds the number of ARP probes sent.
-    Probing(u8),
+    Probing(u32),
     /// Announces the address and responds to ARP requests for it.
     Holding,
 }
@@ -37,150 +87,264 @@ pub enum ElectionPhase {
 /// The state machine that decides whether this machine holds one floating address.
 pub struct Election {
     local_mac: MacAddress,
-    /// This machine's priority. A higher priority preempts the holder; an equal one does not. Never 0, which announces
-    /// that a holder releases the address.
-    pub priority: u8,
-    /// Identifies where this machine would send the address's traffic; 0 when that must not be compared.
-    pub backends_digest: u64,
+    candidate: Candidate,
     /// A random delay, so that machines do not all probe at once and addresses spread over them.
     skew: Duration,
-    /// This machine's current role in the election.
-    pub phase: ElectionPhase,
+    phase: Phase,
     /// The time at which `advance` must be called next.
     pub deadline: Instant,
-    /// The machines that have sent announcements of this cluster.
+    /// The interval that the last holder stated.
+    holder_interval: Duration,
+    /// Whether the last announcement of another machine was tentative.
+    is_holder_tentative: bool,
+    last_announcement: Instant,
+    last_traffic: Instant,
+    tentative_until: Instant,
+    new_until: Instant,
+    preempts_from: Instant,
+    replies_from: Instant,
+    /// The other machines that have sent announcements of this cluster.
     members: BTreeSet<MacAddress>,
     /// The hardware address of a machine outside the cluster that uses the address.
     pub conflict: Option<MacAddress>,
 }
 
 impl Election {
-    /// Starts an election in the listening phase. `own` is this machine's hardware address.
-    pub fn new(own: MacAddress, priority: u8, skew_ms: u8, now: Instant) -> Self {
-        let skew = Duration::from_millis(skew_ms.into());
-        Self {
-            local_mac: own,
-            priority,
-            backends_digest: 0,
-            skew,
-            phase: ElectionPhase::Listening,
-            deadline: now + HOLDER_TIMEOUT + skew,
-            members: [own].into(),
+    /// Starts an election in the listening phase. `random` decides this machine's turn among equal candidates.
+    pub fn new(local_mac: MacAddress, candidate: Candidate, random: u16, now: Instant) -> Self {
+        let mut election = Self {
+            local_mac,
+            candidate,
+            skew: MAX_SKEW * u32::from(random) / u32::from(u16::MAX),
+            phase: Phase::Listening,
+            deadline: now,
+            holder_interval: MAX_INTERVAL,
+            is_holder_tentative: false,
+            last_announcement: now,
+            last_traffic: now,
+            tentative_until: now,
+            new_until: now,
+            preempts_from: now,
+            replies_from: now,
+            members: BTreeSet::new(),
             conflict: None,
-        }
-    }
-
-    /// Returns to the listening phase and restarts the holder timeout.
-    pub fn listen(&mut self, now: Instant) {
-        (self.phase, self.deadline) = (ElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
-    }
-
-    /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a
-    /// holder that sends the traffic where this machine would keeps it, even when it has lost its `hactl run` or the
-    /// masters.
-    pub fn effective_priority(&self, announced: u8, backends_digest: u64) -> u8 {
-        let is_equivalent = backends_digest != 0 && backends_digest == self.backends_digest;
-        if is_equivalent && announced != 0 && self.phase != ElectionPhase::Holding {
-            announced.max(self.priority)
-        } else {
-            announced
-        }
-    }
-
-    /// Handles an ARP packet whose sender claims the address. `priority` is set if it is an announcement of this
-    /// cluster.
-    pub fn handle_claim(&mut self, from: MacAddress, priority: Option<u8>, now: Instant) {
-        if priority.is_some() && self.members.len() < MAX_KNOWN_MEMBERS {
-            self.members.insert(from);
-            self.conflict = None;
-        }
-        match (priority, self.phase) {
-            (None, _) if self.members.contains(&from) => {}
-            (None, _) => {
-                (self.conflict, self.phase, self.deadline) =
-                    (Some(from), ElectionPhase::Listening, now + CONFLICT_RETRY_DELAY + self.skew)
-            }
-            (Some(0), ElectionPhase::Listening) => self.deadline = now + self.skew,
-            (Some(theirs), ElectionPhase::Holding) if (theirs, from) <= (self.priority, self.local_mac) => {}
-            (Some(theirs), _) if theirs >= self.priority => self.listen(now),
-            // The holder has a lower priority, perhaps because its last pod is terminating, so take over soon.
-            (Some(_), ElectionPhase::Listening) => self.deadline = self.deadline.min(now + self.skew),
-            (Some(_), _) => {}
-        }
-    }
-
-    /// Moves to the next phase at the deadline. The caller then sends a probe or, in the holding phase, an
-    /// announcement.
-    pub fn advance(&mut self, now: Instant) {
-        (self.phase, self.deadline) = match self.phase {
-            ElectionPhase::Listening => (ElectionPhase::Probing(1), now + PROBE_INTERVAL),
-            ElectionPhase::Probing(sent) if sent < PROBES => (ElectionPhase::Probing(sent + 1), now + PROBE_INTERVAL),
-            ElectionPhase::Probing(_) | ElectionPhase::Holding => {
-                self.conflict = None;
-                (ElectionPhase::Holding, now + ANNOUNCE_INTERVAL)
-            }
         };
+        election.listen(now);
+        election
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// Returns whether this machine holds the address, tentatively or not.
+    pub fn is_holding(&self) -> bool {
+        self.phase == Phase::Holding
+    }
 
-    /// Simulates two seconds on one link, and returns the machines that then hold the address.
-    fn holders(all: &mut [Election], now: &mut Instant, stranger: bool) -> Vec<u8> {
-        *now += Duration::from_secs(2);
-        while let Some(next) = all.iter_mut().min_by_key(|one| one.deadline).filter(|one| one.deadline <= *now) {
-            let at = next.deadline;
-            next.advance(at);
-            let from = next.local_mac;
-            let priority = next.priority;
-            match next.phase {
-                ElectionPhase::Holding => all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at)),
-                _ if stranger => next.handle_claim([9; 6], None, at),
-                _ => {}
+    /// Returns whether to reply to an ARP request for the address. Requests that were queued during a stall get no
+    /// reply, because it would divert the client from a new holder.
+    pub fn should_reply(&self, now: Instant) -> bool {
+        self.is_holding() && self.replies_from <= now && now <= self.deadline + STALL_LIMIT
+    }
+
+    /// Updates this machine's entry in the election.
+    pub fn set_candidate(&mut self, candidate: Candidate, now: Instant) {
+        if candidate.priority > self.candidate.priority {
+            self.preempts_from = self.preempts_from.max(now + PROMOTION_DELAY);
+        }
+        self.candidate = candidate;
+    }
+
+    /// Continues to hold the address after an interruption, unless another machine has taken it meanwhile.
+    pub fn resume(&mut self, now: Instant) {
+        self.phase = Phase::Holding;
+        self.deadline = now;
+        self.tentative_until = self.tentative_until.max(now + TENTATIVE_PERIOD);
+    }
+
+    /// Starts over after this machine was unable to take part.
+    pub fn rejoin(&mut self, now: Instant) {
+        self.preempts_from = now + RETURN_DELAY;
+        self.listen(now);
+    }
+
+    /// Records whether the interface has received any frame since the previous call.
+    pub fn observe_traffic(&mut self, has_received: bool, now: Instant) {
+        if has_received {
+            self.last_traffic = now;
+        } else if self.last_traffic + SILENCE_LIMIT <= now {
+            self.tentative_until = now + TRAFFIC_INTERVAL + TENTATIVE_PERIOD;
+        }
+    }
+
+    /// Handles a message of another machine, and returns the message to send in response.
+    pub fn handle_message(&mut self, from: MacAddress, message: Message, now: Instant) -> Option<Message> {
+        // Some switches reflect broadcasts.
+        if from == self.local_mac {
+            return None;
+        }
+        self.recover_from_stall(now);
+
+        let was_holding = self.is_holding();
+        match message {
+            Message::Announcement(announcement) => self.handle_announcement(from, announcement, now),
+            Message::Probe(priority) => self.handle_probe(from, priority, now),
+        }
+        // The winner may never have heard this machine, but must correct the ARP caches (acassen/keepalived#166).
+        (was_holding && !self.is_holding()).then_some(Message::Probe(Some(0)))
+    }
+
+    /// Handles an ARP packet that has the address as its sender, but not the tag of this cluster.
+    pub fn handle_untagged_claim(&mut self, from: MacAddress, now: Instant) {
+        if from != self.local_mac && !self.members.contains(&from) {
+            self.conflict = Some(from);
+            self.phase = Phase::Listening;
+            self.deadline = now + CONFLICT_RETRY_DELAY + self.skew;
+        }
+    }
+
+    /// Moves to the next phase if the deadline has passed, and returns the message to send. As the holder, this machine
+    /// announces the address every `interval`.
+    pub fn advance(&mut self, interval: Duration, now: Instant) -> Option<Message> {
+        self.recover_from_stall(now);
+        if now < self.deadline {
+            return None;
+        }
+
+        match self.phase {
+            Phase::Listening => {
+                self.last_traffic = now;
+                return Some(self.probe(1, now));
             }
+            Phase::Probing(sent) if sent < PROBES => return Some(self.probe(sent + 1, now)),
+            Phase::Probing(_) => {
+                self.phase = Phase::Holding;
+                self.conflict = None;
+                self.tentative_until = now;
+                self.new_until = now + NEW_HOLDER_PERIOD;
+            }
+            Phase::Holding => {}
         }
-        all.iter().filter(|one| one.phase == ElectionPhase::Holding).map(|one| one.local_mac[0]).collect()
+
+        self.last_announcement = now;
+        self.deadline = now + interval;
+        Some(Message::Announcement(self.announcement(interval, now)))
     }
 
-    #[test]
-    fn there_is_one_holder_after_a_partition_its_healing_and_a_priority_drop() {
-        let now = &mut Instant::now();
-        let mut all = [1, 2, 3].map(|id| Election::new([id; 6], 2, 252 + id, *now));
-        assert_eq!(holders(&mut all, now, false), [1]);
-        assert_eq!(holders(&mut all[1..], now, false), [2]);
-        assert_eq!(holders(&mut all, now, false), [2]);
-        all[1].priority = 1;
-        assert_eq!(holders(&mut all, now, false), [1]);
-        all[1].priority = 2;
-        assert_eq!(holders(&mut all, now, false), [1]);
+    /// Ends the election without releasing the address. If this machine holds it, returns the message that gives the
+    /// next process on this machine the longest time to resume.
+    pub fn hand_over(mut self, now: Instant) -> Option<Message> {
+        self.deadline = self.deadline.min(now);
+        if self.is_holding() { self.advance(MAX_INTERVAL, now) } else { None }
     }
 
-    #[test]
-    fn a_holder_with_a_lower_priority_keeps_the_address_until_its_backends_are_outdated() {
-        let now = Instant::now();
-        for (announced, digest, takes_over) in [(3, 7, false), (3, 8, true), (3, 0, true), (0, 7, true), (6, 8, false)]
-        {
-            let mut other = Election { backends_digest: 7, ..Election::new([1; 6], 6, 10, now) };
-            other.handle_claim([2; 6], Some(other.effective_priority(announced, digest)), now);
-            assert_eq!(other.deadline == now + other.skew, takes_over, "priority {announced}, digest {digest}");
+    /// Ends the election. If this machine holds the address, returns the message that releases it.
+    pub fn release(self, now: Instant) -> Option<Message> {
+        let candidate = Candidate { priority: 0, backends_digest: 0 };
+        let announcement = Announcement { candidate, ..self.announcement(MAX_INTERVAL, now) };
+        self.is_holding().then_some(Message::Announcement(announcement))
+    }
+
+    fn announcement(&self, interval: Duration, now: Instant) -> Announcement {
+        let is_tentative = now < self.tentative_until;
+        Announcement { candidate: self.candidate, interval, is_tentative, is_new: now < self.new_until }
+    }
+
+    /// Restarts the holder timeout, so that the last probe is sent when the last announcement is due.
+    fn listen(&mut self, now: Instant) {
+        let timeout = self.holder_interval * MISSED_ANNOUNCEMENTS - PROBE_INTERVAL * (PROBES - 1);
+        self.phase = Phase::Listening;
+        self.deadline = now + timeout + self.skew;
+    }
+
+    fn probe(&mut self, number: u32, now: Instant) -> Message {
+        self.phase = Phase::Probing(number);
+        self.deadline = now + PROBE_INTERVAL;
+
+        // A machine outside the cluster replies only to the sender, so each candidate must look for one itself.
+        let is_failover = !self.members.is_empty() && self.conflict.is_none();
+        // A tentative holder confirms its claim at once only if the probe has no priority.
+        let has_priority = is_failover && !self.is_holder_tentative;
+        Message::Probe(has_priority.then_some(self.candidate.priority))
+    }
+
+    fn announce_soon(&mut self, now: Instant) {
+        self.deadline = self.deadline.min(now.max(self.last_announcement + MIN_ANNOUNCEMENT_GAP));
+    }
+
+    /// Responds to a probe as the holder. Unless it was queued during a stall, the probe shows that the link works.
+    fn defend(&mut self, priority: Option<u8>, now: Instant) {
+        if self.replies_from <= now {
+            // Another holder gets time to respond too. Older versions, which send no priority, cannot wait for that,
+            // because they ignore tentative announcements.
+            let delay = if priority.is_some() { PROBE_INTERVAL * PROBES } else { Duration::ZERO };
+            self.tentative_until = self.tentative_until.min(now + delay);
+            self.last_traffic = now;
+        }
+        self.announce_soon(now);
+    }
+
+    fn recover_from_stall(&mut self, now: Instant) {
+        if now <= self.deadline + STALL_LIMIT {
+            return;
+        }
+
+        if self.is_holding() {
+            self.replies_from = now + MIN_INTERVAL;
+            self.resume(now);
+        } else {
+            self.rejoin(now);
         }
     }
 
-    #[test]
-    fn a_higher_priority_preempts_without_waiting_for_the_timeout() {
-        let now = Instant::now();
-        let mut better = Election::new([1; 6], 2, 10, now);
-        better.handle_claim([2; 6], Some(1), now);
-        assert_eq!(better.deadline, now + better.skew);
+    fn handle_probe(&mut self, from: MacAddress, priority: Option<u8>, now: Instant) {
+        let should_wait = match (self.phase, priority) {
+            (Phase::Holding, _) => return self.defend(priority, now),
+            // One candidate is enough to test a tentative holder.
+            (Phase::Listening, None) => self.is_holder_tentative,
+            (Phase::Probing(_), None) => false,
+            (Phase::Listening, Some(theirs)) => theirs >= self.candidate.priority,
+            (Phase::Probing(_), Some(theirs)) => (theirs, from) > (self.candidate.priority, self.local_mac),
+        };
+        if should_wait {
+            self.phase = Phase::Listening;
+            self.deadline = self.deadline.max(now + 2 * PROBE_INTERVAL + self.skew);
+        }
     }
 
-    #[test]
-    fn an_address_is_not_taken_while_a_foreign_machine_uses_it() {
-        let now = &mut Instant::now();
-        let mut all = [Election::new([1; 6], 1, 0, *now)];
-        assert!((0..9).all(|_| holders(&mut all, now, true).is_empty()) && all[0].conflict.is_some());
-        assert!((0..9).any(|_| holders(&mut all, now, false) == [1]) && all[0].conflict.is_none());
+    fn handle_announcement(&mut self, from: MacAddress, announcement: Announcement, now: Instant) {
+        if self.members.len() < MAX_KNOWN_MEMBERS {
+            self.members.insert(from);
+        }
+        self.conflict = None;
+        self.holder_interval = announcement.interval;
+        let stays_tentative = self.is_holder_tentative && announcement.is_tentative;
+        let should_replace = self.should_replace(announcement.candidate, now);
+        self.is_holder_tentative = announcement.is_tentative;
+
+        match self.phase {
+            Phase::Holding => self.settle_two_holders(from, announcement, now),
+            Phase::Listening if should_replace => self.deadline = self.deadline.min(now + self.skew),
+            _ if should_replace || stays_tentative => {}
+            _ => self.listen(now),
+        }
+    }
+
+    fn settle_two_holders(&mut self, from: MacAddress, other: Announcement, now: Instant) {
+        let own = self.announcement(other.interval, now);
+        let rank = |claim: Announcement, mac| (!claim.is_tentative, claim.candidate.priority, !claim.is_new, mac);
+
+        if other.candidate.priority == 0 || rank(other, from) < rank(own, self.local_mac) {
+            self.announce_soon(now);
+        } else if own.is_tentative {
+            self.rejoin(now);
+        } else {
+            self.listen(now);
+        }
+    }
+
+    /// Moving an address breaks its connections, so a holder that sends the traffic where this machine would keeps it,
+    /// even when it has lost its `hactl run` or the masters.
+    fn should_replace(&self, holder: Candidate, now: Instant) -> bool {
+        let is_equivalent = holder.backends_digest != 0 && holder.backends_digest == self.candidate.backends_digest;
+        let is_worse = holder.priority < self.candidate.priority && !is_equivalent;
+        holder.priority == 0 || (is_worse && self.preempts_from <= now)
     }
 }

@@ -1,14 +1,37 @@
 //! Decides for which floating addresses of LoadBalancer Services this node is a candidate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
 use crate::feed::network_state::{ChangedKeys, NetworkState, parse_valid};
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::Suspects;
 use crate::sockets::Drain;
+
+/// A holder ignores a suspicion for this long, because a move breaks connections. A false one lasts just over a second.
+const SUSPICION_DELAY: Duration = Duration::from_secs(2);
+
+/// The time from which each suspect counts for the addresses that this node holds.
+#[derive(Default)]
+struct SuspicionTimers(BTreeMap<String, Instant>);
+
+impl SuspicionTimers {
+    /// Returns the suspects that have lasted for [`SUSPICION_DELAY`], and the time at which the next one will have.
+    fn update(&mut self, suspects: &Suspects, now: Instant) -> (Suspects, Option<Instant>) {
+        self.0.retain(|node, _| suspects.contains(node));
+        for node in suspects.iter() {
+            self.0.entry(node.to_owned()).or_insert(now + SUSPICION_DELAY);
+        }
+
+        let lasting = suspects.iter().filter(|node| self.0[*node] <= now).collect();
+        (lasting, self.0.values().copied().filter(|due| now < *due).min())
+    }
+}
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
@@ -46,6 +69,17 @@ impl DigestCache {
     }
 }
 
+/// Returns whether `services` have endpoints that serve, and all of them are on suspected nodes.
+fn are_unreachable<'a>(view: &NetworkState, suspects: &Suspects, services: impl Iterator<Item = &'a str>) -> bool {
+    if suspects.is_empty() {
+        return false;
+    }
+
+    let endpoints = services.flat_map(|service| view.endpoints(service));
+    let mut serving = endpoints.filter(|endpoint| endpoint.ready || endpoint.draining).peekable();
+    serving.peek().is_some() && serving.all(|endpoint| suspects.contains(&endpoint.node))
+}
+
 /// Returns this node's candidacy for the address of the Service `name`, or `None` if the node could not deliver its
 /// traffic.
 fn candidacy(
@@ -53,6 +87,7 @@ fn candidacy(
     node: &str,
     name: &str,
     feed_is_current: bool,
+    suspects: &Suspects,
     digests: &mut DigestCache,
 ) -> Option<Candidate> {
     let own = view.node(node).filter(|own| !own.excluded)?;
@@ -60,11 +95,20 @@ fn candidacy(
     let service = view.service(name)?;
     let has_stable_backends =
         !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
-    Some(Candidate {
+    let candidate = Candidate {
         priority: 1 + u8::from(has_stable_backends) + u8::from(own.ready) + 3 * u8::from(feed_is_current),
         // A node whose last local endpoint terminates must lose the address although its view is current.
         backends_digest: if has_stable_backends { digests.get(view, name) } else { 0 },
-    })
+    };
+
+    let is_cut_off = match (service.builtin(), &digests.ingresses) {
+        (rpc::pb::Builtin::None, _) => are_unreachable(view, suspects, std::iter::once(name)),
+        (rpc::pb::Builtin::Ingress, Some((_, backends))) => {
+            are_unreachable(view, suspects, backends.iter().map(String::as_str))
+        }
+        _ => false,
+    };
+    Some(if is_cut_off { Candidate::LAST_RESORT } else { candidate })
 }
 
 /// What the elections for the addresses of Services read and write.
@@ -73,6 +117,10 @@ pub struct Channels {
     pub view: watch::Receiver<NetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub feed_is_current: watch::Receiver<bool>,
+    /// Whether the kernel has this node's rules. The elections wait for that.
+    pub has_rules: watch::Receiver<bool>,
+    /// The nodes that this node cannot reach.
+    pub suspects: watch::Receiver<Suspects>,
     /// The results of the elections. It starts with those of the previous process.
     pub state: watch::Sender<FloatingIpState>,
     /// Reports problems to the log and as Events.
@@ -82,19 +130,25 @@ pub struct Channels {
 }
 
 /// Takes part in the elections until the shutdown, then releases the addresses. `prefix` is the cluster's interface
-/// prefix. Never returns.
+/// prefix. Returns only if the elections cannot start.
 pub async fn run(channels: Channels, node: String, prefix: String) {
-    let Channels { view: mut views, mut feed_is_current, state, problems, drain } = channels;
+    let Channels { view: mut views, mut feed_is_current, mut has_rules, mut suspects, state, problems, drain } =
+        channels;
     let desired = watch::Sender::new(DesiredFloatingIps::new());
     let mut results = state.subscribe();
 
     let follow = async {
+        tokio::select! {
+            () = drain.shutdown.cancelled() => {}
+            true = async { has_rules.wait_for(|has_rules| *has_rules).await.is_ok() } => {}
+        }
+
         let mut view = NetworkState::default();
         let mut services = BTreeMap::new();
         let mut held = BTreeSet::new();
         let mut digests = DigestCache::default();
-        // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
-        desired.send_modify(|_| {});
+        let mut timers = SuspicionTimers::default();
+        let mut is_first = true;
         while !drain.shutdown.is_cancelled() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
             let changes = view.changes_since(&old);
@@ -106,10 +160,17 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 );
             }
             let is_informed = *feed_is_current.borrow_and_update();
+            let current = suspects.borrow_and_update().clone();
+            let (lasting, due) = timers.update(&current, Instant::now());
             let all = services.iter().filter_map(|(name, address)| {
-                Some((*address, candidacy(&view, &node, name, is_informed, &mut digests)?))
+                let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
+                Some((*address, candidacy(&view, &node, name, is_informed, unreachable, &mut digests)?))
             });
             publish(&desired, all.collect());
+            if std::mem::take(&mut is_first) {
+                // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
+                desired.send_modify(|_| {});
+            }
             for (name, address) in &services {
                 if let Some(why) = results.borrow().rejected.get(address) {
                     let why = format!(
@@ -125,16 +186,25 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 () = drain.shutdown.cancelled() => {}
                 Ok(()) = views.changed() => {}
                 Ok(()) = feed_is_current.changed() => {}
+                Ok(()) = suspects.changed() => {}
                 Ok(()) = results.changed() => {}
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
         desired.send_replace(DesiredFloatingIps::new());
         // Keep serving until another node has taken over the addresses.
         if !held.is_empty() {
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(super::run(&prefix, desired.subscribe(), &state), drain.connections.track_future(follow));
+    let inputs = async {
+        drain.connections.track_future(follow).await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = super::run(&prefix, desired.subscribe(), &state) => {}
+        () = inputs => {}
+    }
 }
 
 #[cfg(test)]
@@ -145,6 +215,44 @@ mod tests {
     use crate::bench::{service, slice};
 
     #[test]
+    fn a_node_that_reaches_no_backend_is_the_last_resort() {
+        let mut view = NetworkState::default();
+        let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
+        let default = Some(pb::IngressBackend { service: "web".into(), ..Default::default() });
+        view.set("node/here", Some(Item::Node(pb::NodeNetwork::default())));
+        view.set("service/system/ingress", Some(Item::Service(ingress)));
+        view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
+        view.set("ingress/a/site", Some(Item::Ingress(pb::Ingress { default, ..Default::default() })));
+
+        let suspects = Suspects::from_iter(["lost"]);
+        for (nodes, expected) in [(vec![], false), (vec!["lost"], true), (vec!["lost", "there"], false)] {
+            let mut pods = slice((0..nodes.len()).map(|index| format!("10.244.{index}.2")));
+            for (endpoint, node) in pods.endpoints.iter_mut().zip(&nodes) {
+                endpoint.node = (*node).into();
+            }
+            view.set("slice/a/web/1", Some(Item::Slice(pods)));
+
+            for name in ["a/web", "system/ingress"] {
+                let candidate = candidacy(&view, "here", name, true, &suspects, &mut DigestCache::default()).unwrap();
+                assert_eq!(candidate == Candidate::LAST_RESORT, expected, "{name} with pods on {nodes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_uninterrupted_suspicion_counts_for_a_holder() {
+        let mut timers = SuspicionTimers::default();
+        let both = Suspects::from_iter(["lost", "slow"]);
+        let lost = Suspects::from_iter(["lost"]);
+        let start = Instant::now();
+        let due = start + SUSPICION_DELAY;
+
+        assert_eq!(timers.update(&both, start), (Suspects::default(), Some(due)));
+        timers.update(&lost, start + SUSPICION_DELAY / 2);
+        assert_eq!(timers.update(&both, due), (lost, Some(due + SUSPICION_DELAY)));
+    }
+
+    #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
         let mut view = NetworkState::default();
         let mut digests = DigestCache::default();
@@ -153,12 +261,14 @@ mod tests {
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
         let pods = |address: &str| Item::Slice(slice([address.to_owned()].into_iter()));
         let default = Some(pb::IngressBackend { service: "web".into(), ..Default::default() });
+        let upgraded = pb::Service { hides_unreachable: true, ..service("10.96.0.5") };
         // The item, and whether it changes the digests of `a/web` and of the Ingress proxy.
         for (key, item, expected) in [
             ("slice/a/web/1", pods("10.244.0.2"), [true, false]),
             ("ingress/a/site", Item::Ingress(pb::Ingress { default, ..Default::default() }), [false, true]),
             ("slice/a/web/1", pods("10.244.0.3"), [true, true]),
             ("slice/a/web2/1", pods("10.244.0.4"), [false, false]),
+            ("service/a/web", Item::Service(upgraded), [false, false]),
             ("node/silent", Item::Node(pb::NodeNetwork::default()), [false, false]),
         ] {
             let names = ["a/web", "system/ingress"];

@@ -33,6 +33,7 @@ use tokio::time::Instant;
 use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::links::RtnetlinkConnection;
+use crate::reachability::Suspects;
 use crate::tables::{NodeNetworkConfig, probe_address};
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
@@ -56,6 +57,8 @@ pub struct Channels {
     pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
+    /// The nodes that this node routes around.
+    pub suspects: watch::Receiver<Suspects>,
     /// The DNS server's query and failure counters.
     pub dns: Arc<DnsCounters>,
 }

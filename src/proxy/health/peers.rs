@@ -1,7 +1,8 @@
 //! Checks the pod network to the probes of a few other nodes.
 //!
 //! Each node checks the next two Ready nodes by name, so that every node is checked all the time, and one more that
-//! changes with every round, so that every pair is checked eventually.
+//! changes with every round, so that every pair is checked eventually. A node that traffic is routed around
+//! does not wait for its turn.
 //!
 //! Silence alone proves nothing: the peer may be dead, restarting, hollow or of a build without a probe. After several
 //! failures this node therefore asks a master for the peer's report, which only a running probe has. The report also
@@ -24,6 +25,7 @@ use super::{
 use crate::feed::network_state::NetworkState;
 use crate::firewall::{self, HostFirewall};
 use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
+use crate::reachability::Suspects;
 use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
 
 const FIXED_PEERS: usize = 2;
@@ -160,6 +162,12 @@ fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool)
     peers
 }
 
+/// Returns a suspect that the masters consider Ready, and that the last round did not check.
+fn unchecked_suspect(view: &NetworkState, suspects: &Suspects, checks: &BTreeMap<String, PeerCheck>) -> Option<String> {
+    let is_ready = |name: &str| view.node(name).is_some_and(|node| node.ready);
+    suspects.iter().find(|name| is_ready(name) && !checks.contains_key(*name)).map(str::to_owned)
+}
+
 /// Checks the peers. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
     let NetworkHealthChecker { channels, network: config, .. } = checker;
@@ -168,7 +176,12 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
     let mut published = None;
     loop {
         let started = Instant::now();
-        let keep = checks.get(&cursor).is_some_and(PeerCheck::is_open);
+        let mut keep = checks.get(&cursor).is_some_and(PeerCheck::is_open);
+        let suspects = channels.suspects.borrow().clone();
+        if !keep && let Some(suspect) = unchecked_suspect(&channels.view.borrow(), &suspects, &checks) {
+            cursor = suspect;
+            keep = true;
+        }
         let mut peers = select_peers(&channels.view.borrow(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
@@ -414,6 +427,10 @@ mod tests {
         let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
         assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
         assert!(select_peers(&NetworkState::default(), "n7", &mut cursor, false).is_empty());
+
+        let checks = BTreeMap::from([("n1".to_owned(), PeerCheck::default())]);
+        let suspects = Suspects::from_iter(["n0", "n1", "n5"]);
+        assert_eq!(unchecked_suspect(&view, &suspects, &checks).as_deref(), Some("n5"));
     }
 
     #[test]

@@ -1,102 +1,56 @@
 //! The Ingress proxy's HTTP client for backend pods. It pools connections and retries on another pod when one fails.
 //!
-//! **Invariant:** a request is retried only if no pod can have received it, or if it is idempotent and has no body.
+//! A slow connection attempt races with one to another node, and only the winner carries the request. A slow response
+//! alone repeats nothing, because that would multiply the load of an overloaded application.
+//!
+//! **Invariant:** a request is repeated only if no pod can have received it, or if it is idempotent and its whole body
+//! is buffered. Suspicion of a node fails a request only after [`SUSPECT_TIMEOUT`].
 
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use http::{Request, Response, StatusCode, Uri, Version, request::Parts};
-use http_body::{Body, Frame, SizeHint};
+use base::dial;
+use futures::future::{Either, Ready, ready};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use http::{Request, Response, StatusCode, Version, request::Parts};
+use http_body::Body as _;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use parking_lot::Mutex;
-use tokio::net::TcpSocket;
+use hyper_util::client::legacy::connect::capture_connection;
+use hyper_util::client::legacy::{Client, Error, ResponseFuture};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::body::{CountingBody, RequestBody};
+use super::connector::{HedgeDelays, MAX_HEDGE_DELAY, PodConnector};
+use super::{Channels, IngressRejection};
+use crate::feed::network_state::usable_targets;
 use crate::forward::RecentlyFailedServers;
-use crate::sockets::KeepaliveTcpStream;
-use crate::traffic::{EndpointCounters, IngressTrafficCounters, TrafficMetric};
+use crate::reachability::Suspects;
+use crate::sockets::{FairConcurrencyLimiter, FairConcurrencyPermit};
+use crate::traffic::{EndpointCounters, TrafficMetric};
 
 const MAX_ATTEMPTS: usize = 4;
-/// Timeout for connecting to a pod. It is long enough for one retransmitted SYN.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Idle timeout of pooled connections. It is shorter than that of most servers, because a request sent on a closing
 /// connection cannot always be retried.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Keepalive interval of connections to pods. A connection fails after about three without a response.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a request waits for its response before the pod's node is checked.
+const SLOW_RESPONSE_DELAY: Duration = Duration::from_millis(200);
+/// How long a request waits for a pod whose node stays suspected. TCP cannot end the wait if the node is frozen,
+/// because its kernel still responds.
+const SUSPECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum size of a body that is buffered so that its request can be repeated. Linkerd has the same limit.
+const MAX_BUFFERED_BYTES: u64 = 64 << 10;
+/// Maximum number of buffered bodies. No namespace may hold more than are still free; further ones are streamed.
+const MAX_BUFFERED_BODIES: usize = 512;
+/// Timeout for receiving a body that is buffered.
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(60);
+const NO_RESPONSE: IngressRejection = (StatusCode::BAD_GATEWAY, "no pod responded");
 
-/// An HTTP body that counts its bytes. It remains available for a retry as long as nothing has read it.
-pub struct CountingBody {
-    unread: Arc<Mutex<Option<Incoming>>>,
-    body: Option<Incoming>,
-    /// The traffic counters of the pod that receives or sends this body.
-    pub counters: Arc<EndpointCounters>,
-    count: TrafficMetric,
-}
-
-impl CountingBody {
-    fn inspect_body<T>(&self, at: fn(&Incoming) -> T) -> Option<T> {
-        self.body.as_ref().map(at).or_else(|| self.unread.lock().as_ref().map(at))
-    }
-}
-
-impl Body for CountingBody {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        self.body = self.body.take().or_else(|| self.unread.lock().take());
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let polled = Pin::new(body).poll_frame(cx);
-        if let Poll::Ready(Some(Ok(frame))) = &polled {
-            self.counters.add(self.count, frame.data_ref().map_or(0, |data| data.len() as u64));
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inspect_body(Body::is_end_stream).unwrap_or(true)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inspect_body(Body::size_hint).unwrap_or(SizeHint::with_exact(0))
-    }
-}
-
-/// Connects to pods from the node's gateway address and with a packet mark, by which NetworkPolicies recognize the
-/// Ingress proxy.
-#[derive(Clone)]
-struct PodConnector(IpAddr);
-
-impl tower::Service<Uri> for PodConnector {
-    type Response = TokioIo<KeepaliveTcpStream>;
-    type Error = tower::BoxError;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let from = SocketAddr::new(self.0, 0);
-        Box::pin(async move {
-            let socket = if from.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // Choose the source port at connect time. Otherwise all pods together would share one range of ports.
-            nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::IpBindAddressNoPort, &true)?;
-            socket2::SockRef::from(&socket).set_mark(crate::tables::INGRESS_MARK)?;
-            socket.bind(from)?;
-            let pod = uri.authority().ok_or("no pod is named")?.as_str().parse()?;
-            let stream = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(pod)).await??;
-            Ok(TokioIo::new(KeepaliveTcpStream::new(stream, KEEPALIVE_INTERVAL)?))
-        })
-    }
-}
+type Target<'a> = (SocketAddr, &'a rpc::pb::Endpoint);
 
 /// A routed request, with the pods that may serve it.
 pub struct BackendRequest<'a> {
@@ -106,75 +60,290 @@ pub struct BackendRequest<'a> {
     pub body: Incoming,
     /// The Service, as `NAMESPACE/NAME`.
     pub service: &'a str,
-    /// The usable endpoints of the Service, each with its target address.
-    pub pods: Vec<(SocketAddr, &'a rpc::pb::Endpoint)>,
+    /// All endpoints of the Service, each with its target address.
+    pub pods: Vec<Target<'a>>,
 }
 
 /// Sends the Ingress proxy's requests to backend pods over pooled connections.
 pub struct IngressBackendClient {
+    channels: Channels,
     /// The connection pools for HTTP/1.1 and for HTTP/2.
     clients: [Client<PodConnector, CountingBody>; 2],
     recently_failed: RecentlyFailedServers,
+    delays: Arc<HedgeDelays>,
+    buffers: FairConcurrencyLimiter<String>,
 }
 
 impl IngressBackendClient {
     /// Creates a client that connects from the address `gateway`.
-    pub fn new(gateway: IpAddr) -> Self {
+    pub fn new(channels: Channels, gateway: IpAddr) -> Self {
+        let connector = PodConnector { gateway, delays: Arc::default() };
         let mut builder = Client::builder(TokioExecutor::new());
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new()).pool_idle_timeout(POOL_IDLE_TIMEOUT);
         Self {
-            clients: [false, true].map(|http2| builder.http2_only(http2).build(PodConnector(gateway))),
+            channels,
+            clients: [false, true].map(|http2| builder.http2_only(http2).build(connector.clone())),
             recently_failed: RecentlyFailedServers::default(),
+            delays: connector.delays,
+            buffers: FairConcurrencyLimiter::new(MAX_BUFFERED_BODIES),
         }
     }
 
-    /// Sends a request to one of its pods, and counts it in `requests`.
+    /// Sends a request to one of its pods, and counts it.
     ///
     /// # Errors
-    /// Returns the status and message for the client if no pod is ready or none responds.
-    pub async fn send(
-        &self,
-        request: BackendRequest<'_>,
-        requests: &IngressTrafficCounters,
-    ) -> Result<Response<CountingBody>, (StatusCode, &'static str)> {
+    /// Returns the status and message for the client if its body is incomplete, no pod is ready, or none responds.
+    pub async fn send(&self, request: BackendRequest<'_>) -> Result<Response<CountingBody>, IngressRejection> {
+        let started = Instant::now();
+        let buffer_permit = self.buffer_permit(&request);
         let BackendRequest { head, body, service, mut pods } = request;
+        let body = if buffer_permit.is_some() {
+            let buffered = timeout(BUFFER_TIMEOUT, RequestBody::buffer(body)).await;
+            let buffered = buffered.map_err(|_| (StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))?;
+            buffered.map_err(|_| (StatusCode::BAD_REQUEST, "the body is incomplete"))?
+        } else {
+            RequestBody::new(body)
+        };
+
+        // A draining pod that can be reached is better than a ready one that cannot.
+        pods.retain(|(_, endpoint)| endpoint.ready || endpoint.draining);
+        self.avoid_suspects(&mut pods);
+        let mut pods = usable_targets(pods);
         self.recently_failed.order(&mut pods, |(address, _)| *address);
 
-        let repeatable = head.method.is_idempotent() && body.is_end_stream();
-        let started = tokio::time::Instant::now();
-        let unread = Arc::new(Mutex::new(Some(body)));
-        for (address, endpoint) in pods.iter().cycle().take(MAX_ATTEMPTS.min(pods.len() + 1)) {
-            let counters = requests.counters(service, &endpoint.pod);
-            let body = CountingBody {
-                unread: unread.clone(),
-                body: None,
-                counters: counters.clone(),
-                count: TrafficMetric::ReceivedBytes,
-            };
-            let mut request = Request::from_parts(head.clone(), body);
-            let uri = format!("http://{address}{}", head.uri.path_and_query().map_or("/", |path| path.as_str()));
-            *request.uri_mut() = uri.parse().map_err(|_| (StatusCode::BAD_REQUEST, "the path cannot be read"))?;
-            match self.clients[usize::from(head.version == Version::HTTP_2)].request(request).await {
-                Ok(response) => {
-                    counters.add(TrafficMetric::Requests, 1);
-                    counters.add(TrafficMetric::LatencyMicros, started.elapsed().as_micros().try_into().unwrap_or(0));
-                    return Ok(response.map(|body| CountingBody {
-                        unread: Arc::default(),
-                        body: Some(body),
-                        counters,
-                        count: TrafficMetric::SentBytes,
-                    }));
+        let outcome = if pods.is_empty() {
+            Err((StatusCode::SERVICE_UNAVAILABLE, "no pod is ready"))
+        } else {
+            let attempts_left = MAX_ATTEMPTS.min(pods.len() + 1);
+            let mut exchange = Exchange { client: self, head, body, service, pods, attempts_left };
+            exchange.run().await
+        };
+
+        match &outcome {
+            Ok(response) => {
+                let counters = &response.body().counters;
+                counters.add(TrafficMetric::Requests, 1);
+                counters.add(TrafficMetric::LatencyMicros, started.elapsed().as_micros().try_into().unwrap_or(0));
+            }
+            Err(_) => self.channels.requests.counters(service, "").add(TrafficMetric::Requests, 1),
+        }
+        outcome
+    }
+
+    /// Returns a permit if the request has a body that should be buffered.
+    fn buffer_permit(&self, request: &BackendRequest<'_>) -> Option<FairConcurrencyPermit<String>> {
+        let is_small = matches!(request.body.size_hint().exact(), Some(1..=MAX_BUFFERED_BYTES));
+        if !is_small || !request.head.method.is_idempotent() {
+            return None;
+        }
+        self.buffers.try_acquire(crate::tables::namespace_of(request.service).to_owned())
+    }
+
+    fn avoid_suspects(&self, pods: &mut Vec<Target<'_>>) {
+        self.channels.suspects.borrow().avoid(pods, |(_, endpoint)| endpoint.node.as_str());
+    }
+
+    /// Returns when `node` has been suspected for [`SUSPECT_TIMEOUT`] without a break.
+    async fn wait_for_outage(&self, node: &str) {
+        let mut suspects = self.channels.suspects.clone();
+        while suspects.wait_for(|suspects| suspects.contains(node)).await.is_ok() {
+            let recovery = async {
+                // A replaced dataplane gets no updates.
+                if suspects.wait_for(|suspects| !suspects.contains(node)).await.is_err() {
+                    std::future::pending::<()>().await;
                 }
-                Err(error) if error.is_connect() => self.recently_failed.add(*address),
-                Err(_) if repeatable => {}
-                Err(_) => break,
+            };
+            if timeout(SUSPECT_TIMEOUT, recovery).await.is_err() {
+                return;
             }
         }
-        requests.counters(service, "").add(TrafficMetric::Requests, 1);
-        Err(if pods.is_empty() {
-            (StatusCode::SERVICE_UNAVAILABLE, "no pod is ready")
-        } else {
-            (StatusCode::BAD_GATEWAY, "no pod responded")
-        })
+        std::future::pending().await
+    }
+
+    /// Waits for the response from a suspected `node`. Returns `None` if the connection fails or the suspicion lasts.
+    async fn late_response(&self, mut sent: Box<SentRequest>, node: String) -> Option<Response<CountingBody>> {
+        tokio::select! {
+            biased;
+            outcome = sent.response() => outcome.ok(),
+            () = self.wait_for_outage(&node) => None,
+        }
+    }
+}
+
+/// A request that has been handed to a connection, so that its pod may have received it.
+struct SentRequest {
+    response: Either<ResponseFuture, Ready<Result<Response<Incoming>, Error>>>,
+    counters: Arc<EndpointCounters>,
+}
+
+impl SentRequest {
+    /// Waits for the head of the response. Cancel safe.
+    async fn response(&mut self) -> Result<Response<CountingBody>, Error> {
+        let response = (&mut self.response).await?;
+        Ok(response.map(|body| CountingBody::response(body, self.counters.clone())))
+    }
+}
+
+/// The reason why an attempt has returned no response.
+enum AttemptError {
+    Failed(IngressRejection),
+    /// The named node is suspected, but the response may still arrive.
+    Suspected(Box<SentRequest>, String),
+}
+
+/// The attempts to get a response to one request.
+struct Exchange<'a> {
+    client: &'a IngressBackendClient,
+    head: Parts,
+    body: RequestBody,
+    service: &'a str,
+    /// The pods in order of preference. It is never empty.
+    pods: Vec<Target<'a>>,
+    attempts_left: usize,
+}
+
+impl Exchange<'_> {
+    async fn run(&mut self) -> Result<Response<CountingBody>, IngressRejection> {
+        let mut outcome = self.attempt().await;
+        if let Ok(response) = outcome {
+            return Ok(response);
+        }
+
+        let mut suspected = FuturesUnordered::new();
+        let mut rejection = NO_RESPONSE;
+        loop {
+            match outcome {
+                Ok(response) => return Ok(response),
+                Err(AttemptError::Failed(reason)) => rejection = reason,
+                Err(AttemptError::Suspected(sent, node)) => suspected.push(self.client.late_response(sent, node)),
+            }
+            if self.attempts_left == 0 {
+                return first_response(&mut suspected).await.ok_or(rejection);
+            }
+
+            self.client.avoid_suspects(&mut self.pods);
+            outcome = tokio::select! {
+                biased;
+                Some(response) = first_response(&mut suspected) => Ok(response),
+                outcome = self.attempt() => outcome,
+            };
+        }
+    }
+
+    fn is_repeatable(&self) -> bool {
+        self.head.method.is_idempotent() && matches!(self.body, RequestBody::Buffered(..))
+    }
+
+    /// Sends the request at most once, and waits for the response.
+    async fn attempt(&mut self) -> Result<Response<CountingBody>, AttemptError> {
+        let (index, mut sent) = self.send_hedged().await.map_err(AttemptError::Failed)?;
+        let (address, endpoint) = self.pods[index];
+        let outcome = tokio::select! {
+            biased;
+            outcome = sent.response() => outcome,
+            should_repeat = self.wait_for_suspicion(address, &endpoint.node) => {
+                if should_repeat {
+                    return Err(AttemptError::Suspected(Box::new(sent), endpoint.node.clone()));
+                }
+                self.attempts_left = 0;
+                return Err(AttemptError::Failed(NO_RESPONSE));
+            }
+        };
+        let error = match outcome {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+
+        // The pool connects again only if its connection has closed before anything was written.
+        if error.is_connect() {
+            self.client.recently_failed.add(address);
+        } else if !self.is_repeatable() {
+            self.attempts_left = 0;
+        }
+        self.pods.rotate_left(index + 1);
+        Err(AttemptError::Failed(NO_RESPONSE))
+    }
+
+    /// Sends the request to the first pod that has a connection, and returns the index of that pod.
+    async fn send_hedged(&mut self) -> Result<(usize, SentRequest), IngressRejection> {
+        let count = self.attempts_left.min(self.pods.len());
+        dial::spread(&mut self.pods, count, |(_, one), (_, other)| one.node == other.node);
+        let addresses = Vec::from_iter(self.pods[..count].iter().map(|(address, _)| *address));
+        let delays = self.client.delays.get(&addresses);
+
+        let attempts = Vec::from_iter((0..count).map(|index| self.send_to(index)));
+        let outcome = dial::first_success(attempts, |index| delays[index - 1]).await;
+
+        let passed_over = outcome.as_ref().map_or(count, |(index, _)| *index);
+        self.attempts_left -= count.min(passed_over + 1);
+        for (address, delay) in addresses.into_iter().zip(delays).take(passed_over) {
+            self.client.channels.hints.report(address.ip());
+            self.client.delays.record(address, delay);
+            // A single lost packet must not take a pod out of rotation.
+            if delay == MAX_HEDGE_DELAY {
+                self.client.recently_failed.add(address);
+            }
+        }
+        outcome.map_err(|mut errors| errors.pop().unwrap_or(NO_RESPONSE))
+    }
+
+    /// Hands the request to a connection to one pod. It returns from the same poll that does so. Therefore nothing has
+    /// been sent if it fails or is dropped.
+    async fn send_to(&self, index: usize) -> Result<SentRequest, IngressRejection> {
+        let (address, endpoint) = self.pods[index];
+        let counters = self.client.channels.requests.counters(self.service, &endpoint.pod);
+        let (connection, mut response) = {
+            let body = CountingBody::request(self.body.clone(), counters.clone());
+            let mut request = Request::from_parts(self.head.clone(), body);
+            let uri = format!("http://{address}{}", self.head.uri.path_and_query().map_or("/", |path| path.as_str()));
+            *request.uri_mut() = uri.parse().map_err(|_| (StatusCode::BAD_REQUEST, "the path cannot be read"))?;
+            let pool = &self.client.clients[usize::from(self.head.version == Version::HTTP_2)];
+            (capture_connection(&mut request), pool.request(request))
+        };
+
+        let is_sent = || connection.connection_metadata().is_some();
+        let ended = poll_fn(|cx| match response.poll_unpin(cx) {
+            Poll::Pending if is_sent() => Poll::Ready(None),
+            polled => polled.map(Some),
+        });
+        let ended = ended.await;
+
+        match ended {
+            None => Ok(SentRequest { response: Either::Left(response), counters }),
+            Some(Err(_)) if !is_sent() => {
+                self.client.recently_failed.add(address);
+                Err(NO_RESPONSE)
+            }
+            Some(outcome) => Ok(SentRequest { response: Either::Right(ready(outcome)), counters }),
+        }
+    }
+
+    /// Reports a slow response of the pod at `address`. Returns true when the request should be repeated on another
+    /// node, and false when it should fail.
+    async fn wait_for_suspicion(&self, address: SocketAddr, node: &str) -> bool {
+        sleep(SLOW_RESPONSE_DELAY).await;
+        self.client.channels.hints.report(address.ip());
+
+        let mut suspects = self.client.channels.suspects.clone();
+        let has_better_pod = |suspects: &Suspects| {
+            suspects.contains(node) && self.pods.iter().any(|(_, endpoint)| !suspects.contains(&endpoint.node))
+        };
+        let can_repeat = async { self.is_repeatable() && suspects.wait_for(has_better_pod).await.is_ok() };
+        tokio::select! {
+            true = can_repeat => true,
+            () = self.client.wait_for_outage(node) => false,
+        }
+    }
+}
+
+/// Returns the first response to any of `requests`, or `None` when all have failed. Cancel safe.
+async fn first_response<F>(requests: &mut FuturesUnordered<F>) -> Option<Response<CountingBody>>
+where
+    F: Future<Output = Option<Response<CountingBody>>>,
+{
+    loop {
+        if let Some(response) = requests.next().await? {
+            return Some(response);
+        }
     }
 }

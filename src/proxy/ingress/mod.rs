@@ -6,6 +6,8 @@
 //! **Invariant:** forwarding headers sent by a client, such as `X-Forwarded-For`, never reach a pod.
 
 mod backend_client;
+mod body;
+mod connector;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -27,11 +29,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::feed::network_state::{NetworkState, usable_targets};
+use crate::feed::network_state::NetworkState;
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::{Hints, Suspects};
 use crate::sockets::{self, Drain};
 use crate::traffic::{EndpointCounters, IngressTrafficCounters, TrafficMetric};
-use backend_client::{BackendRequest, CountingBody, IngressBackendClient};
+use backend_client::{BackendRequest, IngressBackendClient};
+use body::CountingBody;
 use routes::IngressRoutingTable;
 
 /// Maximum number of connections on each of the two ports, and of WebSockets.
@@ -57,6 +61,10 @@ type IngressRejection = (StatusCode, &'static str);
 pub struct Channels {
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
+    /// The nodes that this node routes around.
+    pub suspects: watch::Receiver<Suspects>,
+    /// Reports slow pods to the failure detector.
+    pub hints: Hints,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// The Ingress proxy's request counters.
@@ -86,9 +94,9 @@ struct IngressClientConnection {
 /// to pods from the address `gateway`.
 pub async fn run(channels: Channels, gateway: IpAddr, http: TcpListener, https: TcpListener) {
     let proxy = Arc::new(IngressProxy {
-        channels,
+        channels: channels.clone(),
         routes: Default::default(),
-        pods: IngressBackendClient::new(gateway),
+        pods: IngressBackendClient::new(channels, gateway),
         websockets: sockets::FairConcurrencyLimiter::new(MAX_CONNECTIONS),
         client_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
         namespace_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
@@ -222,9 +230,9 @@ impl IngressProxy {
         strip_hop_by_hop_headers(&mut head.headers, upgrade.is_some());
         set_forwarding_headers(&mut head.headers, client, authority.as_ref().map_or("", Authority::as_str), http2);
 
-        let pods = usable_targets(view.targets(&backend.service, port));
+        let pods = view.targets(&backend.service, port);
         let request = BackendRequest { head, body, service: &backend.service, pods };
-        let mut response = self.pods.send(request, &self.channels.requests).await?;
+        let mut response = self.pods.send(request).await?;
         response
             .body()
             .counters

@@ -1,8 +1,12 @@
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client as Http;
 use rpc::pb::{self, feed_item::Item};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 
 use super::*;
 use crate::bench::{service, slice};
@@ -99,7 +103,16 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
     view.set("ingress/a/web", ingress(1, &[("", "/web", false, "web"), ("", "/gone", false, "gone")]));
     let view = watch::Sender::new(view);
     let (problems, _) = ProxyProblemReporter::new();
-    let channels = Channels { view: view.subscribe(), problems, requests: Arc::default(), drain: Drain::default() };
+    let (_, suspects) = watch::channel(Suspects::default());
+    let (hints, _) = Hints::channel();
+    let channels = Channels {
+        view: view.subscribe(),
+        suspects,
+        hints,
+        problems,
+        requests: Arc::default(),
+        drain: Drain::default(),
+    };
     tokio::spawn(sockets::serve(backend, 100, pod));
     tokio::spawn(run(channels.clone(), address.ip(), http, https));
     let send = async |http2, path: &str, (name, value): (&str, &str), body: &str| {
@@ -148,4 +161,191 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
     slow.write_all(b"late").await.expect("sent");
     slow.read_to_string(&mut response).await.expect("answered, then closed");
     assert!(response.contains(r#"b"late""#), "{response}");
+}
+
+/// A request that a pod has received. Dropping it breaks the connection or stream.
+struct Received {
+    node: &'static str,
+    body: Bytes,
+    response: oneshot::Sender<Response<String>>,
+}
+
+impl Received {
+    fn respond(self) {
+        self.response.send(Response::default()).expect("the request is still open");
+    }
+}
+
+async fn scripted_pod(stream: TcpStream, node: &'static str, received: mpsc::Sender<Received>) {
+    let handler = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let received = received.clone();
+        async move {
+            let body = request.into_body().collect().await.expect("whole").to_bytes();
+            let (response, responded) = oneshot::channel();
+            received.send(Received { node, body, response }).await.expect("the test is running");
+            responded.await
+        }
+    });
+    let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+    let _ = builder.serve_connection(TokioIo::new(stream), handler).await;
+}
+
+/// An Ingress proxy in front of scripted pods.
+struct Fixture {
+    address: SocketAddr,
+    suspects: watch::Sender<Suspects>,
+    hints: mpsc::Receiver<IpAddr>,
+    received: mpsc::Receiver<Received>,
+}
+
+impl Fixture {
+    /// Starts one pod for each of `nodes`. Those on the node `dead` drop all packets.
+    fn start(nodes: &[&'static str]) -> Self {
+        let listen = || sockets::tcp(([127, 0, 0, 1], 0).into()).expect("a socket");
+        let (sender, received) = mpsc::channel(8);
+        let mut view = NetworkState::default();
+        view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
+        view.set("ingress/a/web", ingress(1, &[("", "/", false, "web")]));
+        for (index, &node) in nodes.iter().enumerate() {
+            let listener = listen();
+            if node == "dead" {
+                let drop_all = socket2::SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
+                socket2::SockRef::from(&listener).attach_filter(&[drop_all]).expect("attached");
+            }
+            let mut pods = slice(std::iter::once("127.0.0.1".to_owned()));
+            pods.ports[0].port = listener.local_addr().expect("bound").port().into();
+            pods.endpoints[0].node = node.into();
+            view.set(&format!("slice/a/web/{index}"), Some(Item::Slice(pods)));
+            let sender = sender.clone();
+            tokio::spawn(sockets::serve(listener, 100, move |stream| scripted_pod(stream, node, sender.clone())));
+        }
+
+        let suspects = watch::Sender::new(Suspects::default());
+        let (hints, reported) = Hints::channel();
+        let channels = Channels {
+            view: watch::channel(view).1,
+            suspects: suspects.subscribe(),
+            hints,
+            problems: ProxyProblemReporter::new().0,
+            requests: Arc::default(),
+            drain: Drain::default(),
+        };
+        let http = listen();
+        let address = http.local_addr().expect("bound");
+        tokio::spawn(run(channels, address.ip(), http, listen()));
+        Self { address, suspects, hints: reported, received }
+    }
+
+    fn send(&self, method: &str, content_type: &str, body: &str) -> JoinHandle<StatusCode> {
+        let request = Request::builder().method(method).uri(format!("http://{}/", self.address));
+        let request = request.header(CONTENT_TYPE, content_type).body(body.to_owned()).expect("a request");
+        let response = Http::builder(TokioExecutor::new()).build_http().request(request);
+        tokio::spawn(async move { response.await.expect("a response").status() })
+    }
+
+    async fn receive(&mut self) -> Received {
+        in_time(self.received.recv()).await.expect("a request")
+    }
+}
+
+/// The content types that select HTTP/1.1 and HTTP/2 towards the pod.
+const CONTENT_TYPES: [&str; 2] = ["text/plain", "application/grpc"];
+
+async fn in_time<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
+}
+
+#[tokio::test]
+async fn a_slow_connection_is_hedged_on_another_node_and_the_request_is_sent_once() {
+    for content_type in CONTENT_TYPES {
+        let mut fixture = Fixture::start(&[vec!["dead"; 30], vec!["a", "b"]].concat());
+        let status = fixture.send("POST", content_type, "order");
+        let request = fixture.receive().await;
+        assert_eq!(request.body, "order");
+
+        request.respond();
+        assert_eq!(in_time(status).await.expect("a status"), 200);
+        assert!(fixture.received.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn an_idempotent_request_to_a_suspect_is_repeated_and_either_response_counts() {
+    for content_type in CONTENT_TYPES {
+        for (method, body, is_false_alarm) in [("GET", "", false), ("PUT", "value", false), ("PUT", "value", true)] {
+            let mut fixture = Fixture::start(&["a", "a", "b", "b"]);
+            let status = fixture.send(method, content_type, body);
+            let first = fixture.receive().await;
+            in_time(fixture.hints.recv()).await.expect("a hint");
+            assert!(fixture.received.is_empty(), "a slow response repeats nothing");
+
+            fixture.suspects.send_replace(Suspects::from_iter([first.node]));
+            let second = fixture.receive().await;
+            assert_ne!(second.node, first.node);
+            assert_eq!(second.body, body);
+
+            let winner = if is_false_alarm { first } else { second };
+            winner.respond();
+            assert_eq!(in_time(status).await.expect("a status"), 200);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_not_idempotent_or_too_large_is_never_repeated() {
+    let large = "a".repeat(65 << 10);
+    for (method, body) in [("POST", ""), ("PATCH", "change"), ("PUT", large.as_str())] {
+        let mut fixture = Fixture::start(&["a", "b"]);
+        let status = fixture.send(method, "text/plain", body);
+        let first = fixture.receive().await;
+        fixture.suspects.send_replace(Suspects::from_iter([first.node]));
+        in_time(fixture.hints.recv()).await.expect("a hint");
+
+        drop(first);
+        assert_eq!(in_time(status).await.expect("a status"), 502, "{method}");
+        assert!(fixture.received.is_empty(), "{method}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_to_a_frozen_node_fails_unless_the_node_recovers() {
+    for (method, nodes, frozen_seconds, expected) in
+        [("POST", ["a", "b"], 20, 502), ("GET", ["a", "a"], 20, 502), ("POST", ["a", "b"], 5, 200)]
+    {
+        let mut fixture = Fixture::start(&nodes);
+        let status = fixture.send(method, "text/plain", "");
+        let first = fixture.receive().await;
+
+        tokio::time::pause();
+        fixture.suspects.send_replace(Suspects::from_iter([first.node]));
+        tokio::time::sleep(Duration::from_secs(frozen_seconds)).await;
+        fixture.suspects.send_replace(Suspects::default());
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        tokio::time::resume();
+
+        if expected == 200 {
+            first.respond();
+        }
+        assert_eq!(in_time(status).await.expect("a status"), expected, "{method}");
+        assert!(fixture.received.is_empty(), "{method}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_breaks_every_pod_has_limited_attempts_and_avoids_suspects() {
+    let mut fixture = Fixture::start(&["a", "b"].repeat(5));
+    fixture.suspects.send_replace(Suspects::from_iter(["a"]));
+    let mut status = fixture.send("PUT", "text/plain", "value");
+    let mut count = 0;
+    let status = loop {
+        let request = tokio::select! {
+            status = &mut status => break status,
+            request = fixture.receive() => request,
+        };
+        assert_eq!(request.node, "b");
+        assert_eq!(request.body, "value");
+        count += 1;
+    };
+    assert_eq!(status.expect("a status"), 502);
+    assert!((2..=4).contains(&count), "{count}");
 }

@@ -29,6 +29,7 @@ use crate::kernel::netfilter;
 use crate::kernel::{self, nft::NftRunner};
 use crate::ports::{NodePorts, PortTracker};
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::Suspects;
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::HostConflicts;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
@@ -43,8 +44,9 @@ const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause after a conntrack cleanup, which reads the whole table. The pause is also at least ten times as long
 /// as the cleanup took.
 const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
-/// No rule changes during a cleanup, while a terminating pod drains for only a second. A cleanup that is not urgent
-/// therefore waits until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
+/// The rules follow only the suspects during a cleanup, while a terminating pod drains for only a second. A cleanup
+/// that is not urgent therefore waits until the rules have been unchanged for this long, but at most for
+/// [`MAX_CLEANUP_DELAY`].
 const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
 /// The longest time for which the rules, and with them the proxy's start, wait for a conntrack cleanup.
@@ -65,6 +67,8 @@ pub struct Channels {
     pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
+    /// The nodes that this node routes around.
+    pub suspects: watch::Receiver<Suspects>,
     /// The state of the floating addresses, which the dataplane decides.
     pub floating: watch::Receiver<FloatingIpState>,
     /// Whether the rules count bytes, which the traffic meter decides.
@@ -83,6 +87,7 @@ impl Channels {
             view,
             floating: watch::Sender::default().subscribe(),
             counts_bytes: watch::Sender::default().subscribe(),
+            suspects: watch::Sender::default().subscribe(),
             node_ports: watch::Sender::default(),
             problems,
         }
@@ -201,6 +206,7 @@ impl NftablesSyncer {
                 }
                 () = std::future::ready(()), if self.rules.as_ref().is_some_and(NftablesRuleSet::has_deferred) => {}
                 Ok(()) = self.channels.view.changed() => {}
+                Ok(()) = self.channels.suspects.changed() => {}
                 _ = pods.changed() => {}
                 _ = claims.changed() => {}
                 _ = published.changed() => {}
@@ -245,7 +251,7 @@ impl NftablesSyncer {
         };
         let view = self.channels.view.borrow().clone();
         let pods = self.channels.link.pods.borrow().clone();
-        let inputs = NftablesRuleInputs { view, pods, taken: HostConflicts::default() };
+        let inputs = NftablesRuleInputs { view, pods, ..Default::default() };
         let rejected =
             crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
         if rejected.is_subset(&self.quarantined) {
@@ -276,10 +282,11 @@ impl NftablesSyncer {
         }
         self.record_pods(&pods);
         let addresses = self.channels.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
-        let inputs =
-            NftablesRuleInputs { taken: HostConflicts { ports: self.ports.reconcile(&view), addresses }, view, pods };
+        let taken = HostConflicts { ports: self.ports.reconcile(&view), addresses };
+        let suspects = self.channels.suspects.borrow_and_update().clone();
+        let inputs = NftablesRuleInputs { view, pods, taken, suspects };
         let table = table_name(&self.network.bridge);
-        let mut rules = match self.rules.take() {
+        let rules = match self.rules.take() {
             Some(rules) => rules,
             None => {
                 let mut rules = NftablesRuleSet::new(self.network.clone(), self.dataplane_ports);
@@ -290,32 +297,67 @@ impl NftablesSyncer {
                 rules
             }
         };
-        let counts_bytes = *self.channels.counts_bytes.borrow();
-        let (frontends, transaction, rules) = blocking(move || {
-            rules.count_bytes(counts_bytes);
-            let frontends = rules.update(&inputs);
-            (frontends, transaction_keeping_affinity(&mut rules, &table), rules)
-        })
-        .await;
-        self.cleanup.add_frontends(frontends);
-        self.nft.apply(&transaction).await?;
-        for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).problems) {
-            self.channels.problems.report(&about, reason, why);
-        }
+        let has_changed = self.commit(rules, inputs).await?;
         // Later, the connections of the address's new owner would be deleted too.
         if self.cleanup.has_reused_address(&enforced.pods) {
             self.clean_conntrack().await;
         }
         publish(&self.channels.link.enforced, enforced);
-        if !transaction.is_empty() {
+        if has_changed {
             self.changed_at = started;
             metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());
         }
         Ok(())
     }
 
+    /// Brings `rules` and the kernel up to date with `inputs`, and returns whether the table changed.
+    async fn commit(&mut self, mut rules: NftablesRuleSet, inputs: NftablesRuleInputs) -> Result<bool, Error> {
+        let table = table_name(&self.network.bridge);
+        let counts_bytes = *self.channels.counts_bytes.borrow();
+        let has_new_suspect = inputs.suspects.difference(&rules.inputs().suspects).next().is_some();
+        let (frontends, transaction, mut rules) = blocking(move || {
+            rules.count_bytes(counts_bytes);
+            let frontends = rules.update(&inputs);
+            (frontends, transaction_keeping_affinity(&mut rules, &table), rules)
+        })
+        .await;
+        self.cleanup.add_frontends(frontends);
+        self.cleanup.has_rerouted |= std::mem::take(&mut rules.has_rerouted);
+        self.cleanup.has_new_suspect |= has_new_suspect && !self.cleanup.is_empty();
+
+        self.nft.apply(&transaction).await?;
+        for (about, (reason, why)) in std::mem::take(&mut self.rules.insert(rules).problems) {
+            self.channels.problems.report(&about, reason, why);
+        }
+        Ok(!transaction.is_empty())
+    }
+
+    /// Waits for `work`, and meanwhile applies the changes of the suspects, but of no other input.
+    async fn reroute_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        // With a clone, the main loop sees each change too, and replaces the table after a failure here.
+        let mut changes = self.channels.suspects.clone();
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut work => return result,
+                Ok(()) = changes.changed() => {}
+            }
+
+            let Some(rules) = self.rules.take() else { continue };
+            let suspects = changes.borrow_and_update().clone();
+            let inputs = NftablesRuleInputs { suspects, ..rules.inputs().clone() };
+            if let Err(error) = self.commit(rules, inputs).await {
+                self.channels.problems.report("", "RulesNotApplied", error);
+            }
+        }
+    }
+
     /// Returns the time from which the pending cleanup may run.
     fn cleanup_due(&self) -> Instant {
+        if self.cleanup.has_new_suspect {
+            return self.pending_since;
+        }
         if self.cleanup.is_urgent() {
             return self.cleanup_from;
         }
@@ -335,12 +377,14 @@ impl NftablesSyncer {
     /// Deletes stale conntrack entries. The kernel must have the current rules.
     async fn clean_conntrack(&mut self) {
         let mut pending = std::mem::take(&mut self.cleanup);
+        pending.suspects = self.channels.suspects.borrow().clone();
         let started = Instant::now();
         let network = self.network.clone();
         let view = self.channels.view.borrow().clone();
         let changes = pending.clone();
         let delete = move |deadline| delete_stale_flows(&changes, &network, &view, deadline);
-        let result = run_cleanup(self.cleanup_thread.clone(), CLEANUP_TIMEOUT, delete).await;
+        let cleanup = run_cleanup(self.cleanup_thread.clone(), CLEANUP_TIMEOUT, delete);
+        let result = self.reroute_during(cleanup).await;
 
         self.cleanup_from = Instant::now() + MIN_CLEANUP_PAUSE.max(10 * started.elapsed());
         match result {
@@ -348,8 +392,7 @@ impl NftablesSyncer {
             Err(error) => {
                 let message = format!("failed to delete stale conntrack entries: {error}");
                 self.channels.problems.report("", "RulesNotApplied", message);
-                pending.forget_released_addresses();
-                self.cleanup = pending;
+                self.cleanup.retry(pending);
                 self.cleanup_from = self.cleanup_from.max(Instant::now() + RETRY_INTERVAL);
             }
         }
@@ -454,7 +497,44 @@ fn delete_stale_flows(
 mod tests {
     use std::io::{Error, ErrorKind};
 
-    use super::{Arc, CLEANUP_TIMEOUT, Duration, Mutex, run_cleanup};
+    use rpc::pb::feed_item::Item;
+
+    use super::*;
+    use crate::bench::{isolated, service, slice, test_network_config};
+
+    #[test]
+    fn a_suspect_leaves_the_rules_while_a_cleanup_runs() {
+        let ran = isolated(async || {
+            let mut endpoints = slice(["10.244.0.2", "10.244.1.2"].map(String::from).into_iter());
+            endpoints.endpoints[0].node = "here".into();
+            let mut view = NetworkState::default();
+            view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
+            view.set("slice/a/web/1", Some(Item::Slice(endpoints)));
+
+            let (sender, suspects) = watch::channel(Suspects::default());
+            let standalone = Channels::standalone(watch::channel(view).1, ProxyProblemReporter::new().0);
+            let channels = Channels { suspects, ..standalone };
+            let nft = NftRunner::default();
+            let mut syncer =
+                NftablesSyncer::new(channels, &test_network_config(), DataplanePorts::default(), nft.clone());
+            syncer.start().await?;
+            let is_backend = async || nft.run("list ruleset").await.expect("listed").contains("10.244.1.2");
+            assert!(is_backend().await);
+
+            let cleanup = async {
+                sender.send_replace(Suspects::from_iter(["there"]));
+                while is_backend().await {}
+            };
+            tokio::time::timeout(Duration::from_secs(60), syncer.reroute_during(cleanup)).await?;
+            assert!(syncer.cleanup_due() <= Instant::now(), "the next cleanup does not pause");
+
+            sender.send_replace(Suspects::default());
+            syncer.step().await?;
+            assert!(is_backend().await);
+            Ok(())
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
+    }
 
     #[tokio::test]
     async fn a_cleanup_that_hangs_times_out_and_blocks_only_one_thread() {

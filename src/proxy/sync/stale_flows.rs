@@ -13,9 +13,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use rpc::link::LocalPods;
-use rpc::pb::Protocol;
+use rpc::pb::{Endpoint, Protocol};
 
 use crate::feed::network_state::NetworkState;
+use crate::reachability::Suspects;
 use crate::tables::services::ServiceFrontend;
 use crate::tables::{NodeNetworkConfig, gateway};
 
@@ -58,6 +59,12 @@ pub struct PendingConntrackCleanup {
     released: BTreeSet<IpAddr>,
     /// `frontends` holds all that exist, so a flow to any other one belongs to a Service that was deleted unnoticed.
     pub complete: bool,
+    /// Handshakes may be waiting for a backend on a suspect that the rules no longer use.
+    pub has_rerouted: bool,
+    /// A node has become a suspect. That is rare, so the cleanup skips the pause after the last one.
+    pub has_new_suspect: bool,
+    /// The nodes that this node routes around.
+    pub suspects: Suspects,
 }
 
 impl PendingConntrackCleanup {
@@ -66,10 +73,10 @@ impl PendingConntrackCleanup {
         self.frontends.is_empty() && self.released.is_empty() && !self.complete
     }
 
-    /// Returns true when UDP or SCTP flows may be stale, which stay so for as long as their clients send. The rest can
-    /// wait.
+    /// Returns true when UDP or SCTP flows may be stale, which stay so for as long as their clients send, or when
+    /// handshakes wait for a suspect. The rest can wait.
     pub fn is_urgent(&self) -> bool {
-        self.complete || self.frontends.keys().any(|key| key.protocol != Protocol::Tcp)
+        self.complete || self.has_rerouted || self.frontends.keys().any(|key| key.protocol != Protocol::Tcp)
     }
 
     /// Records frontends in their new state. Of two with one address and port, the later counts.
@@ -102,9 +109,14 @@ impl PendingConntrackCleanup {
         pods.values().any(|pod| self.released.contains(&pod.address))
     }
 
-    /// Drops the released addresses. A retry must not delete the connections of their next owners.
-    pub fn forget_released_addresses(&mut self) {
-        self.released.clear();
+    /// Takes back the changes of an earlier cleanup that failed, except its released addresses: a retry must not delete
+    /// the connections of their next owners.
+    pub fn retry(&mut self, failed: Self) {
+        self.complete |= failed.complete;
+        self.has_rerouted |= failed.has_rerouted;
+        for (key, frontend) in failed.frontends {
+            self.frontends.entry(key).or_insert(frontend);
+        }
     }
 
     /// Returns the test for a stale entry. `local` holds the addresses of this machine.
@@ -127,10 +139,13 @@ impl PendingConntrackCleanup {
             if siblings.iter().any(|subnet| subnet.contains(&flow.client) || gateway(*subnet) == backend) {
                 return false;
             }
+            let may_respond = |endpoint: &Endpoint| endpoint.draining && !self.suspects.contains(&endpoint.node);
             let is_movable = match flow.protocol {
                 Protocol::Udp => true,
                 // Retransmitted SYNs keep an entry alive. A draining pod may be about to respond.
-                Protocol::Tcp => !flow.replied && !view.endpoints_at(backend).any(|(_, endpoint)| endpoint.draining),
+                Protocol::Tcp => {
+                    !flow.replied && !view.endpoints_at(backend).any(|(_, endpoint)| may_respond(endpoint))
+                }
                 // SCTP clients often reconnect from the same port.
                 Protocol::Sctp => {
                     !flow.replied || (network.pods.contains(&backend) && view.endpoints_at(backend).next().is_none())
@@ -171,6 +186,7 @@ fn host_port_frontends(pods: &LocalPods) -> Vec<ServiceFrontend> {
                 protocol,
                 port: port.host,
                 backends: BTreeSet::from([SocketAddr::new(pod.address, port.container)]),
+                suspected: BTreeSet::new(),
                 local: false,
                 restricted: false,
             }));
@@ -268,6 +284,72 @@ mod tests {
             ("udp 10.1.0.9 10.96.0.10:53 10.1.0.1:5300 service", false),
         ];
         check(&pending, &inputs.view, &cases);
+    }
+
+    #[test]
+    fn suspicion_moves_handshakes_and_udp_flows_but_no_established_connection() {
+        let port = |protocol: Protocol| pb::Port { protocol: protocol.into(), port: 53, ..Default::default() };
+        let ports = Vec::from([Protocol::Udp, Protocol::Tcp, Protocol::Sctp].map(port));
+        let addresses = ["10.244.0.2", "10.244.1.2", "10.244.1.3"].map(String::from);
+        let mut endpoints = pb::Slice { ports: ports.clone(), ..slice(addresses.into_iter()) };
+        endpoints.endpoints[0].node = "here".into();
+        endpoints.endpoints[2].ready = false;
+        endpoints.endpoints[2].draining = true;
+
+        let mut inputs = NftablesRuleInputs::default();
+        inputs.view.set("service/a/web", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+        inputs.view.set("slice/a/web/1", Some(Item::Slice(endpoints)));
+        let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+        rules.update(&inputs);
+        assert!(!rules.has_rerouted);
+
+        inputs.suspects = Suspects::from_iter(["there"]);
+        let mut pending = PendingConntrackCleanup { suspects: inputs.suspects.clone(), ..Default::default() };
+        pending.add_frontends(rules.update(&inputs));
+        assert!(rules.has_rerouted);
+        let cases = [
+            ("tcp 10.244.0.9 10.96.0.5:53 10.244.1.2:53", true),
+            ("tcp 10.244.0.9 10.96.0.5:53 10.244.1.3:53", true),
+            ("tcp 10.244.0.9 10.96.0.5:53 10.244.1.2:53 replied", false),
+            ("tcp 10.244.0.9 10.96.0.5:53 10.244.0.2:53", false),
+            ("sctp 10.244.0.9 10.96.0.5:53 10.244.1.2:53", true),
+            ("sctp 10.244.0.9 10.96.0.5:53 10.244.1.2:53 replied", false),
+            ("udp 10.244.0.9 10.96.0.5:53 10.244.1.2:53 replied", true),
+            ("udp 10.244.0.9 10.244.1.2:53 10.244.1.2:53 replied", false),
+        ];
+        check(&pending, &inputs.view, &cases);
+    }
+
+    #[test]
+    fn a_cleanup_is_urgent_whenever_a_backend_on_a_suspect_is_dropped() {
+        let mut inputs = NftablesRuleInputs::default();
+        inputs.view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
+        let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+        // Each digit is a node.
+        for (nodes, suspects, is_urgent, step) in [
+            ("1", "1", false, "the only endpoint is on a suspect"),
+            ("2", "1", true, "the control plane replaces it"),
+            ("12", "1", false, "an avoided endpoint is added"),
+            ("12", "12", true, "both nodes are suspects"),
+            ("12", "2", true, "one returns"),
+            ("12", "", false, "the other returns"),
+        ] {
+            let mut endpoints = slice(nodes.chars().map(|node| format!("10.244.{node}.2")));
+            for (endpoint, node) in endpoints.endpoints.iter_mut().zip(nodes.chars()) {
+                endpoint.node = node.into();
+            }
+            inputs.view.set("slice/a/web/1", Some(Item::Slice(endpoints)));
+            inputs.suspects = suspects.chars().collect();
+
+            let mut pending = PendingConntrackCleanup::default();
+            pending.add_frontends(rules.update(&inputs));
+            pending.has_rerouted = std::mem::take(&mut rules.has_rerouted);
+            assert_eq!(pending.is_urgent(), is_urgent, "{step}");
+
+            let mut next = PendingConntrackCleanup::default();
+            next.retry(pending);
+            assert_eq!(next.is_urgent(), is_urgent, "{step}, after a failed cleanup");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use super::base::{ADMITTED, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NodeNetworkConfig, gateway};
+use crate::reachability;
 
 /// Returns the chains that set [`ADMITTED`] on the input and output hooks.
 ///
@@ -14,18 +15,24 @@ use super::{DataplanePorts, NodeNetworkConfig, gateway};
 /// a port of the host does not expose that port.
 pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) -> NftablesFragment {
     let mut out = NftablesFragment::default();
-    let NodeNetworkConfig { bridge, pods, .. } = network;
+    let NodeNetworkConfig { bridge, prefix, pods, .. } = network;
     let (ip, _) = network.family_keywords();
     let admit = format!("ct mark set ct mark | {ADMITTED}");
     // Nodes ping a silent node's pods, or the node itself if it has only pods on the host network.
     let ping = if ip == "ip" { "icmp type echo-request" } else { "icmpv6 type echo-request" };
-    let dataplane = format!("ct status dnat {ip} daddr {}", gateway(network.subnet));
+    let gateway = gateway(network.subnet);
+    let dataplane = format!("ct status dnat {ip} daddr {gateway}");
+    // Only nodes may reach the failure detector. Docker masquerades a flow that starts before the sender's table
+    // exists, so every address of a node counts.
+    let detector = format!("meta l4proto {{ tcp, udp }} th dport {}", reachability::PORT);
     let tcp_ports =
         BTreeSet::from([dataplane_ports.api, dataplane_ports.dns_tcp, dataplane_ports.http, dataplane_ports.https]);
     let tcp_ports = Vec::from_iter(tcp_ports.iter().map(ToString::to_string)).join(", ");
     let input = format!(
         r#"type filter hook input priority -160
            ct mark & {ADMITTED} != 0 accept
+           {detector} ct original {ip} daddr {gateway} iifname != "{prefix}n*" {ip} saddr @node-addresses {admit} accept
+           {detector} {ip} daddr {gateway} drop
            {dataplane} tcp dport {{ {tcp_ports} }} {admit}
            {dataplane} udp dport {} {admit}
            {ping} {ip} saddr @node-addresses {admit}

@@ -10,6 +10,7 @@ use rpc::pb;
 use super::table::NftablesFragment;
 use super::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
 use crate::mesh::{self, PodNetworkMode, VXLAN_PORT};
+use crate::reachability::{PORT as DETECTOR_PORT, TRANSLATED_PORT};
 
 /// Connection mark for traffic of the cluster, which Docker's rules and the host firewall must let pass.
 pub const ADMITTED: &str = "0x1000";
@@ -24,6 +25,15 @@ pub const INGRESS_MARK: u32 = 0x1000;
 /// Names of the nftables sets that count new connections, received traffic and sent traffic, by Service address,
 /// backend and Service port.
 pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
+/// Name of the set of the other nodes that have just been sent a new Service connection. An element is the first
+/// address of a pod CIDR or, for an endpoint in the host's network, the address of a machine.
+pub const CONTACTED: &str = "contacted";
+/// Name of the set of the nodes that have just responded to such a connection.
+pub const RESPONDED: &str = "responded";
+/// How long a node stays in [`CONTACTED`] and [`RESPONDED`].
+const CONTACT_TIMEOUT: &str = "400ms";
+/// Conntrack marks a connection as assured after its handshake, so later packets skip the chain.
+const RECORD_CONTACT: &str = "ct status & (assured | dnat) == dnat jump contacts";
 /// Maximum number of pod addresses on one node.
 const MAX_POD_ADDRESSES: usize = 256;
 
@@ -63,11 +73,17 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
     }
     out.chain("no-endpoints", &format!("ct mark set ct mark | {SERVICE} ct mark set ct mark | {NO_ENDPOINTS} accept"));
     out.set("host-ports", "type inet_proto . inet_service : verdict");
+    // Without a pod bridge the gateway address does not exist. The failure detectors' connections then go to another
+    // address of the machine, whose refusal shows that it is alive.
+    let detector = SocketAddr::new(gateway(*subnet), DETECTOR_PORT);
+    let from_node = format!("{ip} daddr {} {ip} saddr @node-addresses", detector.ip());
     // Pods of another node on this machine are handled by that node's table.
     let prerouting = format!(
         r#"type nat hook prerouting priority -{negated_priority}
            iifname "{bridge}" fib daddr type local meta l4proto . th dport vmap @host-ports
            iifname "{bridge}" goto inside
+           {from_node} tcp dport {TRANSLATED_PORT} fib daddr type != local redirect to :{DETECTOR_PORT}
+           {from_node} meta l4proto {{ tcp, udp }} th dport {TRANSLATED_PORT} dnat to {detector}
            iifname != "{prefix}n*" goto outside"#
     );
     out.chain("nat-prerouting", &prerouting);
@@ -138,6 +154,9 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
         "ff00::/8 meta l4proto udp".into()
     };
     let counted = format!("{}ct mark & {SERVICE} != 0", if counts_bytes { "" } else { "ct state new " });
+    // Other clients of a failure detector are dropped here, before a Service could masquerade them as this node.
+    let detectors =
+        format!("meta l4proto {{ tcp, udp }} th dport {{ {DETECTOR_PORT}, {TRANSLATED_PORT} }} {ip} daddr @gateways");
     // The priority puts the marks before the chains of any firewall. A pod with raw sockets can have a packet from or
     // to the host bridged to another pod; its connection would be marked here, and then pass the firewall's input
     // chain.
@@ -149,8 +168,10 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            iifname "{bridge}" oifname "{bridge}" ct state new fib saddr type local drop
            iifname "{bridge}" jump police
            oifname "{bridge}" iifname != "{bridge}" jump police
+           {RECORD_CONTACT}
            {counted} jump tally
            ct mark & {ADMITTED} != 0 accept
+           {detectors} {ip} saddr != @gateways drop
            iifname "{bridge}" {ip} daddr {services} goto refuse
            iifname != "{prefix}*" ct state new {ip} daddr @floating goto refuse
            goto admit"#
@@ -160,6 +181,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
         r#"type filter hook input priority -1
            iifname "{bridge}" {ip} saddr != {subnet} drop
            iifname "{bridge}" ct direction original jump police
+           {RECORD_CONTACT}
            {counted} iifname != "lo" jump tally"#
     );
     out.chain("filter-input", &input);
@@ -167,6 +189,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
         r#"type filter hook output priority -1
            oifname "{bridge}" ct direction reply jump police
            oifname "{bridge}" meta mark {INGRESS_MARK} jump police
+           {RECORD_CONTACT}
            {counted} jump tally
            {ip} daddr {services} ct state new goto refuse"#
     );
@@ -188,6 +211,31 @@ fn add_counter_chain(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
         }
     }
     out.chain("tally", &format!("{rules}ct state new ct mark & {NO_ENDPOINTS} != 0 ct status & dnat == 0 goto refuse"));
+}
+
+/// Returns the chain that records which nodes respond to new connections, for `reachability::passive`. It is empty
+/// unless `is_needed`.
+pub fn contacts(network: &NodeNetworkConfig, is_needed: bool) -> NftablesFragment {
+    let mut out = NftablesFragment::default();
+    if !is_needed {
+        out.chain("contacts", "");
+        return out;
+    }
+
+    let NodeNetworkConfig { subnet, pods, .. } = network;
+    let (ip, address) = network.family_keywords();
+    let backend = format!("ct reply {ip} saddr");
+    let mask = subnet.netmask();
+
+    let mut rules = format!("{backend} {subnet} return");
+    // An ICMP error has the state `related`, and so does not count as a response.
+    for (set, condition) in [(CONTACTED, "ct state new"), (RESPONDED, "ct state established ct direction reply")] {
+        out.set(set, &format!("type {address}; flags dynamic, timeout; timeout {CONTACT_TIMEOUT}"));
+        rules += &format!("\n{condition} {backend} {pods} update @{set} {{ {backend} & {mask} }} return");
+        rules += &format!("\n{condition} {backend} @machines update @{set} {{ {backend} }}");
+    }
+    out.chain("contacts", &rules);
+    out
 }
 
 /// Adds the rules that let only nodes send through the VXLAN tunnel or, with WireGuard, drop pod traffic that bypasses

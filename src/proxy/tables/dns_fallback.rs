@@ -14,8 +14,8 @@ use rpc::pb::Builtin;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NodeNetworkConfig, gateway};
-use crate::feed::network_state::{NetworkState, parse_valid};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway};
+use crate::feed::network_state::parse_valid;
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -37,13 +37,18 @@ pub fn zone_probe(table: &str) -> String {
 }
 
 /// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different
-/// peers.
-fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
+/// peers. Suspects are chosen only if there is no other node.
+fn peers(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs) -> Vec<IpAddr> {
+    let view = &inputs.view;
     let dataplane_ports = network.node.as_str();
     let others =
         view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
-    others
-        .filter(|(name, node)| node.ready && !view.share_machine(name, dataplane_ports))
+    let ready = others.filter(|(name, node)| node.ready && !view.share_machine(name, dataplane_ports));
+    let mut candidates = Vec::from_iter(ready.take(MAX_PEERS + inputs.suspects.iter().count()));
+    inputs.suspects.avoid(&mut candidates, |(name, _)| name);
+
+    candidates
+        .into_iter()
         .filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok().map(gateway))
         .filter(|address| network.is_same_family(*address))
         .take(MAX_PEERS)
@@ -55,11 +60,12 @@ fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
 pub fn fragment(
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
-    view: &NetworkState,
+    inputs: &NftablesRuleInputs,
     conntrack_zones: bool,
 ) -> NftablesFragment {
     let mut out = NftablesFragment::default();
-    let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign);
+    let service =
+        inputs.view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign);
     let cluster_ip =
         service.and_then(|service| parse_valid::<IpAddr>(&service.cluster_ips).find(|ip| network.is_same_family(*ip)));
     let Some(cluster_ip) = cluster_ip else { return out };
@@ -86,7 +92,7 @@ pub fn fragment(
     out.chain("dns-detect", &detect);
 
     let mut fallback = format!("ct mark set ct mark | {FALLBACK_MARK}\n");
-    let peers = peers(network, view);
+    let peers = peers(network, inputs);
     if !peers.is_empty() {
         let entries = Vec::from_iter(peers.iter().enumerate().map(|(index, peer)| format!("{index} : {peer}")));
         // In turn, so that the retry after a dead peer reaches another.

@@ -24,9 +24,10 @@ use rpc::link::LocalPods;
 use rpc::pb::{Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
-use crate::feed::network_state::{ChangedKeys, NetworkState};
+use crate::feed::network_state::{ChangedKeys, NetworkState, ServiceIndexKey};
 use crate::mesh::PodNetworkMode;
-pub use base::{ADMITTED, COUNTERS, INGRESS_MARK};
+use crate::reachability::{Suspects, passive};
+pub use base::{ADMITTED, CONTACTED, COUNTERS, INGRESS_MARK, RESPONDED};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
 use services::{HostConflicts, ServiceFrontend};
@@ -144,6 +145,8 @@ pub struct NftablesRuleInputs {
     pub pods: LocalPods,
     /// The host ports and addresses that Services must not use.
     pub taken: HostConflicts,
+    /// The nodes that this node routes around.
+    pub suspects: Suspects,
 }
 
 /// The desired nftables table of one node, which is updated incrementally and rendered as transactions.
@@ -167,6 +170,8 @@ pub struct NftablesRuleSet {
     counts_bytes: bool,
     /// The problems with objects that were left out of the rules, until the caller takes them.
     pub problems: RuleProblems,
+    /// Whether a Service with backends on a suspect has changed, until the caller resets it.
+    pub has_rerouted: bool,
     /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `update`.
     pub conntrack_zones: bool,
 }
@@ -187,6 +192,7 @@ impl NftablesRuleSet {
             deferred: Vec::new(),
             quarantined: BTreeSet::new(),
             problems: RuleProblems::new(),
+            has_rerouted: false,
             conntrack_zones: false,
         }
     }
@@ -209,21 +215,29 @@ impl NftablesRuleSet {
             changed
                 .extend(view.services("").filter(|(_, one)| one.builtin() == Builtin::Ingress).map(|(name, _)| name));
         }
-        if changes.any("node/") || changed.contains(dns_fallback::DNS_SERVICE) {
+        if changes.any("node/") || changed.contains(dns_fallback::DNS_SERVICE) || inputs.suspects != old.suspects {
             self.table.set_fragment(
                 "dns-fallback",
-                dns_fallback::fragment(&self.network, self.dataplane_ports, view, self.conntrack_zones),
+                dns_fallback::fragment(&self.network, self.dataplane_ports, inputs, self.conntrack_zones),
             );
         }
         if inputs.pods != old.pods {
             self.table.set_fragment("host-ports", base::host_ports(&self.network, &inputs.pods));
         }
         self.update_policies(inputs, &old, &changes, changed.contains("default/kubernetes"));
+        for node in inputs.suspects.difference(&old.suspects).chain(old.suspects.difference(&inputs.suspects)) {
+            changed.extend(view.lookup(ServiceIndexKey::for_node(node)).map(|(name, _)| name));
+        }
         for (name, _) in &self.deferred {
             changed.remove(name.as_str());
         }
         self.deferred.extend(changed.into_iter().map(|name| (name.to_owned(), old.clone())));
         self.update_services(inputs)
+    }
+
+    /// Returns the inputs of the last `update`.
+    pub fn inputs(&self) -> &NftablesRuleInputs {
+        &self.inputs
     }
 
     /// Starts or stops counting the bytes of Service traffic. This changes a few chains and keeps all counts.
@@ -269,6 +283,7 @@ impl NftablesRuleSet {
             let before =
                 catch_panic(&key, &mut self.problems, |_| services::frontends(network, dataplane_ports, &old, &name));
             if let Some(before) = before.filter(|before| *before != now) {
+                self.has_rerouted |= services::has_suspected_backend(&before, &now);
                 let emptied = before.into_iter().map(|one| ServiceFrontend { backends: BTreeSet::new(), ..one });
                 changed_frontends.extend(emptied.chain(now));
             }
@@ -327,6 +342,8 @@ impl NftablesRuleSet {
         for name in changed {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }
+        self.table.set_fragment("contacts", base::contacts(&self.network, passive::is_needed(view)));
+
         let dataplane_ports = &self.network.node;
         let dead = view
             .nodes("")

@@ -38,6 +38,8 @@ pub struct ServiceFrontend {
     pub port: u16,
     /// The addresses and target ports of the endpoints that get new connections.
     pub backends: BTreeSet<SocketAddr>,
+    /// The addresses of the endpoints on suspected nodes. Those that are no backends keep their idle sticky clients.
+    pub suspected: BTreeSet<IpAddr>,
     /// Whether the traffic policy is `Local`, so that only this node's endpoints are backends.
     pub local: bool,
     /// Whether clients are limited to the Service's `loadBalancerSourceRanges`.
@@ -102,7 +104,7 @@ fn preferred<'a>(
 pub fn frontends(
     network: &NodeNetworkConfig,
     own: DataplanePorts,
-    NftablesRuleInputs { view, taken, .. }: &NftablesRuleInputs,
+    NftablesRuleInputs { view, taken, suspects, .. }: &NftablesRuleInputs,
     name: &str,
 ) -> Vec<ServiceFrontend> {
     let mut all = Vec::new();
@@ -128,20 +130,24 @@ pub fn frontends(
         let backends = |among: &dyn Fn(&str) -> bool| match dataplane_port(own, service, port) {
             Some(own) => BTreeSet::from([SocketAddr::new(gateway(network.subnet), own)]),
             None => {
-                let targets =
-                    usable_targets(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied().collect());
+                let mut targets = Vec::from_iter(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied());
+                // This comes first: a draining or distant endpoint is better than an unreachable one.
+                suspects.avoid(&mut targets, |(_, endpoint)| endpoint.node.as_str());
+                let targets = usable_targets(targets);
                 preferred(view, &network.node, &service.distribution, targets)
                     .into_iter()
                     .map(|(target, _)| target)
                     .collect()
             }
         };
+        let suspected = targets.iter().filter(|(_, endpoint)| suspects.contains(&endpoint.node));
         let anywhere = ServiceFrontend {
             outside: false,
             address: None,
             protocol,
             port: number,
             backends: backends(&|_| true),
+            suspected: suspected.map(|(target, _)| target.ip()).collect(),
             local: false,
             restricted: false,
         };
@@ -177,6 +183,12 @@ pub fn frontends(
     }
     all.retain(|frontend| frontend.address.is_none_or(|address| network.is_same_family(address)));
     all
+}
+
+/// Returns whether a backend of `before` was on a suspect then, or is on one `now`.
+pub fn has_suspected_backend(before: &[ServiceFrontend], now: &[ServiceFrontend]) -> bool {
+    let suspected = BTreeSet::from_iter(before.iter().chain(now).flat_map(|frontend| &frontend.suspected).copied());
+    before.iter().flat_map(|frontend| &frontend.backends).any(|backend| suspected.contains(&backend.ip()))
 }
 
 /// Returns the nftables chains and map entries for the frontends of the Service `name`.
@@ -268,14 +280,23 @@ impl ServiceFrontend {
     ) -> String {
         let (ip, address) = network.family_keywords();
         let protocol = protocol_name(self.protocol);
+        let mut declare_set = |backend: IpAddr| {
+            let set =
+                format!("{AFFINITY_SET_PREFIX}{}", hex::encode(digest(&format!("{service} {backend} {seconds}"))));
+            out.set(&set, &format!("type {address}; flags dynamic, timeout; timeout {seconds}s"));
+            set
+        };
+
         let mut known = self.marks(network);
+        // A client that moves to another backend must not move back when the suspect returns.
+        let in_use = BTreeSet::from_iter(self.backends.iter().map(SocketAddr::ip));
+        for avoided in self.suspected.difference(&in_use) {
+            known += &format!("delete @{} {{ {ip} saddr }}\n", declare_set(*avoided));
+        }
+
         let mut new = String::new();
         for (index, backend) in self.backends.iter().enumerate() {
-            let set = format!(
-                "{AFFINITY_SET_PREFIX}{}",
-                hex::encode(digest(&format!("{service} {} {seconds}", backend.ip())))
-            );
-            out.set(&set, &format!("type {address}; flags dynamic, timeout; timeout {seconds}s"));
+            let set = declare_set(backend.ip());
             let go = format!("meta l4proto {protocol} update @{set} {{ {ip} saddr }} dnat to {backend}");
             known += &format!("{ip} saddr @{set} {go}\n");
             new += &format!("jhash {ip} saddr mod {} seed 1 == {index} {go}\n", self.backends.len());

@@ -7,6 +7,7 @@ use lab::{Fault, ProcessSignal};
 use super::Fixture;
 use super::lab::{NetworkNamespace, http_get};
 use super::services::wait_for_backends;
+use crate::fixtures::pods::READY;
 use crate::support::{HACTL, eventually, run};
 
 const TRIO: &str = "10.96.0.20:80";
@@ -51,7 +52,13 @@ pub fn floating_addresses_fail_over(Fixture { lab, a, b, c, router, .. }: &Fixtu
     let node = moves("192.0.2.10", &|node| lab.on(node).inject(Fault::Unplug).expect("unplugged"));
     eventually("a pod that lives answers", || http_get(router.connect("192.0.2.10:80"), "trio.example"));
     wait_for_backends(c, TRIO, if node == "w1" { "bc" } else { "ac" });
+
+    // Traffic reacts before the masters do. An endpoint that they remove late would stay away once they are killed.
+    lab.kubectl.wait_for(&format!("node/{node}"), READY, "Unknown");
     lab.on(&node).heal(Fault::Unplug).expect("plugged in");
+    lab.kubectl.wait_for(&format!("node/{node}"), READY, "True");
+    lab.kubectl.wait_for("pod/a", READY, "True");
+    lab.kubectl.wait_for("pod/b", READY, "True");
     for from in [a, b, c] {
         wait_for_backends(from, TRIO, "abc");
     }
@@ -60,6 +67,24 @@ pub fn floating_addresses_fail_over(Fixture { lab, a, b, c, router, .. }: &Fixtu
     wait_for_api(&lab.machine(&master), "192.0.2.9:6443");
     wait_for_api(c, "10.96.0.1");
     lab.kubectl.wait_for_output("get service trio", "10.96.0.20");
+}
+
+pub fn a_cut_node_is_routed_around_without_masters(Fixture { lab, a, c, .. }: &Fixture) {
+    for master in ["m1", "m2", "m3"] {
+        lab.kill_hactl(master);
+    }
+
+    lab.on("w2").inject(Fault::Unplug).expect("unplugged");
+    for from in [a, c] {
+        eventually("no connection goes to the cut node", || {
+            (0..40).try_for_each(|_| http_get(from.connect(TRIO), "").map(drop))
+        });
+    }
+
+    lab.on("w2").heal(Fault::Unplug).expect("plugged in");
+    for from in [a, c] {
+        wait_for_backends(from, TRIO, "abc");
+    }
 }
 
 pub fn traffic_flows_without_masters(fixture @ Fixture { lab, a, c, shell, .. }: &Fixture) {

@@ -73,6 +73,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     ingress::a_rollout_loses_no_request_and_all_are_counted(fixture);
     failures::traffic_survives_firewall_and_docker_reloads(fixture);
     failures::floating_addresses_fail_over(fixture);
+    failures::a_cut_node_is_routed_around_without_masters(fixture);
     failures::traffic_flows_without_masters(fixture);
 }
 

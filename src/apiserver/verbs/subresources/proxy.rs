@@ -7,7 +7,7 @@
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use base::task;
+use base::{dial, task};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version, header};
 use hyper_util::rt::TokioIo;
@@ -21,7 +21,7 @@ use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::request::query;
 use crate::response::status::{Result, StatusError};
-use crate::streams::pod_stream::{PodStreamRequest, ProxyRequestAttributes, StreamError};
+use crate::streams::pod_stream::{PodStream, PodStreamRequest, ProxyRequestAttributes, StreamError};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
 use crate::verbs::read;
 use crate::workers::record_bytes;
@@ -46,6 +46,8 @@ const IMPERSONATION_HEADER_PREFIX: &str = "impersonate-";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The port that is used if neither the request nor the pod specifies one.
 const DEFAULT_PORT: u16 = 80;
+/// Maximum number of a Service's pods to which a connection is attempted for one request.
+const MAX_ATTEMPTS: usize = 3;
 
 /// The object name in a proxy URL, in the form `[scheme:]name[:port]`.
 #[derive(Debug, PartialEq, Eq)]
@@ -81,24 +83,21 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     let on_upgrade = if call.headers.contains_key(header::UPGRADE) { Some(take_on_upgrade(&mut parts)?) } else { None };
     let invalid = || StatusError::bad_request(format!("invalid {} request {:?}", resource.resource, resource.name));
     let name = TargetName::parse(&resource.name).ok_or_else(invalid)?;
-    let proxy_request = ProxyRequestAttributes {
-        verb: resource.verb.to_owned(),
-        resource: resource.resource.clone(),
-        name: resource.name.clone(),
-    };
-    let (pod, session, host) = match resource.resource.as_str() {
-        "nodes" => (resolve_node(call, &name).await?, PodStreamRequest::Node { proxy_request }, name.name.to_owned()),
-        of => {
-            let (pod, port) =
-                if of == "pods" { resolve_pod(call, &name).await? } else { resolve_service(call, &name).await? };
-            let session =
-                PodStreamRequest::Connect { port, tls: name.scheme == "https", proxy_request: Some(proxy_request) };
-            (pod, session, format!("{}:{port}", name.name))
+    let (stream, host) = match resource.resource.as_str() {
+        "nodes" => {
+            let node = resolve_node(call, &name).await?;
+            let session = PodStreamRequest::Node { proxy_request: request_attributes(call) };
+            let opened = call.server.config.streams.open(&call.user, node, session).await;
+            (opened.map_err(backend_error)?, name.name.to_owned())
         }
+        "pods" => {
+            let (pod, port) = resolve_pod(call, &name).await?;
+            connect_to_pod(call, &name, pod, port).await?
+        }
+        _ => connect_to_service(call, &name).await?,
     };
     let request = build_backend_request(call, &parts, &host, body)?;
-    let opened = call.server.config.streams.open(&call.user, pod, session).await;
-    let io = TokioIo::new(pod_stream_io(opened.map_err(backend_error)?));
+    let io = TokioIo::new(pod_stream_io(stream));
     let broken =
         |error: hyper::Error| StatusError::backend_unavailable(format!("error trying to reach service: {error}"));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(broken)?;
@@ -129,6 +128,49 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     };
     let rewritten = links.rewrite(call, response).await;
     rewritten.map_err(|error| StatusError::backend_unavailable(format!("error trying to reach service: {error}")))
+}
+
+fn request_attributes(call: &RequestContext) -> ProxyRequestAttributes {
+    let resource = &call.resource;
+    ProxyRequestAttributes {
+        verb: resource.verb.to_owned(),
+        resource: resource.resource.clone(),
+        name: resource.name.clone(),
+    }
+}
+
+/// Opens a stream to a port of a pod, and returns it with the value for the `Host` header.
+async fn connect_to_pod(
+    call: &RequestContext,
+    name: &TargetName<'_>,
+    pod: PodRef,
+    port: u16,
+) -> Result<(PodStream, String)> {
+    let proxy_request = Some(request_attributes(call));
+    let session = PodStreamRequest::Connect { port, tls: name.scheme == "https", proxy_request };
+    let opened = call.server.config.streams.open(&call.user, pod, session).await;
+    Ok((opened.map_err(backend_error)?, format!("{}:{port}", name.name)))
+}
+
+/// Like [`connect_to_pod`], for the first pod of a Service that accepts the connection.
+async fn connect_to_service(call: &RequestContext, name: &TargetName<'_>) -> Result<(PodStream, String)> {
+    let mut attempts = Vec::new();
+    for (pod, port) in resolve_service(call, name).await? {
+        attempts.push(async move {
+            let target = TargetPod::by_name(call, &pod).await.and_then(TargetPod::require_scheduled);
+            let pod = target.map_err(|_| no_endpoints(name))?.pod;
+            connect_to_pod(call, name, pod, port).await
+        });
+    }
+
+    match dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
+        Ok((_, connected)) => Ok(connected),
+        Err(mut errors) => Err(errors.pop().unwrap_or_else(|| no_endpoints(name))),
+    }
+}
+
+fn no_endpoints(name: &TargetName<'_>) -> StatusError {
+    StatusError::backend_unavailable(format!("no endpoints available for service {:?}", name.name))
 }
 
 fn backend_error(error: StreamError) -> StatusError {
@@ -237,8 +279,8 @@ fn port_number(value: &Value) -> Option<u16> {
     value.as_u64().and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
-/// Picks a random ready pod of a Service, and returns it with the target port.
-async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result<(PodRef, u16)> {
+/// Picks a few ready pods of a Service, on different nodes if possible, and returns their names and target ports.
+async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result<Vec<(String, u16)>> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let namespace = &call.resource.namespace;
     let key = control::object::record::key(&call.kind, namespace, name.name);
@@ -260,13 +302,16 @@ async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result
         }
     };
     call.work.run(bytes, collect).await;
-    let none = || StatusError::backend_unavailable(format!("no endpoints available for service {:?}", name.name));
     if ready.is_empty() {
-        return Err(none());
+        return Err(no_endpoints(name));
     }
+
     let chosen = (call.server.context().next_random() % ready.len() as u64) as usize;
-    let (pod, port) = ready.swap_remove(chosen);
-    Ok((TargetPod::by_name(call, &pod).await.and_then(TargetPod::require_scheduled).map_err(|_| none())?.pod, port))
+    ready.rotate_left(chosen);
+    let node_of = |pod: &str| state.get(&state::Key::new("", "pods", namespace, pod)).map(|pod| &pod.header.node);
+    dial::spread(&mut ready, MAX_ATTEMPTS, |(one, _), (other, _)| node_of(one) == node_of(other));
+    ready.truncate(MAX_ATTEMPTS);
+    Ok(ready)
 }
 
 /// Returns the name of the Service port that is requested by name or number, or of the only port if none is requested.

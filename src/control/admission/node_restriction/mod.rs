@@ -39,7 +39,7 @@ pub const MAX_EVENT_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
 pub const MAX_EVENT_BYTES: usize = 16 * 1024;
 
 /// The taint and label that an administrator gives to the nodes of `hactl-bench nodes`.
-const HOLLOW: &str = "hactl.io/hollow";
+pub const HOLLOW: &str = "hactl.io/hollow";
 /// Hollow nodes give their pods addresses of the benchmarking range (RFC 2544).
 const HOLLOW_POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15);
 /// The Node labels that a node may not set itself, because controllers act on them.

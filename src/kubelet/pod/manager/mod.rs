@@ -180,6 +180,7 @@ impl PodManager {
                 changed
             });
         }
+        self.context.proxy.assignment_applied();
         let full = assignment.full;
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             checkpoint.epoch = assignment.epoch;

@@ -184,6 +184,7 @@ impl PodWorker {
             Some(end) => end.apply_to_status(status),
             None => status,
         };
+        self.context.proxy.status_generated(&self.uid, &status);
         let was_pending = previous.and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending");
         if was_pending && status.phase.as_deref() == Some("Running") {
             metrics::histogram!("kubelet_pod_start_duration_seconds").record(self.created.elapsed());

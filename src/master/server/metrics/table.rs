@@ -448,6 +448,13 @@ pub const ALL: &[MetricDescription] = &[
         "",
         "Rewrites of the nftables table after another program changed it",
     ),
+    describe("hactl_proxy_unreachable_nodes", Gauge, "", "Nodes that this node routes around"),
+    describe(
+        "hactl_proxy_route_changes_total",
+        Counter,
+        "",
+        "Times that this node began or ceased to route around a node",
+    ),
     describe("hactl_proxy_floating_addresses", Gauge, "", "Addresses of LoadBalancers that this node holds"),
     describe("hactl_node_check_failures_total", Counter, "check", "Failed attempts of this node's health checks"),
     describe("hactl_node_clock_offset_seconds", Gauge, "", "How far this node's clock is ahead of the masters' clocks"),

@@ -228,7 +228,13 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
         view.set("slice/a/many/1", Some(Item::Slice(slice((1..=200).map(|last| format!("10.244.1.{last}"))))));
         let view = watch::Sender::new(view);
         let (problems, _) = ProxyProblemReporter::new();
-        let server = Server { view: view.subscribe(), problems, counters: Arc::default(), drain: Drain::default() };
+        let server = Server {
+            view: view.subscribe(),
+            suspects: watch::Sender::default().subscribe(),
+            problems,
+            counters: Arc::default(),
+            drain: Drain::default(),
+        };
         tokio::spawn(server.run(UdpSocket::bind("127.0.0.10:53").await?, TcpListener::bind("127.0.0.10:53").await?));
         let names = "web.b web.b.svc.cluster.local many outer host my_host.corp.example alias big none";
         let client = format!("unshare -m sh -ec 'mount --bind {dir}/pod /etc/resolv.conf; {dir}/client {names}'");

@@ -43,6 +43,10 @@ fn encode_query(name: &str, kind: RecordType) -> Vec<u8> {
     dns_query(&name.replace('~', ".a.svc.cluster.local."), kind).expect("a question")
 }
 
+fn respond(view: &NetworkState, query: &[u8]) -> Option<PendingDnsResponse> {
+    PendingDnsResponse::for_query(view, &Suspects::default(), query)
+}
+
 fn summarize_response(bytes: &[u8]) -> String {
     let answer = Message::from_vec(bytes).expect("an answer");
     let mut records =
@@ -79,13 +83,34 @@ fn records_follow_the_kubernetes_dns_specification() {
         ("cluster.local.", AXFR, "Refused"),
     ] {
         assert_eq!(
-            summarize_response(
-                &PendingDnsResponse::for_query(&view, &encode_query(name, kind)).expect("answered").into_datagram()
-            ),
+            summarize_response(&respond(&view, &encode_query(name, kind)).expect("answered").into_datagram()),
             expected,
             "{name}"
         );
     }
+}
+
+#[test]
+fn a_headless_service_hides_suspects_unless_it_publishes_all_addresses() {
+    let mut pods = slice((2..4).map(|last| format!("10.244.0.{last}")));
+    pods.endpoints[0].node = "far".into();
+    let mut view = view(Vec::new());
+    for (name, hides_unreachable) in [("db", true), ("peers", false)] {
+        let headless = pb::Service { cluster_ips: Vec::new(), hides_unreachable, ..service("") };
+        view.set(&format!("service/a/{name}"), Some(Item::Service(headless)));
+        view.set(&format!("slice/a/{name}/1"), Some(Item::Slice(pods.clone())));
+    }
+    let resolve = |suspects: &str, name: &str, kind: RecordType| {
+        let suspects = Suspects::from_iter(suspects.split(' '));
+        let response = PendingDnsResponse::for_query(&view, &suspects, &encode_query(name, kind));
+        summarize_response(&response.expect("a response").into_datagram())
+    };
+
+    assert_eq!(resolve("far", "db~", RecordType::A), "10.244.0.3");
+    assert_eq!(resolve("far", "_http._tcp.db~", RecordType::SRV), "0 100 8080 10-244-0-3.db~");
+    assert_eq!(resolve("far", "10-244-0-2.db~", RecordType::A), "10.244.0.2");
+    assert_eq!(resolve("far there", "db~", RecordType::A), "10.244.0.2, 10.244.0.3");
+    assert_eq!(resolve("far", "peers~", RecordType::A), "10.244.0.2, 10.244.0.3");
 }
 
 #[test]
@@ -94,7 +119,7 @@ fn a_query_larger_than_a_datagram_is_not_parsed() {
     let address = RData::A(std::net::Ipv4Addr::LOCALHOST.into());
     query.additionals = vec![Record::from_rdata(query.queries[0].name().clone(), 0, address); 100];
 
-    let response = PendingDnsResponse::for_query(&view(Vec::new()), &query.to_vec().expect("a query"));
+    let response = respond(&view(Vec::new()), &query.to_vec().expect("a query"));
     assert_eq!(summarize_response(&response.expect("a response").into_datagram()), "FormErr");
 }
 
@@ -104,9 +129,7 @@ fn corrupt_queries_get_a_valid_response_or_none() {
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     assert_eq!(
         summarize_response(
-            &PendingDnsResponse::for_query(&view, &encode_query("web~", RecordType::A)[..20])
-                .expect("answered")
-                .into_datagram()
+            &respond(&view, &encode_query("web~", RecordType::A)[..20]).expect("answered").into_datagram()
         ),
         "FormErr"
     );
@@ -114,9 +137,9 @@ fn corrupt_queries_get_a_valid_response_or_none() {
         let mut bytes = encode_query(name, RecordType::ANY);
         let at = random.random_range(0..bytes.len());
         bytes[at] = random.random();
-        if let Some(answer) = PendingDnsResponse::for_query(&view, &bytes).map(PendingDnsResponse::into_datagram) {
+        if let Some(answer) = respond(&view, &bytes).map(PendingDnsResponse::into_datagram) {
             summarize_response(&answer);
-            assert!(PendingDnsResponse::for_query(&view, &answer).is_none(), "an answer is never answered");
+            assert!(respond(&view, &answer).is_none(), "an answer is never answered");
         }
     }
 }
@@ -131,7 +154,13 @@ async fn external_names_are_cached_loops_are_reported_and_large_responses_use_tc
     };
     let (problems, mut reported) = ProxyProblemReporter::new();
     let view = watch::Sender::new(view(vec![to(".", &server), to("corp.", &stub)]));
-    let dns = Server { view: view.subscribe(), problems, counters: Arc::default(), drain: Drain::default() };
+    let dns = Server {
+        view: view.subscribe(),
+        suspects: watch::Sender::default().subscribe(),
+        problems,
+        counters: Arc::default(),
+        drain: Drain::default(),
+    };
     client.connect(server.local_addr().expect("bound")).await.expect("connected");
     let stream = TcpStream::connect(tcp.local_addr().expect("bound")).await.expect("connected");
     tokio::spawn(dns.run(server, tcp));

@@ -16,8 +16,8 @@ use crate::kernel::nft;
 fn backends_are_chosen_as_kube_proxy_does() {
     type ServiceMutation = fn(&mut pb::Service);
     // Each case has the states (ready, draining or neither) of the endpoints on this node, in its zone and elsewhere,
-    // then the expected backends of the ClusterIP and of the NodePort.
-    let cases: [(ServiceMutation, &str, &str, &str); 8] = [
+    // then the expected backends of the ClusterIP and of the NodePort. A capital letter marks a suspected node.
+    let cases: [(ServiceMutation, &str, &str, &str); 14] = [
         (|_| {}, "rd-", "0", "0"),
         (|_| {}, "dd-", "01", "01"),
         (|service| service.internal_local = true, "-rr", "", "12"),
@@ -26,6 +26,12 @@ fn backends_are_chosen_as_kube_proxy_does() {
         (|service| service.distribution = "PreferSameNode".into(), "rrr", "0", "0"),
         (|service| service.distribution = "PreferSameNode".into(), "-rr", "1", "1"),
         (|service| service.distribution = "PreferSameNode".into(), "--r", "2", "2"),
+        (|_| {}, "rRr", "02", "02"),
+        (|_| {}, "-RR", "12", "12"),
+        (|_| {}, "dRR", "0", "0"),
+        (|_| {}, "-DR", "2", "2"),
+        (|service| service.internal_local = true, "-Rr", "", "2"),
+        (|service| service.distribution = "PreferClose".into(), "-Rr", "2", "2"),
     ];
     for (change, states, inside, outside) in cases {
         let mut inputs = NftablesRuleInputs::default();
@@ -36,6 +42,10 @@ fn backends_are_chosen_as_kube_proxy_does() {
         for ((endpoint, state), (node, zone)) in
             slice.endpoints.iter_mut().zip(states.chars()).zip([("here", "a"), ("near", "a"), ("far", "b")])
         {
+            if state.is_ascii_uppercase() {
+                inputs.suspects = inputs.suspects.iter().chain([node]).collect();
+            }
+            let state = state.to_ascii_lowercase();
             (endpoint.ready, endpoint.draining, endpoint.node) = (state == 'r', state == 'd', node.into());
             inputs.view.set(
                 &format!("node/{node}"),
@@ -59,6 +69,7 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
     let outer = maybe(format!("{begin}9"));
     let ranges = [maybe(range(2)), maybe(range(3))].concat();
     let ports = vec![pb::Port { protocol: name as i32 - 1, port: 80, node_port: 30000 + name, ..Default::default() }];
+    inputs.suspects = Suspects::from_iter([format!("n{more}")]);
     let (key, item) = match random.random_range(0..5) {
         0 => {
             let plain = pb::Service {
@@ -70,10 +81,11 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
             let web = pb::Service { balanced_ips: outer.clone(), floating_ips: outer, source_ranges: ranges, ..plain };
             (format!("service/a/{name}"), Item::Service(web))
         }
-        1 => (
-            format!("slice/a/{name}/1"),
-            Item::Slice(pb::Slice { ports, ..slice((few..few + more).map(|last| format!("{begin}{last}"))) }),
-        ),
+        1 => {
+            let mut endpoints = pb::Slice { ports, ..slice((few..few + more).map(|last| format!("{begin}{last}"))) };
+            endpoints.endpoints[0].node = format!("n{few}");
+            (format!("slice/a/{name}/1"), Item::Slice(endpoints))
+        }
         2 => {
             let port = pb::PolicyPort {
                 protocol: few as i32 - 1,
@@ -145,6 +157,9 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
             let mut rules = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
             for step in 1..=120 {
                 change(&mut inputs, &mut random, begin);
+                // The cluster grows until it needs the chain `contacts`, and shrinks again.
+                let node = Item::Node(pb::NodeNetwork { ready: true, ..Default::default() });
+                inputs.view.set(&format!("node/m{}", step % 8), (30..90).contains(&step).then_some(node));
                 rules.count_bytes(step % 20 < 10);
                 rules.update(&inputs);
                 nft.run(&rules.transaction()).await?;
@@ -199,6 +214,24 @@ fn replacing_the_table_keeps_session_affinity() {
     });
     let listed = ran.unwrap_or_else(|error| panic!("{error}"));
     assert!(listed.contains("192.0.2.7"), "{listed}");
+}
+
+#[test]
+fn a_suspect_keeps_its_idle_sticky_clients() {
+    let mut endpoints = slice(["10.244.0.2", "10.244.1.2"].map(String::from).into_iter());
+    endpoints.endpoints[0].node = "here".into();
+    let mut inputs = NftablesRuleInputs::default();
+    inputs.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
+    inputs.view.set("slice/a/web/1", Some(Item::Slice(endpoints)));
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+    rules.update(&inputs);
+    rules.transaction();
+
+    inputs.suspects = Suspects::from_iter(["there"]);
+    rules.update(&inputs);
+    let script = rules.transaction();
+    assert!(!script.contains("10.244.1.2") && !script.contains("delete set"), "{script}");
+    assert_eq!(script.matches("delete @clients-").count(), 1, "{script}");
 }
 
 #[test]

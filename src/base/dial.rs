@@ -9,9 +9,22 @@ use tokio::sync::Notify;
 
 /// How long a connection attempt runs alone before the next one starts in parallel.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
+/// Like [`ATTEMPT_DELAY`], for a connection within the cluster for which a client is waiting.
+pub const HEDGE_DELAY: Duration = Duration::from_millis(125);
+
+/// Reorders `servers` so that the first `count` are on different nodes, as far as possible. Otherwise keeps the order.
+pub fn spread<T>(servers: &mut [T], count: usize, share_node: impl Fn(&T, &T) -> bool) {
+    for index in 1..count.min(servers.len()) {
+        let (chosen, rest) = servers.split_at_mut(index);
+        let is_elsewhere = |server: &T| !chosen.iter().any(|other| share_node(server, other));
+        let Some(found) = rest.iter().position(is_elsewhere) else { return };
+        rest[..=found].rotate_right(1);
+    }
+}
 
 /// Starts the attempts in order and returns the first success with its index; the others are dropped. The attempt with
-/// index `i` starts `delay(i)` after the one before it, or as soon as an attempt fails.
+/// index `i` starts `delay(i)` after the one before it, or as soon as an attempt fails. No attempt is polled after
+/// another has succeeded.
 ///
 /// # Errors
 /// The errors of all attempts, in the order of their failure.
@@ -88,6 +101,13 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
+
+    #[test]
+    fn the_first_attempts_go_to_different_nodes() {
+        let mut servers = ["a1", "a2", "b1", "b2", "c1"];
+        spread(&mut servers, 4, |one, other| one[..1] == other[..1]);
+        assert_eq!(servers, ["a1", "b1", "c1", "a2", "b2"]);
+    }
 
     #[tokio::test]
     async fn a_restarting_server_is_reached_while_another_drops_packets() {

@@ -1,0 +1,346 @@
+//! Simulates the election for one address on a link with faults, and watches a client's ARP cache.
+
+use std::collections::VecDeque;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Candidate;
+use super::arp::{Packet, Tag};
+use super::election::{Announcement, Election, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Message};
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
+const TAG: Tag = [2, 1, 2, 3, 4];
+const HEALTHY: Candidate = Candidate { priority: 6, backends_digest: 7 };
+const STEP_MS: u64 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Cut,
+    Frozen,
+    SendOnly,
+}
+
+struct Machine {
+    election: Election,
+    fault: Option<Fault>,
+    /// The frames for this machine, each with its time of arrival.
+    queue: VecDeque<(Instant, Vec<u8>)>,
+}
+
+struct Simulation {
+    machines: Vec<Machine>,
+    now: Instant,
+    interval: Duration,
+    delay: Duration,
+    loss_percent: u64,
+    /// Whether the link carries nothing but the election.
+    is_idle: bool,
+    random: u64,
+    /// The machines to which the client has sent its traffic, in order.
+    history: Vec<usize>,
+    probes: usize,
+}
+
+/// The first holder has the highest hardware address, so it would win a tie at its return.
+fn mac(machine: usize) -> MacAddress {
+    let [high, low] = (u16::MAX - machine as u16).to_be_bytes();
+    [2, 0, 0, 0, high, low]
+}
+
+impl Simulation {
+    /// Returns a link on which machine 0 holds the address. The others take their turns in order.
+    fn new(size: usize) -> Self {
+        let now = Instant::now();
+        let machines = (0..size).map(|index| Machine {
+            election: Election::new(mac(index), HEALTHY, (index * 65_535 / size) as u16, now),
+            fault: None,
+            queue: VecDeque::new(),
+        });
+        let mut link = Self {
+            machines: machines.collect(),
+            now,
+            interval: MIN_INTERVAL,
+            delay: Duration::ZERO,
+            loss_percent: 0,
+            is_idle: false,
+            random: 1,
+            history: Vec::new(),
+            probes: 0,
+        };
+
+        link.machines[0].election.resume(now);
+        link.run(1000);
+        link
+    }
+
+    fn run(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms / STEP_MS {
+            self.now += Duration::from_millis(STEP_MS);
+            for index in 0..self.machines.len() {
+                for message in self.step(index) {
+                    self.broadcast(index, message);
+                }
+            }
+        }
+    }
+
+    fn step(&mut self, index: usize) -> Vec<Message> {
+        let Machine { election, fault, queue } = &mut self.machines[index];
+        let mut sent = Vec::new();
+        if *fault == Some(Fault::Frozen) {
+            return sent;
+        }
+
+        election.observe_traffic(fault.is_none() && !self.is_idle, self.now);
+        sent.extend(election.advance(self.interval, self.now));
+        while queue.front().is_some_and(|(arrival, _)| *arrival <= self.now) {
+            let packet = Packet::decode(&queue.pop_front().unwrap().1).unwrap();
+            sent.extend(election.handle_message(packet.sender.0, packet.message(TAG).unwrap(), self.now));
+        }
+        sent
+    }
+
+    fn broadcast(&mut self, from: usize, message: Message) {
+        if matches!(self.machines[from].fault, Some(Fault::Cut | Fault::Frozen)) {
+            return;
+        }
+
+        let packet = Packet::broadcast(TAG, mac(from), ADDRESS, message);
+        if packet.sender.1 == ADDRESS && self.history.last() != Some(&from) {
+            self.history.push(from);
+        }
+        self.probes += usize::from(matches!(message, Message::Probe(_)));
+
+        for machine in &mut self.machines {
+            self.random = self.random * 48_271 % 2_147_483_647;
+            if !matches!(machine.fault, Some(Fault::Cut | Fault::SendOnly)) && self.random % 100 >= self.loss_percent {
+                machine.queue.push_back((self.now + self.delay, packet.encode()));
+            }
+        }
+    }
+
+    fn set_candidate(&mut self, index: usize, candidate: Candidate) {
+        self.machines[index].election.set_candidate(candidate, self.now);
+    }
+
+    fn holders(&self) -> Vec<usize> {
+        (0..self.machines.len()).filter(|index| self.machines[*index].election.is_holding()).collect()
+    }
+}
+
+#[test]
+fn the_address_moves_in_half_a_second_and_stays_when_a_machine_returns() {
+    for fault in [Fault::Cut, Fault::Frozen] {
+        for offset_ms in (0..100).step_by(10) {
+            let mut link = Simulation::new(3);
+            // The machine fails first as the holder, then as a candidate.
+            for _ in 0..2 {
+                link.run(offset_ms);
+                link.machines[0].fault = Some(fault);
+                link.run(500);
+                assert_eq!(link.history, [0, 1], "{fault:?}");
+
+                link.run(4000 + offset_ms);
+                link.machines[0].fault = None;
+                link.run(4000);
+                assert_eq!(link.history, [0, 1], "{fault:?}");
+                assert_eq!(link.holders(), [1], "{fault:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_client_follows_the_only_holder_after_a_short_cut() {
+    for victim in 0..3 {
+        let mut link = Simulation::new(3);
+        link.machines[victim].fault = Some(Fault::Cut);
+        link.run(600);
+        link.machines[victim].fault = None;
+        link.run(120);
+        assert_eq!(link.holders(), [*link.history.last().unwrap()]);
+    }
+}
+
+#[test]
+fn a_candidate_with_a_flapping_link_does_not_keep_the_address_of_a_healthy_holder() {
+    let mut link = Simulation::new(3);
+    // The first cut moves the address to machine 1.
+    for cut_ms in [4000, 500, 600, 700, 800, 900] {
+        link.machines[0].fault = Some(Fault::Cut);
+        link.run(cut_ms);
+        link.machines[0].fault = None;
+        link.run(1000);
+        assert_eq!(link.holders(), [1], "{cut_ms} ms");
+        assert_eq!(link.history.last(), Some(&1), "{cut_ms} ms");
+    }
+}
+
+#[test]
+fn the_client_does_not_notice_the_end_of_a_cut_of_a_second_or_more() {
+    let mut link = Simulation::new(3);
+    for cut_ms in [1000, 1000, 2000, 3000] {
+        link.machines[0].fault = Some(Fault::Cut);
+        link.run(cut_ms);
+        link.machines[0].fault = None;
+        link.run(4000);
+        assert_eq!(link.history, [0, 1], "{cut_ms} ms");
+    }
+}
+
+#[test]
+fn a_machine_that_only_sends_loses_the_address() {
+    let mut link = Simulation::new(3);
+    // The machine fails first as the holder, then as a candidate.
+    for _ in 0..2 {
+        link.machines[0].fault = Some(Fault::SendOnly);
+        link.run(1500);
+        let history = link.history.clone();
+        assert_eq!(history.last(), Some(&1));
+
+        link.run(4000);
+        link.machines[0].fault = None;
+        link.run(4000);
+        assert_eq!(link.history, history);
+        assert_eq!(link.holders(), [1]);
+    }
+}
+
+#[test]
+fn the_client_follows_the_holder_on_an_idle_link() {
+    let mut link = Simulation { is_idle: true, ..Simulation::new(2) };
+    link.run(5000);
+    assert_eq!(link.holders(), [0]);
+
+    link.machines[0].fault = Some(Fault::Cut);
+    link.run(5000);
+    assert_eq!(link.history, [0, 1]);
+
+    link.machines[0].fault = None;
+    link.run(500);
+    assert_eq!(link.holders(), [*link.history.last().unwrap()]);
+}
+
+#[test]
+fn a_tentative_holder_defends_the_address_against_an_older_version() {
+    let mut link = Simulation { is_idle: true, ..Simulation::new(2) };
+    link.run(5000);
+    link.history.clear();
+
+    link.broadcast(1, Message::Probe(None));
+    link.run(20);
+    assert_eq!(link.history, [0]);
+}
+
+#[test]
+fn loss_and_a_sudden_delay_do_not_move_the_address() {
+    for interval in [MIN_INTERVAL, MAX_INTERVAL] {
+        let mut link = Simulation { interval, loss_percent: 2, ..Simulation::new(3) };
+        link.run(300_000);
+        link.delay = Duration::from_millis(200);
+        link.run(300_000);
+        assert_eq!(link.history, [0]);
+    }
+}
+
+#[test]
+fn a_stall_of_all_machines_does_not_move_the_address() {
+    for stall_ms in (100..1000).step_by(50) {
+        let mut link = Simulation::new(3);
+        link.now += Duration::from_millis(stall_ms);
+        link.run(2000);
+        assert_eq!(link.history, [0]);
+    }
+}
+
+#[test]
+fn few_of_500_candidates_probe_and_only_the_best_takes_over() {
+    let mut link = Simulation::new(500);
+    link.set_candidate(300, Candidate { priority: 7, ..HEALTHY });
+    link.machines[0].fault = Some(Fault::Cut);
+    link.run(500);
+    assert_eq!(link.history, [0, 300]);
+    assert!(link.probes < 50, "{} probes", link.probes);
+}
+
+#[test]
+fn a_holder_with_a_lower_priority_keeps_the_address_until_its_backends_are_outdated() {
+    for (priority, backends_digest, holder) in [(3, 7, 0), (3, 8, 1), (3, 0, 1), (0, 7, 1), (6, 8, 0)] {
+        let mut link = Simulation::new(3);
+        link.set_candidate(0, Candidate { priority, backends_digest });
+        link.run(300);
+        assert_eq!(link.holders(), [holder], "priority {priority}, digest {backends_digest}");
+
+        link.set_candidate(0, HEALTHY);
+        link.run(3000);
+        assert_eq!(link.holders(), [holder]);
+    }
+}
+
+#[test]
+fn the_first_machine_to_recover_gives_the_holder_time_to_follow() {
+    let mut link = Simulation::new(2);
+    link.set_candidate(0, Candidate::LAST_RESORT);
+    link.set_candidate(1, Candidate::LAST_RESORT);
+    link.set_candidate(1, HEALTHY);
+    link.run(900);
+    assert_eq!(link.holders(), [0]);
+
+    link.run(600);
+    assert_eq!(link.holders(), [1]);
+}
+
+#[test]
+fn the_next_process_has_a_second_to_resume() {
+    let mut link = Simulation::new(3);
+    let next = Election::new(mac(0), HEALTHY, 0, link.now);
+    let previous = std::mem::replace(&mut link.machines[0].election, next);
+    link.broadcast(0, previous.hand_over(link.now).unwrap());
+    link.run(1000);
+
+    link.machines[0].election.resume(link.now);
+    link.run(2000);
+    assert_eq!(link.history, [0]);
+    assert_eq!(link.holders(), [0]);
+}
+
+#[test]
+fn a_thawed_holder_does_not_reply_to_queued_requests() {
+    let mut link = Simulation::new(1);
+    link.now += Duration::from_secs(5);
+    for (duration_ms, should_reply) in [(0, false), (10, false), (200, true)] {
+        link.run(duration_ms);
+        assert_eq!(link.machines[0].election.should_reply(link.now), should_reply);
+    }
+}
+
+#[test]
+fn an_address_is_not_taken_while_a_foreign_machine_uses_it() {
+    let mut election = Election::new(mac(0), HEALTHY, 0, Instant::now());
+    for _ in 0..9 {
+        let now = election.deadline;
+        assert_eq!(election.advance(MIN_INTERVAL, now), Some(Message::Probe(None)));
+        election.handle_untagged_claim([9; 6], now);
+        assert_eq!(election.conflict, Some([9; 6]));
+    }
+
+    for _ in 0..5 {
+        election.advance(MIN_INTERVAL, election.deadline);
+    }
+    assert!(election.is_holding() && election.conflict.is_none());
+}
+
+#[test]
+fn announcements_extend_the_format_of_older_versions() {
+    let old = "ffffffffffff 02000000ffff 0806 0001080006040001 02000000ffff c0000209 020102030406 c0000209 \
+               0000000000000007";
+    let old = hex::decode(old.replace(' ', "")).unwrap();
+    let announcement = Announcement { candidate: HEALTHY, interval: MAX_INTERVAL, is_tentative: false, is_new: false };
+    let message = Message::Announcement(announcement);
+
+    assert_eq!(Packet::decode(&old).unwrap().message(TAG), Some(message));
+    assert!(Packet::broadcast(TAG, mac(0), ADDRESS, message).encode().starts_with(&old));
+    assert_eq!(Packet::decode(&old).unwrap().message([2; 5]), None);
+}

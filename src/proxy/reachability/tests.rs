@@ -1,0 +1,418 @@
+//! A deterministic simulation of the detectors of a whole cluster. Times are in milliseconds.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::Suspects;
+use super::detector::{Detector, Input, Nodes, Output};
+use super::peer::{Node, NodeId, Probe, Response, STARTUP_GRACE};
+
+const STEP: u64 = 5;
+
+/// The responses that a machine gives. Its detector runs if they include the echo.
+type Behaviour = &'static [Response];
+const HEALTHY: Behaviour = &[Response::Ping, Response::Accepted, Response::Echo];
+const STARTING: Behaviour = &[Response::Ping, Response::Accepted, Response::Starting];
+const DEAD: Behaviour = &[];
+const FROZEN: Behaviour = &[Response::Ping, Response::Accepted];
+const NO_DATAPLANE: Behaviour = &[Response::Ping, Response::Refused];
+const ONLY_PINGS: Behaviour = &[Response::Ping];
+
+fn pod_address(index: usize) -> IpAddr {
+    IpAddr::from([10, (index / 256) as u8, index as u8, 9])
+}
+
+fn index_of(address: IpAddr) -> usize {
+    let IpAddr::V4(address) = address else { panic!("{address} is not IPv4") };
+    usize::from((address.to_bits() >> 8) as u16)
+}
+
+fn peers_of(own: usize, size: usize) -> Nodes {
+    let node = |index: usize| Node {
+        name: index.to_string(),
+        address: IpAddr::from([172, 16, (index / 256) as u8, index as u8]),
+        subnet: IpNet::new(pod_address(index), 24).unwrap().trunc(),
+    };
+    (0..size).filter(|index| *index != own).map(|index| (index as NodeId, node(index))).collect()
+}
+
+struct Machine {
+    detector: Detector,
+    behaviour: Behaviour,
+    due: Instant,
+    suspects: Suspects,
+    probes: usize,
+}
+
+struct Cluster {
+    machines: Vec<Machine>,
+    now: Instant,
+    in_flight: BTreeMap<Instant, Vec<(usize, Input)>>,
+    /// The senders and receivers between which all packets are lost.
+    cuts: Vec<(usize, usize)>,
+    loss: f64,
+    rtt: u64,
+    rng: StdRng,
+    route_changes: usize,
+}
+
+impl Cluster {
+    /// Returns a cluster whose nodes are past their startup grace, but have not sent anything.
+    fn new(size: usize) -> Self {
+        let start = Instant::now();
+        let now = start + STARTUP_GRACE;
+        let machines = (0..size).map(|index| {
+            let mut detector = Detector::new(index as NodeId, start);
+            detector.set_nodes(&peers_of(index, size), &Suspects::default(), start);
+            Machine { detector, behaviour: HEALTHY, due: now, suspects: Suspects::default(), probes: 0 }
+        });
+        Self {
+            machines: machines.collect(),
+            now,
+            in_flight: BTreeMap::new(),
+            cuts: Vec::new(),
+            loss: 0.0,
+            rtt: STEP,
+            rng: StdRng::seed_from_u64(1),
+            route_changes: 0,
+        }
+    }
+
+    fn running(size: usize) -> Self {
+        let mut cluster = Self::new(size);
+        cluster.run(2000);
+        cluster
+    }
+
+    fn run(&mut self, duration: u64) {
+        for _ in 0..duration / STEP {
+            for (to, input) in self.in_flight.remove(&self.now).unwrap_or_default() {
+                self.machines[to].detector.receive(input, self.now);
+                self.machines[to].due = self.now;
+            }
+            for index in 0..self.machines.len() {
+                self.poll(index);
+            }
+            self.now += Duration::from_millis(STEP);
+        }
+    }
+
+    /// Runs while node 0 gets the same hints all the time.
+    fn run_with_hints(&mut self, addresses: &[IpAddr], duration: u64) {
+        for _ in 0..duration / STEP {
+            for address in addresses {
+                self.machines[0].detector.hint(*address, self.now);
+            }
+            self.machines[0].due = self.now;
+            self.run(STEP);
+        }
+    }
+
+    fn poll(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        if machine.due > self.now || machine.behaviour != HEALTHY {
+            return;
+        }
+
+        let outputs = machine.detector.poll(self.now);
+        machine.due = machine.detector.due();
+        if let Some(suspects) = machine.detector.take_suspects() {
+            self.route_changes += usize::from(suspects != machine.suspects);
+            machine.suspects = suspects;
+        }
+        for output in outputs {
+            self.send(index, output);
+        }
+    }
+
+    fn send(&mut self, from: usize, output: Output) {
+        let rtt = Duration::from_millis(self.rtt);
+        match output {
+            Output::Alert { to, nodes } => {
+                let to = index_of(to);
+                if self.machines[to].behaviour == HEALTHY && self.passes(from, to) {
+                    self.in_flight.entry(self.now + rtt).or_default().push((to, Input::Alert(nodes)));
+                }
+            }
+            Output::Probe { to, id, probe } => {
+                let to = index_of(to);
+                let behaviour = self.machines[to].behaviour;
+                self.machines[from].probes += 1;
+                for &response in behaviour {
+                    let is_requested = probe == Probe::Full || matches!(response, Response::Echo | Response::Starting);
+                    if is_requested && self.passes(from, to) && self.passes(to, from) {
+                        let input = Input::Response { id, response, rtt };
+                        self.in_flight.entry(self.now + rtt).or_default().push((from, input));
+                    }
+                }
+            }
+        }
+    }
+
+    fn passes(&mut self, from: usize, to: usize) -> bool {
+        !self.cuts.contains(&(from, to)) && !self.rng.random_bool(self.loss)
+    }
+
+    /// Changes a machine's behaviour, and returns how many nodes suspect it after `duration`.
+    fn change(&mut self, index: usize, behaviour: Behaviour, duration: u64) -> usize {
+        self.machines[index].behaviour = behaviour;
+        self.run(duration);
+        self.machines.iter().filter(|machine| machine.suspects.contains(&index.to_string())).count()
+    }
+
+    fn suspects(&self, index: usize) -> Vec<&str> {
+        self.machines[index].suspects.iter().collect()
+    }
+
+    /// Returns the most probes that one node has sent since the last call.
+    fn take_max_probes(&mut self) -> usize {
+        self.machines.iter_mut().map(|machine| std::mem::take(&mut machine.probes)).max().unwrap()
+    }
+
+    /// Replaces the detector of node 0.
+    fn restart(&mut self, suspects: &Suspects) {
+        let mut detector = Detector::new(0, self.now);
+        detector.set_nodes(&peers_of(0, self.machines.len()), suspects, self.now);
+        self.machines[0].detector = detector;
+    }
+}
+
+#[test]
+fn a_failed_machine_is_suspected_quickly_and_recovers_after_a_second() {
+    for (behaviour, limit) in [(DEAD, 460), (FROZEN, 700)] {
+        for phase in (0..200).step_by(5) {
+            let mut cluster = Cluster::running(3);
+            cluster.run(phase);
+            assert_eq!(cluster.change(2, behaviour, limit), 2, "{behaviour:?} at {phase}");
+            assert_eq!(cluster.change(2, HEALTHY, 900), 2);
+            assert_eq!(cluster.change(2, HEALTHY, 800), 0);
+            assert_eq!(cluster.route_changes, 4);
+        }
+    }
+}
+
+#[test]
+fn loss_and_delay_change_no_route() {
+    for rtt in [STEP, 200, 400] {
+        let mut cluster = Cluster::new(3);
+        cluster.rtt = rtt;
+        cluster.loss = 0.02;
+        cluster.run(600_000);
+        assert_eq!(cluster.route_changes, 0, "{rtt}");
+    }
+}
+
+#[test]
+fn a_sudden_delay_is_tolerated_or_learned() {
+    for (rtt, max_changes) in [(200, 0), (400, 12), (900, 12)] {
+        let mut cluster = Cluster::running(3);
+        cluster.rtt = rtt;
+        assert_eq!(cluster.change(2, HEALTHY, 60_000), 0);
+        assert!(cluster.route_changes <= max_changes, "{rtt}: {}", cluster.route_changes);
+    }
+}
+
+#[test]
+fn a_machine_without_a_detector_is_suspected_only_when_its_kernel_is_silent() {
+    for behaviour in [NO_DATAPLANE, ONLY_PINGS, &[Response::Refused]] {
+        let mut cluster = Cluster::running(3);
+        cluster.loss = 0.02;
+        cluster.change(2, behaviour, 60_000);
+        assert_eq!(cluster.route_changes, 0, "{behaviour:?}");
+        assert_eq!(cluster.change(2, DEAD, 460), 2);
+        assert_eq!(cluster.change(2, behaviour, 5000), 0);
+    }
+}
+
+#[test]
+fn another_program_on_the_port_is_not_a_frozen_dataplane() {
+    assert_eq!(Cluster::new(3).change(2, FROZEN, 5000), 0);
+}
+
+#[test]
+fn a_frozen_machine_stays_suspected_when_its_listen_queue_is_full() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(2, FROZEN, 1000);
+    cluster.loss = 0.02;
+    assert_eq!(cluster.change(2, ONLY_PINGS, 60_000), 2);
+}
+
+#[test]
+fn a_majority_is_suspected_if_unreachable_but_not_if_frozen() {
+    let mut cluster = Cluster::running(3);
+    assert_eq!(cluster.change(1, FROZEN, 1000), 2);
+    cluster.change(2, FROZEN, 1000);
+    assert!(cluster.suspects(0).is_empty());
+
+    cluster.change(1, DEAD, 0);
+    cluster.change(2, DEAD, 5000);
+    assert_eq!(cluster.suspects(0), ["1", "2"]);
+}
+
+#[test]
+fn a_cut_between_two_nodes_affects_only_them() {
+    for cuts in [vec![(0, 1)], vec![(0, 1), (1, 0)]] {
+        let mut cluster = Cluster::running(3);
+        cluster.cuts = cuts;
+        cluster.run(460);
+        assert_eq!([cluster.suspects(0), cluster.suspects(1)], [["1"], ["0"]]);
+        cluster.run(10_000);
+        assert_eq!(cluster.route_changes, 2);
+    }
+}
+
+#[test]
+fn a_stalled_node_probes_again_before_a_verdict() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(2, DEAD, 230);
+    cluster.now += Duration::from_secs(3);
+    cluster.change(2, HEALTHY, 1000);
+    assert_eq!(cluster.route_changes, 0);
+}
+
+#[test]
+fn flapping_delays_recovery_up_to_a_limit() {
+    let mut cluster = Cluster::running(3);
+    for hold_down in [1000, 2000, 4000, 8000, 8000] {
+        cluster.change(2, DEAD, 1000);
+        assert_eq!(cluster.change(2, HEALTHY, hold_down), 2);
+        assert_eq!(cluster.change(2, HEALTHY, 700), 0);
+    }
+}
+
+#[test]
+fn a_new_detector_keeps_the_suspects_until_they_are_deleted() {
+    for behaviour in [DEAD, FROZEN] {
+        let mut cluster = Cluster::running(3);
+        cluster.change(2, behaviour, 1000);
+        cluster.restart(&Suspects::from_iter(["2"]));
+        cluster.run(20_000);
+        assert_eq!(cluster.route_changes, 2);
+
+        cluster.machines[0].detector.set_nodes(&peers_of(0, 2), &Suspects::from_iter(["2"]), cluster.now);
+        cluster.run(400);
+        assert!(cluster.suspects(0).is_empty());
+    }
+}
+
+#[test]
+fn a_new_node_gets_time_to_set_up_its_routes() {
+    let mut cluster = Cluster::new(2);
+    cluster.restart(&Suspects::default());
+    assert_eq!(cluster.change(1, DEAD, 9000), 0);
+    assert_eq!(cluster.change(1, DEAD, 2000), 1);
+}
+
+#[test]
+fn hints_cost_a_limited_number_of_probes_and_prove_nothing() {
+    let mut cluster = Cluster::new(100);
+    cluster.run_with_hints(&Vec::from_iter((0..110).map(pod_address)), 1000);
+    assert!((100..=185).contains(&cluster.take_max_probes()));
+    assert_eq!(cluster.route_changes, 0);
+}
+
+#[test]
+fn every_address_of_a_node_is_a_hint_within_its_rate_limit() {
+    for address in [pod_address(30), IpAddr::from([10, 0, 30, 0]), IpAddr::from([172, 16, 0, 30])] {
+        let mut cluster = Cluster::new(40);
+        cluster.run_with_hints(&[address], 1000);
+        assert!(cluster.take_max_probes() <= 30, "{address}");
+
+        cluster.cuts = vec![(0, 30)];
+        cluster.run_with_hints(&[address], 500);
+        assert_eq!(cluster.suspects(0), ["30"], "{address}");
+    }
+}
+
+#[test]
+fn endless_hints_starve_neither_alerts_nor_recovery() {
+    let mut cluster = Cluster::running(150);
+    let addresses = Vec::from_iter((0..130).map(pod_address));
+    cluster.machines[140].behaviour = DEAD;
+    cluster.run_with_hints(&addresses, 1500);
+    assert_eq!(cluster.suspects(0), ["140"]);
+
+    cluster.machines[140].behaviour = HEALTHY;
+    cluster.run_with_hints(&addresses, 2500);
+    assert!(cluster.suspects(0).is_empty());
+}
+
+#[test]
+fn a_node_that_suspected_all_others_returns_without_affecting_them() {
+    let mut cluster = Cluster::running(10);
+    cluster.cuts = (1..10).flat_map(|other| [(0, other), (other, 0)]).collect();
+    cluster.run(5000);
+    assert_eq!(cluster.suspects(0).len(), 9);
+
+    cluster.cuts.clear();
+    for _ in 0..2500 / STEP {
+        cluster.run(STEP);
+        assert!((1..10).flat_map(|other| cluster.suspects(other)).all(|name| name == "0"));
+    }
+    assert!(cluster.machines.iter().all(|machine| machine.suspects.is_empty()));
+}
+
+#[test]
+fn a_rebooted_machine_stays_suspected_until_its_pods_have_started() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(2, DEAD, 5000);
+    assert_eq!(cluster.change(2, NO_DATAPLANE, 8000), 2);
+    assert_eq!(cluster.change(2, STARTING, 30_000), 2);
+    assert_eq!(cluster.change(2, HEALTHY, 1700), 0);
+    assert_eq!(cluster.route_changes, 4);
+}
+
+#[test]
+fn a_machine_that_returns_without_its_dataplane_recovers_eventually() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(2, DEAD, 5000);
+    assert_eq!(cluster.change(2, NO_DATAPLANE, 12_000), 0);
+}
+
+#[test]
+fn a_large_cluster_detects_failures_at_a_constant_cost() {
+    let mut cluster = Cluster::new(500);
+    cluster.run(1000);
+    assert!(cluster.take_max_probes() <= 25);
+
+    cluster.cuts = vec![(0, 250)];
+    cluster.machines[0].detector.hint(pod_address(250), cluster.now);
+    cluster.run(605);
+    assert_eq!(cluster.suspects(0), ["250"]);
+    assert_eq!(cluster.route_changes, 1);
+
+    cluster.change(300, FROZEN, 0);
+    assert_eq!(cluster.change(100, DEAD, 1020), 498);
+    assert_eq!(cluster.change(300, FROZEN, 200), 498);
+}
+
+#[test]
+fn the_loss_of_half_the_cluster_is_detected_within_the_probe_budget() {
+    let mut cluster = Cluster::new(120);
+    for machine in &mut cluster.machines {
+        if cluster.rng.random_bool(0.5) {
+            machine.behaviour = DEAD;
+        }
+    }
+    for _ in 0..5 {
+        cluster.run(1000);
+        assert!(cluster.take_max_probes() <= 1000);
+    }
+
+    let dead = (0..120_usize).filter(|index| cluster.machines[*index].behaviour == DEAD);
+    let expected = Suspects::from_iter(dead.map(|index| index.to_string()));
+    assert!(cluster.machines.iter().all(|machine| machine.behaviour == DEAD || machine.suspects == expected));
+    cluster.run(1000);
+    assert!(cluster.take_max_probes() <= 65);
+
+    for machine in &mut cluster.machines {
+        machine.behaviour = HEALTHY;
+    }
+    cluster.run(5000);
+    assert!(cluster.machines.iter().all(|machine| machine.suspects.is_empty()));
+}
