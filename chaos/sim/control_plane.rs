@@ -137,7 +137,8 @@ impl SimControlPlane {
         });
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
-        let heartbeats = NodeHeartbeats::default();
+        // Every simulated start counts as a boot of the machine.
+        let heartbeats = NodeHeartbeats::new(true);
         let seeds = Arc::new(SeedGenerator::new(random.next_u64()));
         let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
         let trust = watch::Sender::new(pb::Trust::default());

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use state::Key;
 use tokio::time::sleep;
 
+use super::absence;
 use super::cluster::SimCluster;
 use super::faults::lasting::LastingFault;
 use super::master_drills;
@@ -87,6 +88,16 @@ pub const ALL: &[Drill] = &[
         name: "master-outage",
         about: "the quorum is lost for 2 minutes, then all masters are down, and they return before one kubelet does",
         script: Script::Node(|world, node| Box::pin(master_outage(world, node))),
+    },
+    Drill {
+        name: "short-absence",
+        about: "a machine reboots, and is then cut off for 280 s: it keeps every pod that cannot move",
+        script: Script::Node(|world, node| Box::pin(absence::run(world, node))),
+    },
+    Drill {
+        name: "late-boot",
+        about: "a machine that boots a minute after all masters keeps its pods; afterwards failover takes 15 s again",
+        script: Script::Node(|world, node| Box::pin(late_boot(world, node))),
     },
     sick_master("disk-hung", "a master's disk completes no write", LastingFault::DiskHung),
     sick_master("disk-slow", "each sync of a master's log takes 3 s", LastingFault::DiskSlow),
@@ -207,6 +218,28 @@ async fn master_outage(cluster: &Arc<SimCluster>, node: u64) -> Result<(), Strin
     all_pods_are_protected(cluster)
 }
 
+async fn late_boot(cluster: &Arc<SimCluster>, node: u64) -> Result<(), String> {
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(nodes::name(node)));
+    let before = running(cluster, node, STATELESS);
+    let masters = cluster.master_ids();
+    for master in &masters {
+        cluster.cut_power(*master);
+    }
+    cluster.stop_machine(node).await;
+    sleep(Duration::from_secs(5)).await;
+
+    futures::future::join_all(masters.iter().map(|master| cluster.start(*master))).await;
+    sleep(Duration::from_secs(60)).await;
+    cluster.start_node(node);
+    sleep(OBSERVATION_PERIOD).await;
+    if running(cluster, node, STATELESS) != before {
+        return Err(format!("{STATELESS} does not run on the machine that booted late"));
+    }
+
+    cluster.stop_machine(node).await;
+    wait_for_failover(cluster, node, &[STATELESS], FAILOVER_TIMEOUT).await
+}
+
 async fn begin_restart(cluster: &SimCluster, node: u64) -> Result<(), String> {
     if !cluster.announce_restart(node).await {
         return Err("the masters did not acknowledge the restart".into());
@@ -241,11 +274,20 @@ async fn wait_for_failover(cluster: &SimCluster, node: u64, names: &[&str], time
 }
 
 async fn set_taints(cluster: &SimCluster, node: u64, taints: Value) -> Result<(), String> {
-    let leader = cluster.leader().and_then(|id| cluster.process(id)).ok_or("there is no leader")?;
     let path = format!("/api/v1/nodes/{}", nodes::name(node));
-    let patch = json!({"spec": {"taints": taints}});
-    match leader.control_plane.request(Method::PATCH, &path, Some(&patch)).await {
-        (200, _) => Ok(()),
-        (_, response) => Err(format!("failed to set the taints: {response}")),
+    request(cluster, Method::PATCH, &path, Some(&json!({"spec": {"taints": taints}}))).await
+}
+
+/// Sends a request to the leader's API server, and fails unless it succeeds.
+pub(super) async fn request(
+    cluster: &SimCluster,
+    method: Method,
+    path: &str,
+    body: Option<&Value>,
+) -> Result<(), String> {
+    let leader = cluster.leader().and_then(|id| cluster.process(id)).ok_or("there is no leader")?;
+    match leader.control_plane.request(method.clone(), path, body).await {
+        (200..300, _) => Ok(()),
+        (_, response) => Err(format!("failed to {method} {path}: {response}")),
     }
 }

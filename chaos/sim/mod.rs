@@ -12,6 +12,7 @@
 //! **Invariant:** one process runs one simulation, which depends only on its options: the same seed gives the same
 //! trace, byte for byte.
 
+mod absence;
 pub(crate) mod checkers;
 mod cluster;
 pub mod command;

@@ -127,6 +127,10 @@ pub const ALL: &[MutationTestBug] = &[
         nodes: 2,
         ..exposed_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
     },
+    MutationTestBug {
+        nodes: 3,
+        ..exposed_by_drill("short-absence", "hasty-eviction", "a pod is evicted before its replacement is Ready")
+    },
     exposed_by_drill("disk-hung", "hung-leader", "a leader keeps leading although its disk hangs"),
     exposed_by_drill("disk-full", "unfit-leader", "a leader ignores the verdict that it may not lead"),
     exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),

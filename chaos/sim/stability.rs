@@ -27,7 +27,7 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
 /// 300 s, as measured by the fastest clock of the fault `drift`.
 const MIN_EVICTION_DELAY: Duration = Duration::from_secs(270);
 /// Every simulated pod has a sandbox and one app container.
-const CONTAINERS_PER_POD: usize = 2;
+pub const CONTAINERS_PER_POD: usize = 2;
 
 /// The component that a fault affects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -149,7 +149,8 @@ fn drills_detect_their_injected_bugs_with_every_seed() {
     for mutant in mutants::ALL {
         let Some(drill) = mutant.drill else { continue };
         for seed in 2..8 {
-            let command = format!("sim --alone --nodes 0 --seed {seed} --drill {drill} --mutant {}", mutant.name);
+            let command =
+                format!("sim --alone --nodes {} --seed {seed} --drill {drill} --mutant {}", mutant.nodes, mutant.name);
             let output = chaos(command.split(' '));
             let report: SimulationReport = serde_json::from_slice(&output.stdout).expect("a report");
             assert!(!report.violations.is_empty(), "{command}");

@@ -9,10 +9,14 @@
 //!
 //! A reconcile that runs out of budget is not an error: its commands are applied, and the next reconcile continues.
 
-use state::{Command, PutObjectOp, Record, State, op};
+use std::collections::BTreeSet;
+
+use state::{Command, PutObjectOp, QuotaExceeded, Record, State, op};
 
 use crate::WriteBatch;
-use crate::object::record::MAX_OBJECT_BYTES;
+use crate::object::header::PodHeader;
+use crate::object::query;
+use crate::object::record::{self, MAX_OBJECT_BYTES};
 
 /// The number of commands after which a plan is full.
 pub const MAX_PLAN_COMMANDS: usize = 500;
@@ -154,7 +158,7 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 
 /// Checks a write against its namespace's share of the store: a namespace gets new objects only while it takes no more
 /// bytes than the store has free. One namespace can thus fill half of `store-quota`, and others always find room.
-/// Existing objects and Events may grow until the namespace takes twice the free bytes.
+/// Existing objects, Events and the replacements of lost pods may take it to twice the free bytes.
 ///
 /// The check reads a recent state and is not a rule of `apply`, so concurrent writes can exceed the share by their own
 /// size.
@@ -172,13 +176,49 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceede
     let growth = put.stored_bytes().saturating_sub(old.map_or(0, |old| old.stored_bytes()));
     let starts_deletion = old.is_some_and(|old| old.header.deletion_ms == 0 && put.header.deletion_ms != 0);
 
-    let factor = if old.is_some() || put.key.resource == "events" { 2 } else { 1 };
     let free = quota.saturating_sub(state.bytes() + growth);
-    let share = free.saturating_mul(factor).max(quota / 16).max(MIN_SHARE_BYTES);
-    if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
+    let fits = |share: u64| state.namespace_bytes(namespace) + growth <= share.max(quota / 16).max(MIN_SHARE_BYTES);
+    let has_headroom = || old.is_some() || put.key.resource == "events" || replaces_lost_pod(state, put);
+    if growth == 0 || starts_deletion || fits(free) || (fits(free.saturating_mul(2)) && has_headroom()) {
         return Ok(());
     }
     Err(BudgetExceeded::ShareUsedUp { namespace: namespace.to_owned(), quota })
+}
+
+/// Returns whether the object is a pod whose controller has lost a pod to a node failure.
+fn replaces_lost_pod(state: &State, put: &PutObjectOp) -> bool {
+    let Some(owner) = put.header.owners.iter().find(|owner| owner.controller) else { return false };
+    query::is_builtin(&put.key, "pods")
+        && query::controlled_by(state, owner.uid.as_str(), ("", "pods")).any(|(_, pod)| PodHeader::new(pod).is_lost())
+}
+
+/// Keeps the quota that lost pods have freed for their replacements, until all of those exist. Like [`check_share`],
+/// this is not a rule of `apply`.
+///
+/// # Errors
+/// Returns the quota that another new pod would exceed if lost pods counted.
+pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), QuotaExceeded> {
+    if !query::is_builtin(&put.key, "pods") || state.get(&put.key).is_some() {
+        return Ok(());
+    }
+    let Some(exceeded) = state.exceeded_quota_with_exempt(&put.key, &put.header) else { return Ok(()) };
+    // The state machine rejects a pod that does not fit either way.
+    if state.exceeded_quota(&put.key, &put.header).is_some() || replaces_lost_pod(state, put) {
+        return Ok(());
+    }
+
+    let pods = state.list("", "pods", Some(put.key.namespace.as_str()));
+    let lost = pods.filter(|(_, pod)| PodHeader::new(pod).is_lost() && PodHeader::new(pod).is_active());
+    let owners = BTreeSet::from_iter(lost.filter_map(|(_, pod)| query::controller_of(pod)));
+    if owners.into_iter().any(|owner| lacks_replicas(state, owner)) { Err(exceeded) } else { Ok(()) }
+}
+
+/// Returns whether the controller with this UID has yet to create a pod. An unreadable one creates none.
+fn lacks_replicas(state: &State, uid: &str) -> bool {
+    let owner = state.by_uid(uid).and_then(|key| record::parse(state.get(key)?).ok());
+    let desired = owner.and_then(|owner| owner["spec"]["replicas"].as_u64()).unwrap_or(0);
+    let pods = query::controlled_by(state, uid, ("", "pods")).map(|(_, pod)| PodHeader::new(pod));
+    desired > pods.filter(|pod| pod.is_active() && !pod.is_lost()).count() as u64
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.

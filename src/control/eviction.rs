@@ -82,6 +82,22 @@ pub fn decrement_budget(
     Ok(write::update_status(key, current, &budget.to_json(), cx))
 }
 
+/// Returns why a healthy pod could not be evicted even if its PodDisruptionBudget had one more healthy pod.
+pub(crate) fn refusal_despite_extra_pod(state: &State, namespace: &str, pod: &Record) -> Option<String> {
+    let budgets = budgets_of(state, namespace, pod);
+    let &(key, current) = budgets.first()?;
+    if budgets.len() > 1 {
+        return Some("its pods have more than one PodDisruptionBudget".to_owned());
+    }
+
+    let status = record::decode::<PodDisruptionBudget>(current).ok()?.status?;
+    let condition = conditions::find(&status.conditions, DISRUPTION_ALLOWED)?;
+    let is_refused = condition.reason == SYNC_FAILED
+        || status.current_healthy.unwrap_or(0) < status.desired_healthy.unwrap_or(0)
+        || status.expected_pods.unwrap_or(0) == 0;
+    is_refused.then(|| rejection_message(&key.name, &status))
+}
+
 /// Returns the `DisruptionTarget` condition for a pod that is about to be deleted for this reason.
 pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> StatusConditionFields<'a> {
     StatusConditionFields { kind: "DisruptionTarget", status: "True", reason, message }

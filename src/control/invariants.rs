@@ -167,7 +167,9 @@ fn object_usage(key: &Key, record: &Record, quota: &QuotaLimits, resource_name: 
 }
 
 fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, resource_name: &str) -> u128 {
-    objects.iter().map(|(key, record)| object_usage(key, record, quota, resource_name)).sum()
+    let counted =
+        objects.iter().filter(|(_, one)| !namespace_quota::is_exempt(namespace_quota::scope_tags(&one.header)));
+    counted.map(|(key, record)| object_usage(key, record, quota, resource_name)).sum()
 }
 
 /// Checks each object of a resource as its struct. An object that cannot be decoded is a violation.

@@ -50,6 +50,7 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod registry;
+pub mod replacement;
 pub mod scheduler;
 pub mod storage;
 #[cfg(test)]
@@ -68,7 +69,8 @@ pub struct Settings {
     /// Time without a heartbeat after which a Node's Ready condition becomes Unknown, like
     /// `--node-monitor-grace-period`.
     pub node_monitor_grace_period: Duration,
-    /// Default `tolerationSeconds` that admission adds to pods for the not-ready and unreachable taints.
+    /// The setting `pod-eviction-timeout`: for how many seconds a pod without its own toleration may be down on a
+    /// failed node before its replacement is created.
     pub default_toleration_seconds: i64,
     /// Maximum number of failed nodes per zone whose pods are evicted within ten seconds.
     pub eviction_nodes: usize,
@@ -82,6 +84,8 @@ pub struct Settings {
     pub cloud: Option<cloud::CloudSettings>,
     /// Whether the cluster has a StorageClass of hactl's own: `local-path`, or `disk` in a cloud.
     pub builtin_storage_class: bool,
+    /// Whether the descheduler also spreads the replicas of workloads that lack `hactl.io/deschedule`.
+    pub auto_rebalance: bool,
     /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -107,6 +111,7 @@ impl Default for Settings {
             network: network::ClusterNetworkSettings::default(),
             cloud: None,
             builtin_storage_class: true,
+            auto_rebalance: false,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             unready_masters: Vec::new(),

@@ -44,7 +44,7 @@ const KEY_FILES: [&str; 23] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 25] = [
+const OTHER_ENTRIES: [&str; 26] = [
     "address.json",
     "admin.kubeconfig",
     objects::quarantine::CRASH_LOG,
@@ -60,6 +60,7 @@ const OTHER_ENTRIES: [&str; 25] = [
     "quarantine",
     "reserve",
     "master.json",
+    "last-boot",
     "overtaken.json",
     "recovery.json",
     RESTORE_MARKER,

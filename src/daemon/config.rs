@@ -345,6 +345,7 @@ fn node_labels(settings: &Settings) -> BTreeMap<String, String> {
 pub fn control_settings(settings: &ResolvedSettings) -> Result<control::Settings> {
     Ok(control::Settings {
         node_monitor_grace_period: settings.node_monitor_grace_period,
+        auto_rebalance: settings.auto_rebalance == "on",
         event_ttl: settings.event_ttl,
         builtin_storage_class: settings.builtin_storage_class == "on",
         default_toleration_seconds: i64::try_from(settings.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),

@@ -11,6 +11,16 @@ use serde_json::Value;
 use crate::meta;
 use crate::quantity::Quantity;
 
+/// The condition of an object that counts towards no quota: a terminating pod on a failed node whose grace period has
+/// passed, or a generic ephemeral claim of an exempt pod.
+pub const RELEASED_CONDITION: &str = "hactl.io/QuotaReleased";
+
+/// Returns whether a pod or a claim has the [`RELEASED_CONDITION`].
+pub(crate) fn is_released(object: &Value) -> bool {
+    let conditions = meta::list(object, &["status", "conditions"]);
+    conditions.iter().any(|condition| condition["type"] == RELEASED_CONDITION && condition["status"] == "True")
+}
+
 /// The quota usage of one object, apart from its `count/<resource>.<group>`, and the tags that quota scopes match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObjectQuotaUsage {
@@ -18,6 +28,8 @@ pub struct ObjectQuotaUsage {
     pub amounts: BTreeMap<String, u64>,
     /// Tags that quota scopes match, such as `BestEffort` or `PriorityClass=high`.
     pub scope_tags: Vec<String>,
+    /// Whether other objects may use the object's share for now, as with a pod on a failed node.
+    pub is_exempt: bool,
 }
 
 impl ObjectQuotaUsage {

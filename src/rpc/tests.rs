@@ -294,6 +294,9 @@ impl pb::cluster_server::Cluster for FakeClusterService {
     ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
         Err(Status::internal("the secret must not arrive"))
     }
+    async fn rebalance(&self, _: Request<pb::RebalanceRequest>) -> Result<Response<pb::RebalanceResponse>, Status> {
+        Err(Status::internal(""))
+    }
     async fn leave(&self, _: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         Err(Status::internal(""))
     }

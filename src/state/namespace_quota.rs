@@ -12,8 +12,11 @@
 //! Every object also uses one `count/<resource>.<group>`. Usage is summed incrementally, so a check costs nothing
 //! without a quota, and otherwise one step per distinct tag combination.
 //!
-//! **Invariant:** a change that increases usage leaves it at or below every limit on it. A limit may be set below the
-//! current usage, which can then only decrease.
+//! An object with the [`EXEMPT_TAG`] is left out of the totals. Removing the tag is never rejected, so it can leave the
+//! usage above a limit.
+//!
+//! **Invariant:** a change that increases an object's usage leaves the total at or below every limit on it. A limit may
+//! be set below the current usage.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -32,6 +35,10 @@ pub const SCOPE_TAGS_FIELD: &str = "class";
 pub const LIMIT_PREFIX: &str = "bound/";
 /// Header field that holds a quota object's scope requirements.
 pub const SCOPE_FIELD: &str = "bound-scope";
+/// The scope tag of an object whose usage is available to other objects. No quota scope names it.
+pub const EXEMPT_TAG: &str = "Exempt";
+/// The first state version that honours the [`EXEMPT_TAG`].
+const EXEMPTION_VERSION: u32 = 9;
 
 /// A namespace quota's limit on the total usage of one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,6 +173,11 @@ pub fn scope_tags(header: &RecordHeader) -> &str {
     header.fields.get(SCOPE_TAGS_FIELD).unwrap_or("")
 }
 
+/// Returns whether these comma-separated scope tags include the [`EXEMPT_TAG`].
+pub fn is_exempt(scope_tags: &str) -> bool {
+    scope_tags.split(',').any(|tag| tag == EXEMPT_TAG)
+}
+
 impl State {
     /// Iterates over the quota objects of a namespace and their limits, in key order.
     pub fn namespace_quotas<'a>(
@@ -175,18 +187,29 @@ impl State {
         self.quotas.get(namespace).into_iter().flat_map(|all| all.iter()).map(|(key, limits)| (&**key, limits))
     }
 
-    /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope.
+    /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope and not exempt.
     pub fn quota_used(&self, namespace: &str, limits: &QuotaLimits, resource: &str) -> u64 {
+        self.sum_usage(namespace, limits, resource, false)
+    }
+
+    fn sum_usage(&self, namespace: &str, limits: &QuotaLimits, resource: &str, includes_exempt: bool) -> u64 {
+        let includes_exempt = includes_exempt || self.version < EXEMPTION_VERSION;
+        let is_counted = |tags: &str| limits.matches_scope(tags) && (includes_exempt || !is_exempt(tags));
+
         let from = self.quota_usage.range(UsageKeyRef(namespace, resource, "")..);
         let of_resource = from.take_while(|(slot, _)| *slot.namespace == *namespace && *slot.resource == *resource);
-        let sum: u128 =
-            of_resource.filter(|(slot, _)| limits.matches_scope(&slot.scope_tags)).map(|(_, total)| *total).sum();
+        let sum: u128 = of_resource.filter(|(slot, _)| is_counted(&slot.scope_tags)).map(|(_, total)| *total).sum();
         u64::try_from(sum).unwrap_or(u64::MAX)
     }
 
     /// Returns the first quota whose limits a put of this header would exceed, if any.
     pub fn exceeded_quota(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
-        self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header)
+        self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header, false)
+    }
+
+    /// Like [`Self::exceeded_quota`], but exempt objects count too.
+    pub fn exceeded_quota_with_exempt(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
+        self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header, true)
     }
 
     fn quota_exceeded_by_change(
@@ -194,6 +217,7 @@ impl State {
         key: &Key,
         old: Option<&RecordHeader>,
         new: &RecordHeader,
+        includes_exempt: bool,
     ) -> Option<QuotaExceeded> {
         let quotas = self.quotas.get(key.namespace.as_str())?;
         let counted = count_resource(key);
@@ -213,7 +237,9 @@ impl State {
                 if requested == 0 {
                     continue;
                 }
-                let total = self.quota_used(&key.namespace, limits, resource);
+                // An exempt object could otherwise grow into the same free quota again and again.
+                let total =
+                    self.sum_usage(&key.namespace, limits, resource, includes_exempt || is_exempt(scope_tags(new)));
                 if u128::from(total) + requested > u128::from(*limit) {
                     let requested = u64::try_from(requested).unwrap_or(u64::MAX);
                     parts.push(ExceededQuotaLimit { name: name.clone(), requested, used: total, limit: *limit });
@@ -230,7 +256,7 @@ impl State {
         old: Option<&RecordHeader>,
         new: &RecordHeader,
     ) -> Result<(), CommandRejection> {
-        self.quota_exceeded_by_change(key, old, new)
+        self.quota_exceeded_by_change(key, old, new, false)
             .map_or(Ok(()), |exceeded| Err(CommandRejection::QuotaExceeded(exceeded)))
     }
 

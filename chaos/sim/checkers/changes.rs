@@ -1,7 +1,7 @@
 //! Invariants on the sequence of state changes, each change checked once when first seen: unique allocations, the
 //! number of pods per ReplicaSet, the completions of Jobs, and the store quota.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use control::object::header::{PodHeader, PodPhase};
@@ -38,7 +38,8 @@ pub struct ChangeChecker {
 struct ReplicaSetState {
     /// The recent desired replica counts, each with the time at which it was set.
     desired: VecDeque<(Duration, usize)>,
-    pods: BTreeSet<Key>,
+    /// The pods without a mark for replacement, each with the time from which the controller must count it.
+    pods: BTreeMap<Key, Duration>,
 }
 
 /// The desired and the observed completions of one Job.
@@ -53,6 +54,10 @@ struct JobState {
 fn is_active(pod: &Record) -> bool {
     let finished = PodHeader::new(pod).is_finished();
     pod.header.deletion_ms == 0 && !finished
+}
+
+fn is_marked(pod: &Record) -> bool {
+    PodHeader::new(pod).replacement_reason().is_some()
 }
 
 impl ChangeChecker {
@@ -164,17 +169,28 @@ impl ChangeChecker {
         let versions = event.new.iter().chain(&event.old);
         let Some(uid) = versions.flat_map(|pod| &pod.header.owners).find(|owner| owner.controller) else { return };
         let Some(set) = self.replica_sets.get_mut(&uid.uid) else { return };
-        if !event.new.as_ref().is_some_and(|pod| is_active(pod)) {
+        if !event.new.as_ref().is_some_and(|pod| is_active(pod) && !is_marked(pod)) {
             set.pods.remove(&event.key);
             return;
         }
+        if set.pods.contains_key(&event.key) {
+            return;
+        }
+        // The replacement of an unmarked pod may exist already, or be on its way.
+        if event.old.as_deref().is_some_and(is_marked) {
+            set.pods.insert(event.key.clone(), now + MAX_RECONCILE_LAG);
+            return;
+        }
+        set.pods.insert(event.key.clone(), now);
+
         // Keep the latest desired count however old it is, and all counts within the reconcile lag.
         while set.desired.len() > 1 && set.desired[1].0 + MAX_RECONCILE_LAG < now {
             set.desired.pop_front();
         }
         let most = set.desired.iter().map(|(_, wanted)| *wanted).max().unwrap_or(0);
-        if set.pods.insert(event.key.clone()) && set.pods.len() > most {
-            let what = format!("{} is pod {} of a ReplicaSet that wanted {most}", event.key, set.pods.len());
+        let count = set.pods.values().filter(|from| **from <= now).count();
+        if count > most {
+            let what = format!("{} is pod {count} of a ReplicaSet that wanted {most}", event.key);
             found.push(("no pod is made twice", what));
         }
     }
@@ -269,6 +285,21 @@ mod tests {
         ] {
             assert_eq!(all.check_quota(quota, bytes).is_some(), is_broken, "{bytes} of {quota}");
         }
+    }
+
+    #[test]
+    fn a_marked_pod_gets_one_replacement() {
+        let mut lost = Record::clone(&pod("a").expect("a record"));
+        lost.header.fields.insert(control::replacement::CONDITION, "NodeFailure");
+        let lost = Some(Arc::new(lost));
+        let created = |name: &'static str| ("pods", name, None, pod(name));
+        let scaled = || ("replicasets", "s", None, set(1));
+        let marked = || ("pods", "a", pod("a"), lost.clone());
+        let unmarked = || ("pods", "a", lost.clone(), pod("a"));
+
+        check(&[scaled(), created("a"), marked(), created("b"), unmarked()], &[]);
+        check(&[scaled(), created("a"), marked(), unmarked(), created("b")], &[]);
+        check(&[scaled(), created("a"), marked(), created("b"), created("c")], &["no pod is made twice"]);
     }
 
     #[test]

@@ -61,7 +61,8 @@ pub async fn deploy(cluster: &SimCluster) -> Result<(), String> {
     Ok(())
 }
 
-fn manifest(kind: &str, name: &str, replicas: usize) -> Value {
+/// Returns a Deployment or StatefulSet whose container and `app` label have its name.
+pub fn manifest(kind: &str, name: &str, replicas: usize) -> Value {
     let mut manifest = json!({
         "apiVersion": "apps/v1",
         "kind": kind,

@@ -352,7 +352,7 @@ pub fn check_quota(call: &RequestContext, put: &PutObjectOp, state: &State) -> R
 ///
 /// # Errors
 /// 429 if a node exceeds its write rate, 507 if the namespace's share of the store is exceeded, 503 or 504 if the
-/// proposal fails.
+/// proposal fails, 403 if the quota is reserved for the replacements of lost pods.
 pub async fn propose(
     call: &RequestContext,
     cx: &control::ReconcileContext,
@@ -362,9 +362,12 @@ pub async fn propose(
     limit_node(call, &ops)?;
     let ops = ops.into_iter().map(|op| encrypt_op(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), preconditions, ops, ..Command::default() };
-    budget::puts(&command)
-        .try_for_each(|put| budget::check_share(&call.replica().local_state(), put))
-        .map_err(|share| StatusError::insufficient_storage(share.to_string()))?;
+    for put in budget::puts(&command) {
+        let state = call.replica().local_state();
+        budget::check_share(&state, put).map_err(|share| StatusError::insufficient_storage(share.to_string()))?;
+        budget::check_reserved_quota(&state, put)
+            .map_err(|exceeded| write_error(&call.kind, &put.key.name, WriteAdmissionError::QuotaExceeded(exceeded)))?;
+    }
     // Also if the proposal fails, because a write whose outcome is unknown must not be decided again.
     call.reached_leader.store(true, Ordering::Relaxed);
     Ok(call.replica().propose(command).await?)

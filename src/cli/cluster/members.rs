@@ -113,7 +113,8 @@ impl TransferLeadershipArgs {
     }
 }
 
-fn is_transient(status: &tonic::Status) -> bool {
+/// Returns whether an idempotent call that failed with this status should be repeated.
+pub(super) fn is_transient(status: &tonic::Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Aborted)
 }
 

@@ -9,6 +9,7 @@ mod members;
 mod node_role;
 mod preflight;
 mod readiness;
+mod rebalance;
 mod recovery;
 mod security;
 mod set_address;
@@ -29,6 +30,7 @@ pub enum ClusterCommand {
     /// Show the masters, the nodes, the leader and any problems
     Status(status::ClusterStatusArgs),
     Upgrade(upgrade::ClusterUpgradeArgs),
+    Rebalance(rebalance::RebalanceArgs),
     /// Manage the tokens with which machines join
     #[command(subcommand)]
     Token(security::token::JoinTokenCommand),
@@ -68,6 +70,7 @@ impl ClusterCommand {
             ClusterCommand::Join(command) => command.run().await,
             ClusterCommand::Status(command) => command.run().await,
             ClusterCommand::Upgrade(command) => command.run().await,
+            ClusterCommand::Rebalance(command) => command.run().await,
             ClusterCommand::Token(command) => command.run().await,
             ClusterCommand::Kubeconfig(command) => Box::pin(command.run()).await,
             ClusterCommand::Snapshot(command) => command.run().await,

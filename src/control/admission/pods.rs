@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::node::taints::{NOT_READY, UNREACHABLE};
+use crate::node::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
 use crate::object::{pod_edit, quarantine, record};
 
 /// The ServiceAccount that a controller creates in every namespace.
@@ -166,7 +166,7 @@ pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &St
         .map(|taint| {
             json!({
                 "key": taint, "operator": "Exists", "effect": "NoExecute",
-                "tolerationSeconds": request.settings.default_toleration_seconds,
+                "tolerationSeconds": added_toleration_seconds(request.settings),
             })
         })
         .collect();

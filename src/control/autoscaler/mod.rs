@@ -258,7 +258,7 @@ impl<'a> SingleHpaReconciler<'a> {
         let state = self.state;
         let namespace = self.namespace;
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
-        pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
+        pods.retain(|(_, pod)| PodHeader::new(pod).is_active() && !PodHeader::new(pod).is_lost());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
         let target = TargetMetrics { state, namespace, replicas, pods, behavior, samples, now_ms };
         let history = history.get_or_insert_with(|| {

@@ -439,6 +439,7 @@ impl ControllerTestHarness {
             silence_ms: [(node.to_owned(), silence_ms)].into(),
             pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
             evidence: evidence.map(|evidence| (node.to_owned(), evidence)).into_iter().collect(),
+            ..Default::default()
         });
         self.settle();
     }
@@ -452,7 +453,8 @@ impl ControllerTestHarness {
         self.settle();
     }
 
-    fn sync_nodes(&mut self, observed: &node_health::NodeLivenessObservations) -> usize {
+    /// Reports observations of nodes, and returns the number of resulting writes.
+    pub fn sync_nodes(&mut self, observed: &node_health::NodeLivenessObservations) -> usize {
         let mut cx = self.cx();
         let writes = node_health::reconcile(&self.state, observed, &mut cx);
         let count = writes.len();

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state::{Key, State};
+use objects::kinds::AWAITING_BOOT;
+use state::{Key, Record, State};
 
 use crate::node::placement::ZONE;
+use crate::node::taints::is_out_of_service;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, json, query, record};
 
@@ -15,6 +17,31 @@ const MAX_NAMED: usize = 5;
 const MAX_WORKLOADS: usize = 500;
 /// Maximum number of characters that are quoted from a condition's message.
 const MAX_MESSAGE_CHARS: usize = 400;
+
+/// Time in milliseconds that a machine has to boot after a start of all masters. Kubernetes' default toleration.
+pub(crate) const BOOT_GRACE_MS: i64 = 300_000;
+
+/// Returns since when a silent Node keeps its pods because it may be booting, in Unix milliseconds.
+pub(crate) fn awaited_since_ms(node: &Record) -> Option<i64> {
+    let header = NodeHeader::new(node);
+    let since_ms = header.awaiting_boot_since_ms()?;
+    (header.is_unknown() && header.evictable_since_ms().is_none() && !is_out_of_service(node)).then_some(since_ms)
+}
+
+/// Says, as sentences that follow the description of a node, that it keeps its pods while it may be booting. The text
+/// is empty for other nodes.
+pub(super) fn describe_boot_grace(state: &State, node: &str) -> String {
+    let is_awaited = state.get(&Key::node(node)).is_some_and(|node| awaited_since_ms(node).is_some());
+    if !is_awaited || state.on_node(node).next().is_none() {
+        return String::new();
+    }
+
+    let seconds = BOOT_GRACE_MS / 1000;
+    format!(
+        ". It has not been seen since the masters started, and has {seconds} s to boot before its pods are replaced. \
+         To stop waiting, run `kubectl annotate node {node} {AWAITING_BOOT}-`"
+    )
+}
 
 /// Returns whether evictions are halted in a zone with these numbers of nodes. `any_ready` is about all zones.
 pub(crate) fn is_halted(any_ready: bool, ready: usize, failed: usize) -> bool {
@@ -51,13 +78,13 @@ pub(super) fn halted_evictions(state: &State) -> Vec<String> {
     lines.collect()
 }
 
-/// Returns one line for each workload that has an evicted pod on a failed node and cannot replace it.
+/// Returns one line for each workload that has a lost or evicted pod on a failed node and cannot replace it.
 pub(super) fn blocked_replacements(state: &State) -> Vec<String> {
     let mut checked = BTreeSet::new();
     let mut lines = Vec::new();
     for (node, _) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         for key in state.on_node(&node.name) {
-            let evicted = state.get(key).filter(|pod| pod.header.deletion_ms != 0);
+            let evicted = state.get(key).filter(|pod| pod.header.deletion_ms != 0 || PodHeader::new(pod).is_lost());
             let Some(owner) = evicted.and_then(|pod| query::controller_of(pod)) else { continue };
             if checked.len() < MAX_WORKLOADS
                 && checked.insert(owner)
@@ -104,7 +131,10 @@ fn unschedulable_pod(state: &State, owner: &str) -> Option<String> {
     let mut pods = query::controlled_by(state, owner, ("", "pods"));
     let (key, pod) = pods.find(|(_, pod)| pod.header.node.is_empty() && PodHeader::new(pod).is_active())?;
     let scheduled = conditions::find_on_pod(&record::parse(pod).ok()?, "PodScheduled")?;
-    let message = quote(&scheduled.message?);
+    let mut message = quote(&scheduled.message?);
+    if message.contains("topology spread") {
+        message.push_str(". A spread constraint counts the failed node unless it has `nodeTaintsPolicy: Honor`");
+    }
 
     let Key { namespace, name, .. } = key;
     Some(format!(

@@ -7,17 +7,18 @@
 //! | silent for longer than the grace period | all kubelet conditions are Unknown, as in Kubernetes |
 //! | not Ready, and its pods do not respond | also gets the annotation [`PODS_UNREACHABLE`] |
 //! | Unknown, and its pods are not unreachable | also gets the annotation [`EVIDENCE`], once probes have a result |
+//! | Unknown, and not seen since all masters started | also gets the annotation [`AWAITING_BOOT`] |
 //!
 //! The node lifecycle controller derives taints, pod readiness and evictions from the Node object alone.
 //!
 //! **Invariant:** only changes are written. A heartbeat costs no write, apart from one Lease renewal for all nodes
 //! every ten seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
-use objects::kinds::{EVIDENCE, PODS_UNREACHABLE, RESTARTING};
+use objects::kinds::{AWAITING_BOOT, EVIDENCE, PODS_UNREACHABLE, RESTARTING};
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
@@ -97,6 +98,8 @@ pub struct NodeLivenessObservations {
     pub pods_reachable: BTreeMap<String, bool>,
     /// What the probes of other nodes show. A node that is absent keeps the evidence that it records.
     pub evidence: BTreeMap<String, Evidence>,
+    /// The nodes that have sent no heartbeat since all masters started, and so may still be booting.
+    pub unseen: BTreeSet<String>,
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
@@ -117,9 +120,7 @@ pub fn sync_nodes(state: &State, observed: &NodeLivenessObservations, cx: &mut R
         let key = Key::node(name);
         let Some(current) = state.get(&key) else { continue };
         let silence = Duration::from_millis(*silent_ms);
-        let pods_reachable = observed.pods_reachable.get(name).copied();
-        let evidence = observed.evidence.get(name).copied();
-        writes.extend(sync_node(state, (&key, current), silence, pods_reachable, evidence, cx));
+        writes.extend(sync_node(state, (&key, current), silence, observed, cx));
     }
     writes
 }
@@ -128,10 +129,11 @@ fn sync_node(
     state: &State,
     (key, current): (&Key, &Record),
     silence: Duration,
-    pods_reachable: Option<bool>,
-    evidence: Option<Evidence>,
+    observed: &NodeLivenessObservations,
     cx: &mut ReconcileContext,
 ) -> Option<WriteBatch> {
+    let pods_reachable = observed.pods_reachable.get(&key.name).copied();
+    let evidence = observed.evidence.get(&key.name).copied();
     let is_silent = silence > cx.settings.node_monitor_grace_period;
     let header = NodeHeader::new(current);
     let is_restarting = header.restarting_instance().is_some() && silence <= RESTART_GRACE;
@@ -162,6 +164,9 @@ fn sync_node(
     let mut reason = None;
     if is_overdue && status != "Unknown" {
         mark_conditions_unknown(node, &status, cx);
+        if observed.unseen.contains(&key.name) {
+            typed::set_annotation(&mut node.metadata, AWAITING_BOOT, cx.time());
+        }
         reason = Some("NodeNotReady");
     } else if !is_silent && status == "Unknown" && is_set_by_leader(node, "Ready") {
         restore_conditions(node, cx);
@@ -176,6 +181,9 @@ fn sync_node(
     match evidence {
         Some(evidence) => typed::set_annotation(&mut node.metadata, EVIDENCE, evidence.as_str()),
         None => typed::remove_annotation(&mut node.metadata, EVIDENCE),
+    }
+    if evidence == Some(Evidence::Serving) {
+        typed::remove_annotation(&mut node.metadata, AWAITING_BOOT);
     }
     // In the same write as the condition, so that no pod is scheduled there in between.
     sync_taints(node, cx);
@@ -301,7 +309,7 @@ fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
 
 /// Removes the annotations that a Node has only while it is silent, once its kubelet reports status again.
 pub(crate) fn clear_saved_conditions(node: &mut Node) {
-    for name in [READY_BEFORE, PRESSURES_BEFORE, EVIDENCE] {
+    for name in [READY_BEFORE, PRESSURES_BEFORE, EVIDENCE, AWAITING_BOOT] {
         typed::remove_annotation(&mut node.metadata, name);
     }
 }

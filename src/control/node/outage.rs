@@ -94,10 +94,10 @@ impl OutageState {
                  Check its memory and storage, or reboot it"
                     .to_owned()
             }
-            Self::Unreachable => {
-                "is not ready: neither its hactl nor its pods answer, so the machine is probably off or disconnected"
-                    .to_owned()
-            }
+            Self::Unreachable => format!(
+                "is not ready: neither its hactl nor its pods answer, so the machine is probably off or disconnected{}",
+                failover::describe_boot_grace(state, node)
+            ),
             Self::OutOfService => {
                 format!(
                     "is not ready and marked out of service. When the machine is back, run {}",
@@ -221,6 +221,10 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
             let reason = WaitReason::for_pod(state, key, pod, node);
             let subject = match (is_bound, reason) {
                 (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
+                (true, _) if PodHeader::new(pod).is_lost() => {
+                    "It is being replaced, and stays if its node returns before the replacement is ready. It is on"
+                        .to_owned()
+                }
                 (true, _) => "It is on".to_owned(),
                 (false, None) => return None,
                 (false, Some(_)) => match claim_holder(state, key, pod, node) {
@@ -392,7 +396,7 @@ mod tests {
             let mut world = cluster(resource, "shared", 1);
             world.silence("node-1", true);
             world.advance(Duration::from_secs(60));
-            assert!(world.pods().iter().all(|(_, pod)| pod.header.node.is_empty()), "{resource} waits");
+            assert!(world.pods().iter().all(|(_, pod)| pod.header.node != "node-2"), "{resource} waits");
             assert!(describe_node_problems(&world.state)[1].contains("default/db-"));
             mark_out_of_service(&mut world);
             world.advance(Duration::from_secs(60));

@@ -5,10 +5,11 @@ use objects::kinds::RESTARTING;
 use objects::typed::{self, items};
 use state::Record;
 
-use crate::ReconcileContext;
+use crate::node::node_health::REACHABLE_TOLERATION;
 use crate::node::placement::tolerates;
 use crate::object::conditions;
 use crate::object::header::NodeHeader;
+use crate::{ReconcileContext, Settings};
 
 /// Key of the taint for a Node whose Ready condition is Unknown.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -109,6 +110,12 @@ pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
 /// Returns a Node's `spec.taints`.
 pub(crate) fn taints_of(node: &Node) -> &[Taint] {
     node.spec.as_ref().map(|spec| items(&spec.taints)).unwrap_or_default()
+}
+
+/// Returns the `tolerationSeconds` that admission adds for [`NOT_READY`] and [`UNREACHABLE`]: Kubernetes' 300, or
+/// `pod-eviction-timeout` if that is longer.
+pub(crate) fn added_toleration_seconds(settings: &Settings) -> i64 {
+    settings.default_toleration_seconds.max(REACHABLE_TOLERATION.as_secs() as i64)
 }
 
 /// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.

@@ -172,7 +172,10 @@ fn fields(kind: &Kind, object: &Value) -> std::collections::BTreeMap<String, Str
             encryption::key_id_in_object(object).map(|key| (encryption::KEY_ID_FIELD.to_owned(), key.to_owned())),
         );
     }
-    let uses = kind.quota_usage(object);
+    let mut uses = kind.quota_usage(object);
+    if uses.is_exempt {
+        uses.scope_tags.push(namespace_quota::EXEMPT_TAG.to_owned());
+    }
     fields.extend(
         uses.amounts
             .into_iter()

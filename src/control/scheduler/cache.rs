@@ -73,12 +73,18 @@ pub struct SchedulerCache {
     claims: BTreeMap<(Key, usize), i64>,
     /// The number of bound pods with each priority.
     pub priorities: BTreeMap<i64, i64>,
+    /// The number of lost pods that may still return, by the hash of their controller's UID and their node.
+    pub lost_replicas: BTreeMap<(u32, usize), i64>,
     /// By the hash of a controller's UID: the number of its cached pods, and their latest distinct properties.
     replicas: BTreeMap<u32, (usize, Vec<Arc<PodSchedulingProperties>>)>,
     /// Pods that this pass has placed on nodes, but that are not yet bound in the state.
     assumed: Vec<(usize, Arc<PodInfo>)>,
-    /// Pods that new topology counts treat as terminating, although the state does not. Only an estimate has any.
+    /// Pods that new topology counts treat as lost, although the state does not. Only an estimate has any.
+    pub assumed_lost: BTreeSet<Key>,
+    /// Pods that new topology counts leave out, although the state has them. Only a plan of moves has any.
     pub assumed_evicted: BTreeSet<Key>,
+    /// The pods whose replacements the descheduler waits for, each with the index of its node.
+    pub moving: BTreeMap<Key, (usize, Arc<PodInfo>)>,
     /// Cached results that pods with the same constraints share.
     pub shared: EquivalenceCache,
     /// The cost of building topology counts since the scheduler last charged it to a namespace.
@@ -181,6 +187,9 @@ impl SchedulerCache {
                 1,
             );
         }
+        if pod.moving {
+            self.moving.insert(pod.key(), (node, pod.clone()));
+        }
         self.nodes[node].pods.push(pod);
     }
 
@@ -196,6 +205,9 @@ impl SchedulerCache {
         };
         self.count(node, &pod, -1);
         adjust_count(&mut self.priorities, &pod.priority, -1);
+        if pod.moving {
+            self.moving.remove(key);
+        }
         if let Some(owner) = pod.owner
             && let Some((count, _)) = self.replicas.get_mut(&owner)
         {
@@ -217,6 +229,9 @@ impl SchedulerCache {
     /// what-if check, it must be undone before another pod is read.
     pub fn count(&mut self, node: usize, pod: &PodInfo, sign: i64) {
         self.nodes[node].requested.count(pod, sign);
+        if let Some(owner) = pod.owner.filter(|_| pod.may_return()) {
+            adjust_count(&mut self.lost_replicas, &(owner, node), sign);
+        }
         pod.request.claims.iter().for_each(|claim| adjust_count(&mut self.claims, &(claim.clone(), node), sign));
         self.shared.topology_counts.iter_mut().for_each(|counts| counts.count(node, pod, sign));
     }
@@ -252,6 +267,12 @@ impl SchedulerCache {
         self.claims
             .range((claim.clone(), 0)..=(claim.clone(), usize::MAX))
             .map(|((_, node), _)| self.nodes[*node].name.as_str())
+    }
+
+    /// Returns the nodes on which the pod's controller has lost pods that may still return.
+    pub fn nodes_with_lost_replicas(&self, pod: &PodInfo) -> Vec<usize> {
+        let Some(owner) = pod.owner else { return Vec::new() };
+        self.lost_replicas.range((owner, 0)..=(owner, usize::MAX)).map(|((_, node), _)| *node).collect()
     }
 
     /// Drops the shared results if there are too many. Call it only between pods, because it invalidates the indexes of
@@ -316,8 +337,11 @@ impl SchedulerCache {
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
+            if self.assumed_evicted.contains(key) {
+                continue;
+            }
             let mut info = PodInfo::from_record(key, pod);
-            Arc::make_mut(&mut info.properties).terminating |= self.assumed_evicted.contains(key);
+            Arc::make_mut(&mut info.properties).lost |= self.assumed_lost.contains(key);
             counts.count(self.node_index(&pod.header.node), &info, 1);
         }
         match counted {

@@ -23,7 +23,7 @@ impl Scheduler {
         workloads: &[EvictedReplicas<'_>],
     ) -> Vec<Option<Vec<String>>> {
         self.sync_cache(state);
-        self.cache.assumed_evicted.extend(workloads.iter().flatten().map(|(key, _)| (*key).clone()));
+        self.cache.assumed_lost.extend(workloads.iter().flatten().map(|(key, _)| (*key).clone()));
         self.cache.shared = EquivalenceCache::default();
         workloads.iter().map(|replicas| self.place_replicas(state, replicas)).collect()
     }

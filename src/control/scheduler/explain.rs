@@ -18,6 +18,7 @@ use super::topology::{CountSelector, DomainCounts};
 use super::volumes::VolumeNodeConflict::{
     InUse, NoCapacity, NoVolume, NodeAffinityMismatch, TooManyDisks, ZoneMismatch,
 };
+use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::node::{outage, placement};
 use crate::object::header::PodHeader;
 use crate::object::record;
@@ -207,6 +208,9 @@ impl SchedulerFilterFailure<'_> {
     fn explain(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> SchedulerFilterExplanation {
         let (filter, advice) = match self {
             Self::Cordoned => ("NodeUnschedulable", "it is cordoned: `kubectl uncordon` it".into()),
+            Self::Taint(Taint { key, .. }) if matches!(key.as_str(), UNREACHABLE | NOT_READY) => {
+                ("TaintToleration", format!("it is not Ready (taint {key}): `kubectl describe node` says why"))
+            }
             Self::Taint(Taint { key, value, effect, .. }) => {
                 let value = value.as_deref().unwrap_or("");
                 ("TaintToleration", format!("it has the taint {key}={value}:{effect}: tolerate that, or end its cause"))

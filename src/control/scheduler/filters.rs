@@ -61,7 +61,7 @@ pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<SchedulerFil
 type FilterFn = for<'a> fn(&'a PodBeingScheduled<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
 
 /// The filters that depend on other pods, in order. The first failure is the one reported for a node.
-const FILTERS: &[FilterFn] = &[host_ports, resources, claims, spread, affinity, anti_affinity];
+const FILTERS: &[FilterFn] = &[lost_replicas, host_ports, resources, claims, spread, affinity, anti_affinity];
 
 /// Runs the filters that depend on the pods on the node and in its topology domains, and returns the first failure.
 pub fn check_against_pods<'a>(
@@ -81,6 +81,19 @@ pub fn all_failures<'a>(
     check_node(&pod.spec, &cluster.nodes[node])
         .into_iter()
         .chain(FILTERS.iter().filter_map(move |filter| filter(pod, cluster, node)))
+}
+
+/// Keeps a replacement off the node of the lost pod: it may tolerate the node's taints, and a node that returns is
+/// Ready before its pods are unmarked.
+fn lost_replicas<'a>(
+    pod: &'a PodBeingScheduled<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
+    let has_lost = cluster.lost_replicas.contains_key(&(pod.info.owner?, node));
+    // `check_node` reports the usual case.
+    let is_rejected = has_lost && check_node(&pod.spec, &cluster.nodes[node]).is_none();
+    is_rejected.then_some(SchedulerFilterFailure::NotReady)
 }
 
 fn host_ports<'a>(
@@ -175,9 +188,8 @@ fn affinity<'a>(
 ) -> Option<SchedulerFilterFailure<'a>> {
     pod.inter_pod.required_affinity.iter().find_map(|(counts, matches_self)| {
         let counts = &cluster.shared.topology_counts[*counts];
-        let holds = counts
-            .in_domain_of(node)
-            .is_some_and(|in_domain| in_domain > 0 || (*matches_self && counts.max_count() == 0));
+        let holds =
+            counts.in_domain_of(node).is_some_and(|in_domain| in_domain > 0 || (*matches_self && counts.is_empty()));
         (!holds).then_some(SchedulerFilterFailure::Affinity(counts))
     })
 }

@@ -43,6 +43,7 @@ use crate::object::{pod_edit, quarantine, query, record, write};
 use crate::storage::csi;
 use crate::{ReconcileContext, WriteBatch, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
+pub use deschedule::rebalance;
 use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
 use node::PodInfo;
@@ -407,6 +408,8 @@ impl Scheduler {
             }
         }
 
+        // The replacement of such a pod may now have more victims to choose from.
+        let was_awaited = had.as_ref().is_some_and(|(_, pod)| pod.may_return() || pod.moving);
         let released_claims = had.as_ref().is_some_and(|(_, pod)| !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
             let node = self.cache.node_index(node);
@@ -417,7 +420,7 @@ impl Scheduler {
             let node = self.cache.node_index(node);
             self.cache.add(state, node, pod.into());
         }
-        released_claims || released_reservation
+        released_claims || released_reservation || was_awaited
     }
 
     /// Frees the capacity of a pod that has waited for its volumes, and returns the index of its node.
@@ -538,8 +541,8 @@ impl Scheduler {
         {
             Some(node)
         } else {
-            let fits = self.find_feasible_nodes(&pod);
-            scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
+            let replaced = self.moving_replica(&pod);
+            self.best_node(&pod, replaced)
         };
         if let Some(node) = chosen {
             return SchedulingAttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node, cx));
@@ -555,7 +558,7 @@ impl Scheduler {
         }
 
         let why = UnschedulableSummary::new(&pod, &self.cache);
-        if !self.may_preempt(&pod) {
+        if !self.may_preempt(&pod) || self.moving_replica(&pod).is_some() {
             return SchedulingAttemptResult::Unschedulable(why.message(false), pod.required_selectors(&self.cache));
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());

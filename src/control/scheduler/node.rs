@@ -14,6 +14,7 @@ use state::{Key, Record, StringMap};
 
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
+use crate::replacement::Reason;
 
 /// Pod capacity of a node that reports none.
 const DEFAULT_MAX_PODS: i64 = 110;
@@ -126,11 +127,16 @@ pub struct PodSchedulingProperties {
     pub owner: Option<u32>,
     /// The pod's priority. Mirror pods get the maximum, so they are never preempted.
     pub priority: i64,
+    /// Whether the descheduler waits for the pod's replacement.
+    pub moving: bool,
     /// Whether the pod has a deletion timestamp.
     pub terminating: bool,
+    /// Whether the pod is replaced because its node has failed. It keeps its resources there, but neither attracts
+    /// nor repels a pod.
+    pub lost: bool,
     /// Whether the pod has opted in to descheduling with `hactl.io/deschedule`.
     pub deschedule: bool,
-    /// The pod's pod affinity and anti-affinity as JSON; empty if it has none.
+    /// The pod's pod affinity and anti-affinity as JSON; empty if it has none or is lost.
     pub affinity: String,
 }
 
@@ -147,7 +153,7 @@ impl PodInfo {
             claims: crate::storage::claims_of(&key.namespace, pod).collect(),
             ports: header.host_ports().map(str::to_owned).collect(),
         };
-        let affinity = header.pod_affinity_json();
+        let affinity = if header.is_lost() { "" } else { header.pod_affinity_json() };
         let properties = PodSchedulingProperties {
             namespace: key.namespace.clone(),
             labels: pod.header.labels.clone(),
@@ -156,11 +162,18 @@ impl PodInfo {
             // Deleting a mirror pod frees no resources.
             priority: if header.is_mirror() { i64::MAX } else { header.priority() },
             terminating: pod.header.deletion_ms != 0,
+            lost: header.is_lost(),
             deschedule: header.allows_descheduling(),
+            moving: header.is_active() && header.replacement_reason() == Some(Reason::Rebalance),
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
             affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
         };
         Self { name: key.name.as_str().into(), created_ms: pod.header.creation_ms, properties: properties.into() }
+    }
+
+    /// Returns whether the pod is lost, but stays if its node returns.
+    pub fn may_return(&self) -> bool {
+        self.lost && !self.terminating
     }
 
     /// Returns the storage key of the pod.

@@ -391,32 +391,6 @@ fn preemption_evicts_one_pod_respects_budgets_and_reserves_the_node() {
 }
 
 #[test]
-fn only_opted_in_pods_are_descheduled_and_within_their_budget() {
-    let mut world = zoned("ab", 20);
-    world.change(&Key::node("n1"), "spec.unschedulable", true.into());
-    deploy(&mut world, "stays", 4, json!({}));
-    let web = deploy(&mut world, "web", 4, json!({}));
-    world.change(&web, "spec.template.metadata.annotations", json!({"hactl.io/deschedule": "true"}));
-    let budget = world.create(
-        "policy",
-        "poddisruptionbudgets",
-        named("web", json!({"minAvailable": 4, "selector": {"matchLabels": {"app": "web"}}})),
-    );
-    world.change(&Key::node("n1"), "spec.unschedulable", false.into());
-    for (least, evicted, zones) in [(4, 0, "aaaa"), (3, 1, "aaab"), (3, 1, "aabb"), (3, 0, "aabb")] {
-        world.change(&budget, "spec.minAvailable", least.into());
-        let mut cx = world.cx();
-        let writes = Scheduler::default().deschedule(&world.state, &mut cx);
-        writes.iter().for_each(|intent| drop(world.write(intent.clone())));
-        world.settle();
-        assert_eq!(
-            (writes.len(), zones_of(&world, "web"), zones_of(&world, "stays")),
-            (evicted, zones.into(), "aaaa".into())
-        );
-    }
-}
-
-#[test]
 fn no_pod_is_descheduled_because_its_node_restarts() {
     for (taint, evicted) in [(objects::kinds::RESTARTING, 0), ("example.com/other", 1)] {
         let mut world = zoned("ab", 20);
@@ -472,6 +446,19 @@ fn every_filter_failure_has_advice() {
         );
         world.remove(&key);
     }
+}
+
+#[test]
+fn tolerating_a_failed_node_is_not_advised() {
+    let mut world = zoned("a", 9);
+    let key = world.create("", "pods", pod("it", json!({"nodeSelector": {"disk": "ssd"}})));
+    let node_key = Key::node("n0");
+    let mut node = world.object(&node_key);
+    node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]);
+    world.put(&node, &node_key);
+
+    let all = &explain(&world.state, &key, world.state.get(&key).expect("there")).nodes["n0"];
+    assert!(all.iter().any(|one| one.advice.starts_with("it is not Ready (taint")), "{all:?}");
 }
 
 proptest::proptest! {

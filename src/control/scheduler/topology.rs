@@ -149,7 +149,11 @@ pub struct DomainCounts {
     /// The mapping from nodes to topology domains.
     pub domains: Arc<TopologyDomains>,
     counts: Vec<i64>,
-    /// The number of domains that have each pod count, for finding the minimum and maximum quickly.
+    /// The sum of `counts`.
+    total: i64,
+    /// Like `counts`, but including the lost pods that may return.
+    with_lost: Vec<i64>,
+    /// The number of domains that have each value of `with_lost`, for finding the minimum and maximum quickly.
     levels: BTreeMap<i64, i64>,
 }
 
@@ -158,23 +162,37 @@ impl DomainCounts {
     pub fn new(counted: CountSelector, topology: &str, domains: Arc<TopologyDomains>) -> Self {
         let counts = vec![0; domains.count];
         let levels = [(0, domains.count as i64)].into();
-        Self { counted, topology: topology.into(), domains, counts, levels }
+        Self { counted, topology: topology.into(), domains, with_lost: counts.clone(), counts, total: 0, levels }
     }
 
-    /// Adds (`sign` 1) or subtracts (-1) a pod in its node's domain, if it is one of the counted pods.
+    /// Adds (`sign` 1) or subtracts (-1) a pod in its node's domain, if it is one of the counted pods. A lost pod
+    /// counts only for the minimum and maximum.
     pub fn count(&mut self, node: usize, pod: &PodInfo, sign: i64) {
-        if self.counted.matches(pod) {
+        if !self.counted.matches(pod) {
+            return;
+        }
+
+        if !pod.lost {
             self.add(node, sign);
+        } else if let Some(domain) = self.domains.domain_of(node).filter(|_| pod.may_return()) {
+            self.adjust_level(domain, sign);
         }
     }
 
     /// Adds a number of pods to the node's domain. Does nothing if the node has no domain.
     pub fn add(&mut self, node: usize, pods: i64) {
-        if let Some(count) = self.domains.domain_of(node).map(|domain| &mut self.counts[domain]) {
-            adjust_count(&mut self.levels, count, -1);
-            *count += pods;
-            adjust_count(&mut self.levels, count, 1);
+        if let Some(domain) = self.domains.domain_of(node) {
+            self.counts[domain] += pods;
+            self.total += pods;
+            self.adjust_level(domain, pods);
         }
+    }
+
+    fn adjust_level(&mut self, domain: usize, pods: i64) {
+        let level = &mut self.with_lost[domain];
+        adjust_count(&mut self.levels, level, -1);
+        *level += pods;
+        adjust_count(&mut self.levels, level, 1);
     }
 
     /// Returns the number of matching pods in the node's domain, or `None` if the node has no domain.
@@ -182,13 +200,19 @@ impl DomainCounts {
         Some(self.counts[self.domains.domain_of(node)?])
     }
 
-    /// Returns the lowest pod count of any domain.
+    /// Returns the lowest pod count of any domain. It includes lost pods, or the empty domain of a failed node would
+    /// block their replacements.
     pub fn min_count(&self) -> i64 {
         self.levels.keys().next().copied().unwrap_or(0)
     }
 
-    /// Returns the highest pod count of any domain.
+    /// Returns the highest pod count of any domain, including lost pods.
     pub fn max_count(&self) -> i64 {
         self.levels.keys().next_back().copied().unwrap_or(0)
+    }
+
+    /// Returns whether no domain has a matching pod.
+    pub fn is_empty(&self) -> bool {
+        self.total == 0
     }
 }

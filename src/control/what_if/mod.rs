@@ -16,6 +16,7 @@ mod services;
 mod simulation;
 #[cfg(test)]
 mod tests;
+mod webhooks;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,6 +105,12 @@ struct AffectedPod<'a> {
     replacement: ReplacementProgress,
 }
 
+/// Returns whether a pod is active, and is not being replaced already.
+fn counts_as_replica(pod: &Record) -> bool {
+    let header = PodHeader::new(pod);
+    header.is_active() && header.replacement_reason().is_none()
+}
+
 /// Predicts the effects of a failure in which the target's machines stop at once and do not return. `masters` lists all
 /// masters. This takes up to several seconds in a large cluster, so it must not run on an async thread.
 ///
@@ -120,13 +127,14 @@ pub fn simulate(
     let mut notes = describe_machines(state, target, &failed, masters, &quorum);
     let mut affected = Vec::new();
     for key in failed.iter().copied().flat_map(|node| state.on_node(node)) {
-        let Some(record) = state.get(key).filter(|pod| PodHeader::new(pod).is_active()) else { continue };
+        let Some(record) = state.get(key).filter(|pod| counts_as_replica(pod)) else { continue };
         affected.push(AffectedPod { key, record, is_preempted: false, replacement: ReplacementProgress::NotSimulated });
     }
     let mut classifier = OutcomeClassifier::new(state, &failed, quorum.holds);
     if quorum.holds && !affected.is_empty() {
         let mut simulation = FailureSimulation::new(state, &failed, &mut affected, settings);
         simulation.run();
+        notes.extend(simulation.webhooks.notes());
         classifier.are_evictions_halted = simulation.are_evictions_halted();
         let (after, scheduler) = simulation.finish();
         let estimated = estimate(&after, scheduler, &mut affected, &mut classifier);
@@ -248,7 +256,7 @@ fn describe_machines(
     if !quorum.holds {
         notes.push(
             "Without quorum, pods on other nodes keep running, except those with a fencing lease. No pod is replaced, \
-             and Services keep sending traffic to the failed pods."
+             but each node stops sending traffic to the failed machines."
                 .to_owned(),
         );
     } else if quorum.leader_lost {
@@ -267,7 +275,7 @@ fn describe_machines(
     }
     let is_down = |name: &str| state.get(&Key::node(name)).is_some_and(|node| !NodeHeader::new(node).is_ready());
     if failed.iter().any(|name| is_down(name)) {
-        notes.push("A failed node is not Ready already. The pods that were evicted from it are not listed.".to_owned());
+        notes.push("A failed node is not Ready already. Its pods that are lost or evicted are not listed.".to_owned());
     }
     notes
 }

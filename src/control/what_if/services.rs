@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
-use state::State;
+use state::{Key, State};
 
 use super::{PodOutcome, PodPrediction, ServicePrediction};
 use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
@@ -84,4 +84,15 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
         }
     }
     services
+}
+
+/// Returns whether a Service has a ready endpoint that is not on a failed node.
+pub fn has_survivor(state: &State, failed: &BTreeSet<&str>, service: &Key) -> bool {
+    let slices = state.list(GROUP, "endpointslices", Some(service.namespace.as_str()));
+    let own = slices.filter(|(_, slice)| slice.header.labels.get(SERVICE_NAME) == Some(service.name.as_str()));
+    let mut endpoints = own.filter_map(|(_, slice)| record::typed::<PartialEndpointSlice>(slice)?.endpoints).flatten();
+    endpoints.any(|PartialEndpoint { conditions, node_name, .. }| {
+        conditions.is_none_or(|conditions| conditions.ready != Some(false))
+            && node_name.is_none_or(|node| !failed.contains(node.as_str()))
+    })
 }

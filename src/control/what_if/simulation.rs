@@ -11,10 +11,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use state::{ChangeEvent, Command, Key, RaftEntryId, Record, State};
 
-use super::{AffectedPod, ReplacementProgress};
+use super::webhooks::SimulatedWebhooks;
+use super::{AffectedPod, ReplacementProgress, counts_as_replica};
 use crate::admission::{self, AdmissionOperation};
 use crate::controllers::apps::{replicaset, statefulset};
 use crate::controllers::batch::job;
+use crate::controllers::core::resource_quota;
 use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
 use crate::node::fencing_lease::{self, LeaseExpiryTracker};
@@ -51,6 +53,7 @@ const CONTROLLERS: &[Controller] = &[
     statefulset::CONTROLLER,
     job::CONTROLLER,
     ephemeral::CONTROLLER,
+    resource_quota::CONTROLLER,
 ];
 const EVICTION_LIMITER: usize = 0;
 const NODE_LIFECYCLE: usize = 1;
@@ -67,11 +70,15 @@ pub struct FailureSimulation<'a, 'b> {
     affected: &'b mut Vec<AffectedPod<'a>>,
     state: State,
     settings: Arc<Services>,
+    /// Responds in place of the admission webhooks.
+    pub webhooks: Arc<SimulatedWebhooks>,
     seeds: SeedGenerator,
     scheduler: Scheduler,
     /// The time of the failure, in Unix milliseconds.
     start_ms: i64,
     elapsed_ms: i64,
+    /// The value of `elapsed_ms` at the last change of a pod.
+    changed_ms: i64,
     work: u64,
     /// The work of checking a pod against all nodes.
     search_work: u64,
@@ -124,18 +131,21 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             latest_ms = latest_ms.max(pod.header.creation_ms);
             kubelet_queue.extend((pod.header.deletion_ms != 0).then(|| key.clone()));
         }
+        let webhooks = Arc::new(SimulatedWebhooks::new(before, failed));
         Self {
             before,
             failed,
             simulated_nodes,
             affected,
             state: before.clone(),
-            settings: Arc::new(settings.without_dynamic_admission()),
+            settings: Arc::new(webhooks.settings(settings)),
+            webhooks,
             seeds: SeedGenerator::new(1),
             scheduler: Scheduler::default(),
             // Timestamps are stored in whole seconds.
             start_ms: latest_ms / 1000 * 1000,
             elapsed_ms: 0,
+            changed_ms: 0,
             work: 0,
             search_work: before.list("", "nodes", None).count() as u64 / 16,
             queue: BTreeSet::new(),
@@ -273,7 +283,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             let mut cx = ReconcileContext { rejection: rejection.take(), ..self.context() };
             let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
             let admitted = admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx);
-            // Only webhooks make admission wait, and none is called.
+            // Only webhooks make admission wait, and the simulated ones respond at once.
             let Some(admitted) = admission::poll_once(admitted) else { return };
             delay_ms = admitted.requeue_after.map(|delay| delay.as_millis() as i64);
             for command in admitted.commands {
@@ -290,7 +300,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         let Some(mut delay_ms) = delay_ms else { return };
         // A workload that only polls would otherwise be reconciled thousands of times before the horizon.
         if index > NODE_LIFECYCLE && self.state.revision() == revision {
-            delay_ms = delay_ms.max(self.elapsed_ms / 8);
+            delay_ms = delay_ms.max((self.elapsed_ms - self.changed_ms) / 8);
         }
         let due_ms = self.timers.entry(item).or_insert(i64::MAX);
         *due_ms = (*due_ms).min(self.elapsed_ms + delay_ms);
@@ -368,6 +378,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 }
             }
             if query::is_builtin(&event.key, "pods") {
+                self.changed_ms = self.elapsed_ms;
                 self.observe_pod(event, is_from_scheduler);
             }
         }
@@ -377,13 +388,16 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     fn observe_pod(&mut self, event: &ChangeEvent, is_from_scheduler: bool) {
         let old = event.old.as_deref();
         let new = event.new.as_deref();
-        let Some(new) = new.filter(|pod| PodHeader::new(pod).is_active()) else {
-            if let Some(old) = old.filter(|pod| PodHeader::new(pod).is_active()) {
+        let Some(new) = new.filter(|pod| counts_as_replica(pod)) else {
+            if let Some(old) = old.filter(|pod| counts_as_replica(pod)) {
                 self.kubelet_queue.insert(event.key.clone());
                 self.pod_ended(old, is_from_scheduler);
             }
             return;
         };
+        if PodHeader::new(new).is_ready() && !self.failed.contains(new.header.node.as_str()) {
+            self.webhooks.pod_started(&event.key, new);
+        }
         if old.is_none()
             && let Some(at) = self.vacancies.get_mut(&replica_identity(new)).and_then(VecDeque::pop_front)
         {
@@ -404,7 +418,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         }
     }
 
-    /// Notes that a pod was deleted, so that the next pod with its identity counts as its replacement.
+    /// Notes that a pod was deleted or lost, so that the next pod with its identity counts as its replacement.
     fn pod_ended(&mut self, pod: &Record, is_preempted: bool) {
         let is_displaced = is_preempted || self.failed.contains(pod.header.node.as_str());
         let at = match self.tracked.remove(&pod.header.uid) {

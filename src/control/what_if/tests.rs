@@ -66,7 +66,8 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
     world.dead_nodes.extend(report.failed_nodes.iter().cloned());
     world.advance(Duration::from_secs(5));
     world.report_silence(&Vec::from_iter(report.failed_nodes.iter().map(|node| (node.as_str(), 5001))));
-    for second in 5..25 {
+    let last_second = report.pods.iter().filter_map(|pod| pod.after_seconds).max().unwrap_or(0);
+    for second in 5..last_second + 15 {
         world.settle();
         let mut cx = world.cx();
         for intent in fencing.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
@@ -177,8 +178,8 @@ fn the_loss_of_a_zone_comes_true_with_ties_skew_and_the_eviction_limit() {
     world.create("apps", "deployments", workload("spread", 3, spread_over_zones("spread")));
     world.settle();
     let report = predict(&world, FailureTarget::Zone("a".into()));
-    // The failed zone still counts for the skew, so the other zones may not get a second pod.
-    assert_eq!((report.pods[0].owner.as_str(), report.pods[0].outcome), ("Deployment/spread", DoesNotFit));
+    // The lost pod still counts for the minimum, so another zone may get a second pod.
+    assert!(report.pods.iter().any(|pod| pod.owner == "Deployment/spread" && pod.outcome == Moves));
     assert_eq!(BTreeSet::from_iter(report.pods.iter().filter_map(|pod| pod.after_seconds)), [10, 20].into());
     assert_comes_true(&mut world, &report);
 }
@@ -213,8 +214,8 @@ fn pods_beyond_the_limit_of_the_simulation_are_estimated() {
         }
     }
     let report = predict(&world, FailureTarget::Zone("a".into()));
-    // Each surviving node has the CPU for 57 pods of `web`, and the skew allows one pod of `spread`.
-    assert_eq!(report.counts, [(DoesNotFit, 6 + 3), (Moves, 114 + 1)].into());
+    // Each surviving node has the CPU for 57 pods of `web`, and the skew allows all pods of `spread`.
+    assert_eq!(report.counts, [(DoesNotFit, 6), (Moves, 114 + 4)].into());
     assert!(report.notes.iter().any(|note| note.contains("24 of 124 pods are estimates")), "{:?}", report.notes);
 }
 
@@ -249,4 +250,37 @@ fn nothing_moves_without_quorum_or_without_ready_nodes() {
     let unknown = |target| simulate(&world.state, &target, &healthy, &world.settings).err();
     assert_eq!(unknown(node("a")), Some(UnknownTargetError::Node("a".into())));
     assert_eq!(unknown(zone("m1")), Some(UnknownTargetError::Zone("m1".into())));
+}
+
+#[test]
+fn a_webhook_blocks_a_failover_if_it_loses_all_endpoints_and_must_admit_its_own_replacement() {
+    for (replicas, policy, selector, expected) in [
+        (1, "Fail", json!({}), DoesNotFit),
+        (2, "Fail", json!({}), Moves),
+        (1, "Ignore", json!({}), Moves),
+        (1, "Fail", json!({"matchLabels": {"app": "web"}}), Moves),
+    ] {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let hook = world.create("apps", "deployments", deployment("hook", 1));
+        world.create("apps", "deployments", deployment("web", 1));
+        expose(&mut world, "hook");
+        world.settle();
+        world.create("", "nodes", node("node-2"));
+        world.change(&hook, "spec.replicas", replicas.into());
+        world.settle();
+
+        let webhook = json!({
+            "name": "policy.example.com", "failurePolicy": policy, "objectSelector": selector,
+            "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}],
+            "clientConfig": {"service": {"namespace": "default", "name": "hook", "port": 80}},
+            "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        });
+        let configuration = json!({"metadata": {"name": "policy"}, "webhooks": [webhook]});
+        world.create("admissionregistration.k8s.io", "validatingwebhookconfigurations", configuration);
+
+        let report = predict(&world, FailureTarget::Node("node-1".into()));
+        assert_eq!(report.counts, [(expected, 2)].into(), "{report:#?}");
+        assert_eq!(report.pods[0].reason.contains("policy.example.com"), expected == DoesNotFit);
+        assert_eq!(report.notes.iter().any(|note| note.contains("Service default/hook")), expected == DoesNotFit);
+    }
 }

@@ -83,7 +83,7 @@ pub struct Settings {
     /// Time without a heartbeat before a node becomes Unknown.
     #[arg(long, alias = "node-silence", default_value = "5s", value_parser = units::duration, group = INHERITED)]
     pub node_monitor_grace_period: Duration,
-    /// How long pods stay on a node that is not Ready after they stop responding, unless they tolerate it longer.
+    /// How long a stateless or at-most-once pod may be down on a failed node before it is replaced.
     #[arg(long, alias = "eviction-after", default_value = "5s", value_parser = units::duration, group = INHERITED)]
     pub pod_eviction_timeout: Duration,
     /// Maximum failed nodes per zone whose pods are evicted within ten seconds; none while most of the zone is not
@@ -94,6 +94,9 @@ pub struct Settings {
     /// Existing volumes keep working.
     #[arg(long, default_value = "on", value_parser = units::on_or_off, group = INHERITED)]
     pub builtin_storage_class: String,
+    /// `on` spreads the replicas of workloads without `hactl cluster rebalance`, as after a machine has returned.
+    #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
+    pub auto_rebalance: String,
 
     /// Listen address for the API and for connections from nodes.
     #[arg(long, default_value = "0.0.0.0:6443", value_parser = units::socket_address, help_heading = "Masters")]

@@ -16,7 +16,7 @@ use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
 use super::audit_layer::add_audit_details;
-use super::{caller, invalid_argument, join_checks, linearizable_read, require_admin, snapshots};
+use super::{caller, invalid_argument, join_checks, linearizable_read, rebalance, require_admin, snapshots};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
@@ -213,6 +213,16 @@ impl Cluster for ClusterService {
         add_audit_details(&request, format!("member {}", request.get_ref().to));
         self.consensus.request_leader_transfer(request.get_ref().to).await.map_err(consensus_status)?;
         Ok(Response::new(pb::TransferLeaderResponse {}))
+    }
+
+    async fn rebalance(
+        &self,
+        request: Request<pb::RebalanceRequest>,
+    ) -> Result<Response<pb::RebalanceResponse>, Status> {
+        require_admin(&request)?;
+        let pb::RebalanceRequest { namespace, name, dry_run, .. } = request.get_ref();
+        add_audit_details(&request, format!("dry run {dry_run}, namespace {namespace:?}, workload {name:?}"));
+        Ok(Response::new(rebalance::step(&self.replica, &self.reporter.sessions, request.into_inner()).await?))
     }
 
     type SaveSnapshotStream = crate::snapshot::source::SnapshotPartStream;

@@ -405,6 +405,7 @@ fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<St
     .into_iter()
     .map(|(name, value)| (name.to_owned(), value))
     .chain((!settings.builtin_storage_class).then(|| ("builtin-storage-class".to_owned(), "off".to_owned())))
+    .chain(settings.auto_rebalance.then(|| ("auto-rebalance".to_owned(), "on".to_owned())))
     .chain(crate::config::network_settings(settings))
     .chain(settings.cloud.iter().flat_map(control::cloud::CloudSettings::to_pairs))
     .collect()

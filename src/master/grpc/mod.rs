@@ -10,6 +10,7 @@ mod join_receipts;
 pub mod node;
 pub mod peer;
 pub(crate) mod peer_transport;
+mod rebalance;
 pub mod snapshots;
 pub(crate) mod stream_relay;
 pub(crate) mod usage;

@@ -32,6 +32,8 @@ pub struct NodeHeartbeats(
 struct EvictionTimers {
     store: TimerStore,
     origin: OnceLock<Instant>,
+    /// Whether this is the master's first start since its machine booted.
+    has_rebooted: bool,
 }
 
 /// The time of a node's last heartbeat, or the start of its initial grace period.
@@ -41,17 +43,24 @@ struct LastNodeHeartbeat {
     at: Instant,
     /// Whether no heartbeat has been received yet, so that `at` is the start of a grace period given by the leader.
     assumed: bool,
+    /// See [`NodeSilence::unseen`].
+    unseen: bool,
     /// The time since `at` during which a master was stalled, and could not have seen a heartbeat.
     stalled: Duration,
 }
 
 impl LastNodeHeartbeat {
     fn assumed(at: Instant) -> Self {
-        Self { at, assumed: true, stalled: Duration::ZERO }
+        Self { at, assumed: true, unseen: false, stalled: Duration::ZERO }
     }
 
     fn silence(&self, now: Instant) -> NodeSilence {
-        NodeSilence { age: now.saturating_duration_since(self.at), stalled: self.stalled, assumed: self.assumed }
+        NodeSilence {
+            age: now.saturating_duration_since(self.at),
+            stalled: self.stalled,
+            assumed: self.assumed,
+            unseen: self.unseen,
+        }
     }
 }
 
@@ -65,6 +74,8 @@ pub(super) struct NodeSilence {
     /// Whether no heartbeat has been received yet. If the initial grace period counted as one, a new leader would
     /// consider every dead node alive.
     pub assumed: bool,
+    /// Whether the node has sent no heartbeat since all masters started.
+    pub unseen: bool,
 }
 
 fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Instant, stalled: Duration) {
@@ -75,7 +86,7 @@ fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Inst
             known.stalled = counts_from - known.at;
         }
         _ => {
-            map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false, stalled });
+            map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false, unseen: false, stalled });
         }
     }
 }
@@ -85,6 +96,12 @@ fn milliseconds(duration: Duration) -> u64 {
 }
 
 impl NodeHeartbeats {
+    /// Creates an empty table. Only a master whose machine `has_rebooted` gives other machines time to boot.
+    pub fn new(has_rebooted: bool) -> Self {
+        let timers = EvictionTimers { has_rebooted, ..EvictionTimers::default() };
+        Self(Arc::default(), PodReachabilityTracker::default(), OverloadMonitor::default(), Arc::new(timers))
+    }
+
     fn table(&self) -> MutexGuard<'_, BTreeMap<String, LastNodeHeartbeat>> {
         self.0.lock()
     }
@@ -101,7 +118,7 @@ impl NodeHeartbeats {
 
     /// Returns the timers of the node lifecycle controllers at the current time.
     pub(super) fn timers(&self) -> TimerStore {
-        let EvictionTimers { store, origin } = &*self.3;
+        let EvictionTimers { store, origin, .. } = &*self.3;
         let elapsed = origin.get_or_init(Instant::now).elapsed();
         store.at(elapsed.as_millis() as i64)
     }
@@ -207,11 +224,23 @@ impl NodeHeartbeats {
     /// Resets the heartbeats for a new leader: every existing node starts a full grace period, and deleted nodes are
     /// dropped.
     pub fn start_grace_period(&self, state: &State) {
+        self.start_term(state, false);
+    }
+
+    /// Like [`Self::start_grace_period`]. After a start of all masters, the nodes from which this one has not heard
+    /// also count as unseen, if its machine has rebooted.
+    pub(super) fn start_term(&self, state: &State, is_cold_start: bool) {
         let names = Vec::from_iter(state.list("", "nodes", None).map(|(key, _)| key.name.clone()));
         // The longest interval results if one master has all nodes.
         let extra_interval = Duration::from_secs(extra_interval_seconds(names.len()).into());
         let assumed = LastNodeHeartbeat::assumed(Instant::now() + extra_interval);
-        *self.table() = names.into_iter().map(|name| (name, assumed)).collect();
+
+        let mut table = self.table();
+        let previous = std::mem::take(&mut *table);
+        for name in names {
+            let unseen = is_cold_start && self.3.has_rebooted && previous.get(&name).is_none_or(|last| last.unseen);
+            table.insert(name, LastNodeHeartbeat { unseen, ..assumed });
+        }
     }
 
     /// Starts a grace period for a node, unless it is known.

@@ -162,8 +162,9 @@ impl NodeMonitor {
             is_due
         });
         metrics::gauge!("hactl_node_verdicts_postponed").set(postponed);
+        let unseen = nodes.iter().filter(|(_, silence)| silence.unseen).map(|(name, _)| name.clone()).collect();
         let silence_ms = nodes.into_iter().map(|(name, silence)| (name, silence.age.as_millis() as u64)).collect();
-        NodeLivenessObservations { silence_ms, pods_reachable, evidence }
+        NodeLivenessObservations { silence_ms, pods_reachable, evidence, unseen }
     }
 
     /// Returns the nodes whose pods may be pinged, with the ages of their heartbeats in milliseconds: all that are not
@@ -359,6 +360,26 @@ mod tests {
         assert!(monitor.observe(&state, &heartbeats, &settings).silence_ms.is_empty());
         ["1", "2", "3"].into_iter().for_each(|name| heartbeats.record(name, Duration::ZERO));
         assert_eq!(heartbeats.alive_after("2", settings.node_monitor_grace_period, 2), ["3", "1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_node_without_any_heartbeat_since_a_cold_start_is_unseen() {
+        let state = cluster(3);
+        let heartbeats = NodeHeartbeats::default();
+        heartbeats.start_term(&state, true);
+        assert!(!heartbeats.silence("0").expect("known").unseen, "only the process has restarted");
+
+        let heartbeats = NodeHeartbeats::new(true);
+        heartbeats.record("1", Duration::ZERO);
+        heartbeats.start_term(&state, true);
+        heartbeats.record("2", Duration::ZERO);
+
+        for (is_cold_start, expected) in [(true, vec!["0"]), (false, vec![])] {
+            heartbeats.start_term(&state, is_cold_start);
+            tokio::time::advance(Duration::from_secs(600)).await;
+            let observed = NodeMonitor::default().observe(&state, &heartbeats, &Services::default());
+            assert_eq!(Vec::from_iter(observed.unseen), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

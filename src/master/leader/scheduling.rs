@@ -26,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const PANIC_DELAY: Duration = Duration::from_secs(1);
 /// Also the longest wait of an idle scheduler, which [`crate::health::track_steps`] limits.
 const DESCHEDULE_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which the descheduler checks its moves, while any is in flight.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// While this many pods of a namespace are backing off from a panic, none of its pods is scheduled. Each panic costs a
 /// rebuild of the scheduler's cache, for which all namespaces wait.
 const MAX_PANICS_PER_NAMESPACE: usize = 3;
@@ -91,6 +93,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let mut contained = PanicIsolatedScheduler::default();
     let mut position = None;
     let mut deschedule_at = Instant::now() + DESCHEDULE_INTERVAL;
+    let mut check_moves_at = Instant::now();
     let writer = DeferringWriter::new(&leader, term, COMPONENT);
     let pending_pods = PendingPodsGauge;
     // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
@@ -100,14 +103,19 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             contained.rebuild();
             position = None;
         }
-        if deschedule_at <= Instant::now() {
+        let is_round_due = deschedule_at <= Instant::now();
+        if is_round_due {
             deschedule_at = Instant::now() + DESCHEDULE_INTERVAL;
+        }
+        if is_round_due || (contained.scheduler.has_moves() && check_moves_at <= Instant::now()) {
+            check_moves_at = Instant::now() + MOVE_CHECK_INTERVAL;
+            let step = if is_round_due { Scheduler::deschedule } else { Scheduler::finish_moves };
             let state = leader.replica.local_state();
-            let evictions = contained.run((&leader, term), &state, Scheduler::deschedule).await;
+            let writes = contained.run((&leader, term), &state, step).await;
             drop(state);
-            position = position.filter(|_| evictions.is_some());
-            // A rejected eviction is reconsidered in the next round.
-            writer.write_all(evictions.unwrap_or_default()).await;
+            position = position.filter(|_| writes.is_some());
+            // A rejected write is reconsidered the next time.
+            writer.write_all(writes.unwrap_or_default()).await;
         }
         let unwritable = writer.held();
         let held_before = held.len();
@@ -167,7 +175,8 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         let unwritable = writer.held();
         let released_at =
             held.keys().filter_map(|pod| unwritable.get(pod).map_or(Some(Instant::now()), |until| *until));
-        let timer = released_at.chain(contained.retry_at).fold(deschedule_at, Instant::min);
+        let moves_at = contained.scheduler.has_moves().then_some(check_moves_at);
+        let timer = released_at.chain(contained.retry_at).chain(moves_at).fold(deschedule_at, Instant::min);
         tokio::select! {
             () = term_ended.cancelled() => return,
             changed = applied.changed() => {

@@ -1,33 +1,64 @@
 //! Starts the leader loops when this member begins to lead, restarts one that panics, and stops them when it no longer
 //! leads.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::task::Supervisor;
 use control::controllers::ALL;
-use replica::Term;
+use replica::{Leadership, Term};
+use state::Key;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
 use crate::health::{allow_long_waits, track_steps};
+use crate::storage::records;
 
 /// Delay before all loops start again if one has returned while its term continues.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 impl LeaderContext {
+    /// Starts the grace periods of a new term. After a power cut, this master has `followed` no leader, or only too
+    /// briefly for that one to mark the machines that are still booting.
+    fn start_grace_period(&self, followed: &BTreeMap<u64, Instant>) {
+        let state = self.replica.local_state();
+        let window = self.settings.borrow().node_monitor_grace_period.saturating_mul(2);
+        for (leader, since) in followed {
+            // The machine of a former leader has booted. If its Node is not known, no node may get time to boot.
+            let member = records::member(&state, *leader).filter(|one| state.get(&Key::node(&one.name)).is_some());
+            let Some(member) = member.filter(|_| since.elapsed() < window) else {
+                return self.heartbeats.start_grace_period(&state);
+            };
+            self.heartbeats.record(&member.name, Duration::ZERO);
+        }
+        self.heartbeats.start_term(&state, true);
+    }
+
     /// Runs the leader loops whenever this member leads, until `tasks` stop. Returns when the last loop has stopped.
     pub async fn run(self, tasks: Supervisor) {
         let shutdown = tasks.stop_token();
         let mut leadership = self.replica.leadership();
         let mut last_term = None;
         let mut lapsed = None;
+        // The other leaders that this process has been in contact with, and the time of the first contact.
+        let mut followed = BTreeMap::<u64, Instant>::new();
         loop {
+            let is_leading = |now: &Leadership| {
+                match now.leader {
+                    Some(own) if now.leading.is_some() => followed.retain(|leader, _| *leader != own),
+                    Some(leader) if now.serving => {
+                        followed.entry(leader).or_insert_with(Instant::now);
+                    }
+                    _ => {}
+                }
+                now.leading.is_some()
+            };
             let leading = tokio::select! {
                 () = shutdown.cancelled() => return,
-                now = leadership.wait_for(|now| now.leading.is_some()) => match now {
+                now = leadership.wait_for(is_leading) => match now {
                     Ok(now) => now.leading,
                     Err(_) => return,
                 },
@@ -49,7 +80,7 @@ impl LeaderContext {
             match lapsed.take().filter(|_| last_term == Some(term)) {
                 Some(since) => self.heartbeats.exclude_outage(Instant::now().saturating_duration_since(since)),
                 None if last_term == Some(term) => {}
-                None => self.heartbeats.start_grace_period(&self.replica.local_state()),
+                None => self.start_grace_period(&followed),
             }
             last_term = Some(term);
             let term_ended = shutdown.child_token();

@@ -28,6 +28,7 @@ mod session;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod transitions;
 mod usage;
 mod volumes;
 mod writes;

@@ -32,6 +32,7 @@ use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::conditions::{MAX_CONDITIONS, is_kubelet_condition, kept_conditions};
+use super::transitions::correct_transition_times;
 use super::{SessionManager, WriteClass, volumes};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
@@ -376,7 +377,7 @@ async fn admit_request(
     rejected_part: &mut Option<String>,
 ) -> Result<Option<Command>, WriteRejection> {
     let intent = match request {
-        NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_part)?,
+        NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, cx.now, rejected_part)?,
         NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
         NodeWrite::PodGone(gone) => pod_gone(state, node, gone, cx)?,
         NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
@@ -495,6 +496,7 @@ fn node_status(
     state: &State,
     (name, uid): (&str, &str),
     json: &[u8],
+    now: jiff::Timestamp,
     rejected_address: &mut Option<String>,
 ) -> NodeWriteDecision {
     let reported = parse_object(json)?;
@@ -535,6 +537,7 @@ fn node_status(
             meta::set(&mut status, &[list, resource], amount.as_str().into());
         }
     }
+    correct_transition_times(&mut status, &old, now);
     node["status"] = status;
     volumes::keep_volume_status(&mut node, &old);
     kind.default(&mut node);

@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** only `run.rs` uses these values. A component gets the handles that it uses, never a stage.
 
+mod boot;
 pub mod handlers;
 pub mod identity;
 pub mod listeners;

@@ -58,6 +58,7 @@ impl Operations {
             keys: keys.clone(),
             webhooks: services.webhooks.clone(),
             write_probe: Default::default(),
+            redundancy: Default::default(),
             oidc: extensions.oidc.clone(),
             health: health.clone(),
         });

@@ -9,6 +9,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use super::boot;
 use super::identity::Identity;
 use super::store::Store;
 use crate::Error;
@@ -88,7 +89,7 @@ impl Services {
             kind_registry: store.kinds.clone(),
         });
 
-        let heartbeats = NodeHeartbeats::default();
+        let heartbeats = NodeHeartbeats::new(boot::has_rebooted(&config.data_dir).await);
         let seeds = Arc::new(SeedGenerator::new(rand::random()));
         let clocks = trust.clocks.clone();
         let sessions = SessionManager::new(SessionDependencies {

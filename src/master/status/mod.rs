@@ -8,6 +8,7 @@ pub mod json;
 mod node_problems;
 mod node_summary;
 mod ports;
+mod redundancy;
 mod workloads;
 mod write_probe;
 
@@ -67,6 +68,7 @@ pub struct Reporter {
     pub keys: Arc<EncryptionKeyring>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
     pub write_probe: write_probe::WriteProbe,
+    pub redundancy: redundancy::RedundancyCheck,
     pub oidc: Option<Arc<Authenticator>>,
     pub health: Registry<Problem>,
 }
@@ -284,6 +286,10 @@ impl Reporter {
         }
         if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
             response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
+        }
+        // Without a leader, the readiness of the nodes is not known, and no pod can move.
+        if leader.is_some() {
+            response.notices.extend(self.redundancy.notices(state).await);
         }
         crate::upgrade::report::add_to_cluster_status(&mut response, &self.replica.local_state());
         response

@@ -56,6 +56,7 @@ fn log(version: u32) -> Vec<Command> {
                         0 => thing.field("bound/pods", &format!("count/pods {}", draw(3))),
                         1 => thing.field("bound/ore", &format!("ore {}", draw(4))).field("bound-scope", "!raw|fine"),
                         2 => thing.field("uses/ore", "3").field("class", "raw"),
+                        3 if version >= 9 => thing.field("uses/ore", &draw(4).to_string()).field("class", "Exempt"),
                         _ => thing.field("uses/ore", &draw(4).to_string()),
                     };
                 }

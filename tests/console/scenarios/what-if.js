@@ -117,9 +117,11 @@ scenario("what-if predicts what happens when a node dies", async (t, open) => {
     await eventually(async () => {
       const after = { ...before, small: [HALF_FULL_NODE], large: [], database: [] };
       assert.deepEqual(await endpointNodes(namespace), after);
-      const scheduled = (await cluster.podsOf(namespace, "large")).map((pod) =>
-        cluster.conditionOf(pod, "PodScheduled"),
-      );
+      // The lost pod stays while its replacement does not fit.
+      const large = await cluster.podsOf(namespace, "large");
+      const replacements = large.filter((pod) => pod.metadata.uid !== pods.large.metadata.uid);
+      const scheduled = replacements.map((pod) => cluster.conditionOf(pod, "PodScheduled"));
+      assert.equal(large.length, 2);
       assert.deepEqual([scheduled.length, scheduled[0]?.reason], [1, "Unschedulable"]);
       assert.match(scheduled[0].message, /Insufficient cpu/);
       // A pinned pod is not evicted, because no other node could run it.

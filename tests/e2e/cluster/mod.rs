@@ -8,3 +8,4 @@ pub(crate) mod failures;
 pub(crate) mod hosts;
 pub(crate) mod multi_machine;
 pub(crate) mod preflight;
+pub(crate) mod rebalance;

@@ -31,6 +31,8 @@ export function podStatus({ metadata, spec, status = {} }) {
     if (text === "Completed" && status.containerStatuses.some((one) => one.state?.running)) text = "Running";
   }
   if (text === "Running" && condition("Ready")?.status !== "True") text = "NotReady";
+  const replacing = condition("hactl.io/Replacing");
+  if (replacing?.status === "True" && replacing.reason === "NodeFailure" && !finished) text = "NodeLost";
   if (metadata.deletionTimestamp && !finished) text = status.reason === "NodeLost" ? "Unknown" : "Terminating";
 
   return {

@@ -176,7 +176,9 @@ pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
     if status.problems.is_empty() && !status.write_committed {
         text.push_str(" No problem is reported, but the master is of an earlier version that tests no write.\n");
     } else if status.problems.is_empty() {
-        text.push_str(&format!(" {}\n", success("Nothing is wrong.")));
+        // A notice may say that a workload has lost its redundancy.
+        let scope = if status.notices.is_empty() { "" } else { " with the masters or the nodes" };
+        text.push_str(&format!(" {}\n", success(format!("Nothing is wrong{scope}."))));
     } else {
         text.push_str(&format!(" {}\n", failure("Problems:")));
         for problem in &status.problems {

@@ -72,6 +72,7 @@ pub struct DynamicAdmission {
     /// Serves the `authorizer` of CEL expressions.
     authorizer: RequestAuthorizer,
     is_disabled: bool,
+    skips_policies: bool,
 }
 
 /// Fails if a webhook configuration, policy or binding is quarantined and can apply to such a request. Its rules and
@@ -99,19 +100,26 @@ impl DynamicAdmission {
         Self { is_disabled: true, ..Self::default() }
     }
 
+    /// Returns a value with which webhooks are called, but no policy is evaluated.
+    pub(crate) fn without_policies() -> Self {
+        Self { skips_policies: true, ..Self::default() }
+    }
+
     /// Returns whether the rules of any webhook or policy may select such a request. It is asked for every write, whose
     /// object is parsed and copied only if it returns true.
     pub fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
         !self.is_disabled
             && (self.webhooks.may_match(target, state)
-                || self.policies.may_match(target, state)
+                || (!self.skips_policies && self.policies.may_match(target, state))
                 || check_quarantine(target, state).is_err())
     }
 
     /// Runs one pass of the mutating policies and webhooks, and returns whether it changed the object.
     pub(super) async fn mutate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<bool, AdmissionError> {
         let before = request.changes();
-        self.policies.mutate(request).await?;
+        if !self.skips_policies {
+            self.policies.mutate(request).await?;
+        }
         self.webhooks.mutate(request).await?;
         request.begin_reinvocation();
         Ok(request.changes() != before)
@@ -119,7 +127,9 @@ impl DynamicAdmission {
 
     /// Runs the validating policies and webhooks.
     pub(super) async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
-        self.policies.validate(request).await?;
+        if !self.skips_policies {
+            self.policies.validate(request).await?;
+        }
         self.webhooks.validate(request).await?;
         // This comes last, because a policy or webhook may have been quarantined, and skipped, during this request.
         Ok(check_quarantine(&request.target, request.state)?)

@@ -161,7 +161,12 @@ impl QuotaChecker<'_> {
         }
 
         if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
-            let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
+            let projected = self.projected.get_or_insert_with(|| state.clone());
+            budget::puts(command)
+                .try_for_each(|put| budget::check_reserved_quota(projected, put))
+                .map_err(|exceeded| reject(WriteAdmissionError::QuotaExceeded(exceeded)))?;
+
+            let outcome = projected.apply(state.applied(), command).outcome;
             if let Some(CommandRejection::QuotaExceeded(exceeded)) = outcome.rejection {
                 return Err(reject(WriteAdmissionError::QuotaExceeded(exceeded)));
             }

@@ -418,6 +418,7 @@ pub fn check_size(put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
 /// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
 pub fn check_quota(state: &State, put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
     budget::check_share(state, put)?;
+    budget::check_reserved_quota(state, put).map_err(WriteAdmissionError::QuotaExceeded)?;
     if let Some(exceeded) = state.exceeded_quota(&put.key, &put.header) {
         return Err(WriteAdmissionError::QuotaExceeded(exceeded));
     }

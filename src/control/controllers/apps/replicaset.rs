@@ -1,9 +1,9 @@
 //! The ReplicaSet and ReplicationController controllers, which create and delete pods to match `spec.replicas` and
 //! count them in the status. Counterpart of `pkg/controller/replicaset`.
 //!
-//! **Invariant:** a pod counts until it has finished or is terminating, regardless of its node, and only then is it
-//! replaced. A key is reconciled again only after its last plan is applied, so no pod is created twice. An at-most-once
-//! pod is not replaced until it has stopped.
+//! **Invariant:** a pod counts until it has finished, is terminating or is marked for [`crate::replacement`],
+//! and only then is it replaced. A key is reconciled again only after its last plan is applied, so no pod is created
+//! twice. An at-most-once pod is not replaced until it has stopped. One lost pod is kept for each unavailable replica.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
@@ -21,6 +21,7 @@ use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
 use crate::object::conditions::{self, Condition as _, StatusConditionFields};
+use crate::object::header::PodHeader;
 use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -98,16 +99,16 @@ fn reconcile<T: ReplicaOwner>(
 
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
     let desired = typed::size(Some(desired));
-    let counts = claim_and_count_pods(&mut set)?;
+    let Pods { counts, reported, replaced, has_pods } = claim_and_count_pods(&mut set, desired)?;
+    if set.is_alive() {
+        delete_pods(&mut set, &replaced);
+    }
 
     let mut created = Ok(());
     if set.is_alive() && counts.active > desired {
-        for key in pods_to_delete(&set, (counts.active - desired).min(MAX_PLAN_COMMANDS)) {
-            if let Some(pod) = state.get(&key) {
-                set.delete((&key, pod));
-            }
-        }
-    } else if set.is_alive() && desired > 0 && set.may_start(counts.active > 0)? && counts.active < desired {
+        let surplus = pods_to_delete(&set, (counts.active - desired).min(MAX_PLAN_COMMANDS));
+        delete_pods(&mut set, &surplus);
+    } else if set.is_alive() && desired > 0 && set.may_start(has_pods)? && counts.active < desired {
         let others = count_predecessor_pods(&set);
         if others > 0 {
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
@@ -120,12 +121,27 @@ fn reconcile<T: ReplicaOwner>(
     }
 
     sync_failure_condition(&mut set, created.err());
-    T::set_counts(&mut set.status, &counts, set.current.header.generation);
+    T::set_counts(&mut set.status, &reported, set.current.header.generation);
     Ok(set.finish())
 }
 
+/// What one reconciliation needs to know about the pods of a ReplicaSet.
+struct Pods {
+    /// The numbers of pods, without those that are being replaced.
+    counts: PodCounts,
+    /// The numbers for the status.
+    reported: PodCounts,
+    /// The pods that are marked for replacement and no longer needed.
+    replaced: Vec<Key>,
+    /// Whether any pod is active, with or without a mark.
+    has_pods: bool,
+}
+
 /// Adopts and releases pods, counts those of the ReplicaSet, and requeues it for the next one that becomes available.
-fn claim_and_count_pods<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'_, T>) -> Result<PodCounts, DecodeError> {
+fn claim_and_count_pods<T: PodTemplateWorkload>(
+    set: &mut WorkloadReconciler<'_, T>,
+    desired: usize,
+) -> Result<Pods, DecodeError> {
     let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let template_labels = LabelSelector::from_map(labels.into_iter().flatten());
     let inputs = ReplicaSetPodInputs { rule: set.claim_rule(), template_labels, min_ready_ms: set.min_ready_ms() };
@@ -135,8 +151,53 @@ fn claim_and_count_pods<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'_,
             set.plan.is_due(at_ms, set.cx);
         }
         let counts = index.counts(inputs.min_ready_ms, set.cx.now_ms());
-        set.claim_indexed(&index.claimed).map(|()| counts)
+        let pods = Pods {
+            counts,
+            reported: add_moving_pods(set, index, inputs, counts, desired),
+            replaced: replaced_pods(index, &counts, desired),
+            has_pods: counts.active + index.lost.len() + index.moving.len() > 0,
+        };
+        set.claim_indexed(&index.claimed).map(|()| pods)
     })
+}
+
+/// Counts each pod that is being rebalanced in place of its replacement, so that a move does not change the status.
+fn add_moving_pods(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    index: &ReplicaSetPodIndex,
+    inputs: &ReplicaSetPodInputs,
+    mut counts: PodCounts,
+    desired: usize,
+) -> PodCounts {
+    let state = set.state;
+    let add = |count: &mut usize, applies: bool| *count += usize::from(applies && *count < desired);
+    for pod in index.moving.iter().filter_map(|key| state.get(key)) {
+        add(&mut counts.active, true);
+        add(&mut counts.fully_labeled, query::is_selected(&inputs.template_labels, pod));
+        add(&mut counts.ready, PodHeader::new(pod).is_ready());
+        add(&mut counts.available, set.is_available(pod));
+    }
+    counts
+}
+
+/// Selects the marked pods to delete. A pod that is being rebalanced is among them only when scaling down.
+fn replaced_pods(index: &ReplicaSetPodIndex, counts: &PodCounts, desired: usize) -> Vec<Key> {
+    let unavailable = desired.saturating_sub(counts.available);
+    let spare = index.lost.len().saturating_sub(unavailable);
+    let lost = index.lost.iter().take(spare).map(|(_, key)| key);
+
+    let is_scaling_down = counts.active > desired || desired == 0;
+    let moving = index.moving.iter().filter(|_| is_scaling_down && unavailable == 0);
+    lost.chain(moving).take(MAX_PLAN_COMMANDS).cloned().collect()
+}
+
+fn delete_pods(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, keys: &[Key]) {
+    let state = set.state;
+    for key in keys {
+        if let Some(pod) = state.get(key) {
+            set.delete((key, pod));
+        }
+    }
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use objects::selector::LabelSelector;
-use state::{Key, Record, State};
+use state::{Key, Record, Revision, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::workload::{KeyedRecord, PODS};
@@ -14,12 +14,13 @@ use crate::index_cache::{IndexChange, PodIndex};
 use crate::node::fencing_lease;
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
+use crate::replacement::Reason;
 use crate::timers;
 
 /// The numbers of a ReplicaSet's pods in each state.
 #[derive(Clone, Copy, Default)]
 pub struct PodCounts {
-    /// The pods that are neither finished nor terminating. The next three numbers count only such pods.
+    /// The pods that are not finished, terminating or being replaced. The next three numbers count only such pods.
     pub active: usize,
     /// The pods that have all labels of the template.
     pub fully_labeled: usize,
@@ -49,6 +50,11 @@ pub struct ReplicaSetPodInputs {
 pub struct ReplicaSetPodIndex {
     /// The pods to adopt and to release.
     pub claimed: ClaimedPods,
+    /// The lost pods that are not terminating, with their creation revisions. The youngest comes first, because it may
+    /// be a replacement that has never served.
+    pub lost: BTreeSet<(Reverse<Revision>, Key)>,
+    /// The pods that are being replaced to rebalance the ReplicaSet, and are not terminating.
+    pub moving: BTreeSet<Key>,
     /// The numbers of pods, as of the last call of [`Self::advance`].
     counts: PodCounts,
     /// The number of ready pods that become available at each time after `now_ms`.
@@ -96,6 +102,14 @@ impl PodIndex for ReplicaSetPodIndex {
             change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));
             return true;
         }
+        if let Some(reason) = header.replacement_reason() {
+            match reason {
+                Reason::NodeFailure => change.update_set(&mut self.lost, (Reverse(pod.created), key.clone())),
+                Reason::Rebalance => change.update_set(&mut self.moving, key.clone()),
+            }
+            return true;
+        }
+
         change.count_if(&mut counts.active, true);
         change.count_if(&mut counts.fully_labeled, query::is_selected(&inputs.template_labels, pod));
         if header.is_ready() {
@@ -123,6 +137,8 @@ type DeletionRank = (PodWorth, Reverse<usize>, PodSeniority, Arc<str>);
 pub fn worth_and_seniority(pod: &Record) -> (PodWorth, PodSeniority) {
     let header = PodHeader::new(pod);
     let phase = match header.phase() {
+        // A pod that starts again after a reboot outranks its replacement, unless that is ready.
+        _ if header.is_ready() || header.has_returned() => 3,
         Some(PodPhase::Pending) | None => 0,
         Some(PodPhase::Unknown) => 1,
         Some(_) => 2,
@@ -163,7 +179,7 @@ pub struct DeletionOrderInputs {
 
 /// Orders the active pods of a ReplicaSet for scaling down. It prefers pods that are unscheduled, pending, not ready,
 /// lower in deletion cost, on a node with more pods of the same Deployment, ready for a shorter time, restarted more
-/// often, and younger.
+/// often, and younger. It omits the pods that are being replaced.
 ///
 /// One pod changes the ranks of all pods on its node, but not their order. Only the first of each node is therefore
 /// ranked, and the nodes' lists are merged on demand.
@@ -207,7 +223,7 @@ impl PodIndex for PodDeletionOrder {
         if !is_own && !query::controller_of(pod).is_some_and(|uid| inputs.siblings.contains(uid)) {
             return false;
         }
-        if !PodHeader::new(pod).is_active() {
+        if !PodHeader::new(pod).is_active() || PodHeader::new(pod).replacement_reason().is_some() {
             return true;
         }
         let node = self.nodes.entry(pod.header.node.clone()).or_default();

@@ -3,19 +3,30 @@
 //!
 //! Objects written by an older version have no usage in their header. A key with an empty name stands for a whole
 //! namespace, and reconciling it rewrites such objects so that they are counted.
+//!
+//! A pod on a failed node stays terminating, and must not block its replacement (kubernetes/kubernetes#52436). The
+//! state machine has no clock, so reconciling the pod's key releases its quota when its grace period has passed.
+//! Reconciling the key of a generic ephemeral claim makes it exempt for as long as its pod is.
+
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
 use objects::typed::DecodeError;
+use serde_json::json;
 use state::{ChangeEvent, Key, Record, State, namespace_quota};
 
 use crate::controllers::keys_of;
-use crate::object::header::{ObjectHeader, PodHeader, ServiceHeader};
-use crate::object::{record, write};
+use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::header::{NodeHeader, ObjectHeader, PodHeader, ServiceHeader};
+use crate::object::{query, record, write};
+use crate::storage::{self, CLAIMS};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const RESOURCE: &str = "resourcequotas";
+/// Interval at which the Ready node of a pod that is terminating beyond its grace period is checked again.
+const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The controller that maintains the status of ResourceQuotas.
 pub const CONTROLLER: Controller = Controller { name: "resourcequota", watches: &[], keys, reconcile, resync };
@@ -28,7 +39,33 @@ fn resync(state: &State) -> Vec<Key> {
     let quotas = keys_of(state, "", RESOURCE);
     let mut namespaces: Vec<Key> = quotas.iter().map(|key| namespace_wide_key(&key.namespace)).collect();
     namespaces.dedup();
-    [quotas, namespaces].concat()
+    let objects = Vec::from_iter(namespaces.iter().flat_map(|key| release_candidates(state, &key.namespace)));
+    [quotas, namespaces, objects].concat()
+}
+
+/// Returns the pods and claims of a namespace whose exemption may have to change.
+fn release_candidates(state: &State, namespace: &str) -> Vec<Key> {
+    let pods = state.list("", "pods", Some(namespace)).filter(|(_, pod)| awaits_release(pod));
+    let claims = state.list("", CLAIMS, Some(namespace)).filter(|(_, claim)| may_be_exempt(state, claim));
+    pods.map(|(key, _)| key.clone()).chain(claims.map(|(key, _)| key.clone())).collect()
+}
+
+fn is_exempt(record: &Record) -> bool {
+    namespace_quota::is_exempt(namespace_quota::scope_tags(&record.header))
+}
+
+fn may_be_exempt(state: &State, claim: &Record) -> bool {
+    is_exempt(claim) || exempt_owner(state, claim).is_some()
+}
+
+fn exempt_owner<'a>(state: &'a State, claim: &Record) -> Option<&'a Record> {
+    let owner: &Record = state.get(state.by_uid(query::controller_of(claim)?)?)?;
+    is_exempt(owner).then_some(owner)
+}
+
+/// Returns whether a pod is terminating on a node, and still consumes quota.
+fn awaits_release(pod: &Record) -> bool {
+    pod.header.deletion_ms != 0 && !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished() && !is_exempt(pod)
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -36,7 +73,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if key.group.is_empty() && key.resource == RESOURCE {
         // A new quota must count the existing objects.
         if event.old.is_none() {
-            return vec![namespace_wide_key(&key.namespace), key.clone()];
+            let mut found = vec![namespace_wide_key(&key.namespace), key.clone()];
+            found.extend(release_candidates(state, &key.namespace));
+            return found;
         }
         return vec![key.clone()];
     }
@@ -53,6 +92,16 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut found = if unchanged { Vec::new() } else { quotas.collect() };
     if event.new.as_ref().is_some_and(|new| is_uncounted(key, new)) {
         found.push(namespace_wide_key(&key.namespace));
+    }
+    if query::is_builtin(key, "pods") && event.new.as_deref().is_some_and(awaits_release) {
+        found.push(key.clone());
+    }
+    if query::is_builtin(key, CLAIMS) && event.new.as_deref().is_some_and(|claim| may_be_exempt(state, claim)) {
+        found.push(key.clone());
+    }
+    if query::is_builtin(key, "pods") && !unchanged {
+        let exempt = event.old.iter().chain(&event.new).filter(|pod| is_exempt(pod));
+        found.extend(exempt.flat_map(|pod| storage::claims_of(&key.namespace, pod)));
     }
     found
 }
@@ -82,6 +131,13 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(plan);
     }
     let Some(current) = state.get(key) else { return Ok(plan) };
+    if key.resource == "pods" {
+        return release_pod(state, key, current, cx);
+    }
+    if key.resource == CLAIMS {
+        return sync_claim(state, key, current, cx);
+    }
+
     let mut quota = record::read::<ResourceQuota>(current)?;
     let limits = state.namespace_quotas(&key.namespace).find(|(quota, _)| *quota == key).map(|(_, limits)| limits);
     let usage = |name: &String| {
@@ -96,6 +152,46 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if let Some(quota) = quota.changed() {
         plan.update_status(key, current, &quota, cx);
     }
+    Ok(plan)
+}
+
+/// Releases the quota of a terminating pod once its grace period has passed, if its node is not Ready.
+fn release_pod(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    if !awaits_release(pod) || !plan.is_due(pod.header.deletion_ms, cx) {
+        return Ok(plan);
+    }
+    if state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready()) {
+        plan.requeue_after(NODE_CHECK_INTERVAL);
+        return Ok(plan);
+    }
+
+    let mut object = record::parse(pod)?;
+    let released =
+        StatusConditionFields { kind: quota::RELEASED_CONDITION, status: "True", reason: "NodeLost", message: "" };
+    conditions::set_on_pod(&mut object, &released, cx.now);
+    plan.update_status(key, pod, &object, cx);
+    Ok(plan)
+}
+
+/// Releases the quota of a generic ephemeral claim while its pod is exempt, and takes it back afterwards.
+fn sync_claim(state: &State, key: &Key, claim: &Record, cx: &ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let is_released = exempt_owner(state, claim).is_some_and(|pod| storage::is_ephemeral(state, key, pod));
+    if is_released == is_exempt(claim) {
+        return Ok(plan);
+    }
+
+    let mut object = record::parse(claim)?;
+    let mut all = objects::meta::list(&object, &["status", "conditions"]).to_vec();
+    all.retain(|condition| condition["type"] != quota::RELEASED_CONDITION);
+    if is_released {
+        all.push(json!({
+            "type": quota::RELEASED_CONDITION, "status": "True", "reason": "NodeLost", "lastTransitionTime": cx.time(),
+        }));
+    }
+    objects::meta::set(&mut object, &["status", "conditions"], all.into());
+    plan.update_status(key, claim, &object, cx);
     Ok(plan)
 }
 

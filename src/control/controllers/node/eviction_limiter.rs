@@ -6,11 +6,12 @@
 //! | some nodes of a zone, or all of one among several | `node-eviction-limit` of the zone every ten seconds |
 //! | three or more, and 55 % or more of a zone | none of that zone |
 //! | all nodes | none |
+//! | a node that has not been seen since all masters started | not before it has had 300 s to boot |
 //!
 //! **Invariant:** tolerations are counted from the time a node is released for eviction, so after evictions resume,
 //! pods have their full toleration period for the node to return.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -50,7 +51,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let concerns = match (event.key.resource.as_str(), &event.new) {
         ("nodes", _) => query::changes(event, |node| {
             let header = NodeHeader::new(node);
-            (header.is_ready(), zone(node), header.evictable_since_ms(), header.pods_unreachable_since_ms())
+            let times =
+                [header.evictable_since_ms(), header.pods_unreachable_since_ms(), failover::awaited_since_ms(node)];
+            (header.is_ready(), zone(node), times)
         }),
         (_, Some(pod)) if !pod.header.node.is_empty() && query::changes(event, |pod| &pod.header.node) => {
             state.get(&Key::node(&pod.header.node)).is_some_and(|node| {
@@ -62,9 +65,28 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if concerns { vec![Key::default()] } else { Vec::new() }
 }
 
+/// Returns the Nodes whose machines still have time to boot, and requeues for the end of that time.
+fn booting_nodes<'a>(
+    state: &'a State,
+    timers: &mut Timers,
+    plan: &mut ReconcilePlan,
+    cx: &ReconcileContext,
+) -> BTreeSet<&'a Key> {
+    let mut booting = BTreeSet::new();
+    for (key, node) in state.list("", "nodes", None) {
+        let Some(stored_ms) = failover::awaited_since_ms(node) else { continue };
+        let since_ms = timers.corrected_ms(&node.header.uid, stored_ms);
+        if !plan.is_due(since_ms.saturating_add(failover::BOOT_GRACE_MS), cx) {
+            booting.insert(key);
+        }
+    }
+    booting
+}
+
 fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let mut timers = Timers::load(own_key, cx);
+    let booting = booting_nodes(state, &mut timers, &mut plan, cx);
     let mut released_ms = |node: &Record| {
         let stored_ms = NodeHeader::new(node).evictable_since_ms()?;
         Some(timers.corrected_ms(&node.header.uid, stored_ms))
@@ -97,6 +119,7 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
             let changing = nodes
                 .into_iter()
                 .filter(|(_, node)| NodeHeader::new(node).evictable_since_ms().is_some() == is_halted)
+                .filter(|(key, _)| !booting.contains(key))
                 .filter(has_pods);
             for (key, current) in
                 changing.take(if is_halted { usize::MAX } else { cx.settings.eviction_nodes.saturating_sub(recent) })

@@ -3,7 +3,9 @@
 //! `pkg/controller/tainteviction`.
 //!
 //! ```text
-//! conditions ─▶ taints ─(toleration expires)─▶ pods marked deleted ─▶ ReplicaSets replace them
+//! conditions ─▶ taints ─(pod-eviction-timeout)─▶ pods marked lost ─▶ ReplicaSets replace, then delete them
+//!                      ─(toleration expires)─▶ pods marked deleted
+//! node or pod Ready again ─▶ lost pods unmarked ─▶ ReplicaSets delete the unready replacements
 //! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
 //! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
 //! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
@@ -20,18 +22,20 @@ use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
 
-use super::pod_health::{EvictionPolicy, ReadinessPolicy};
+use super::deadlines::{DeadlinePolicy, TaintedPod};
+use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
 use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
-use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of, toleration_ms};
+use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{quarantine, query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction, storage};
+use crate::replacement::{self, Reason};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
@@ -52,6 +56,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
     let key = Key::node(&pod.header.node);
+    if PodHeader::new(pod).is_lost() {
+        return vec![key];
+    }
 
     // On a Ready node, only a newly bound pod can need a new toleration timer.
     let is_newly_bound = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
@@ -144,6 +151,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             force_delete(pod_key, pod, cx)
         } else {
             sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
+                .or_else(|| unmark_returned(pod_key, pod, header, cx))
         };
         if let Some(intent) = intent {
             plan.writes.push(intent);
@@ -185,7 +193,14 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
     write::update_status(key, pod, &object, cx)
 }
 
-/// Evicts the pods whose toleration of a `NoExecute` taint has expired.
+/// Unmarks a lost pod if it or its node is Ready again. Halted evictions and a new leader's timers keep the mark.
+fn unmark_returned(key: &Key, pod: &Record, node: NodeHeader<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let header = PodHeader::new(pod);
+    let has_returned = header.is_lost() && (node.is_ready() || header.is_ready());
+    if has_returned { replacement::unmark(key, pod, cx) } else { None }
+}
+
+/// Marks for replacement or evicts the pods whose deadline for a `NoExecute` taint has passed.
 fn evict(
     state: &State,
     (key, current): (&Key, &Record),
@@ -203,11 +218,11 @@ fn evict(
     if taints.is_empty() {
         return;
     }
-    let policy = EvictionPolicy::new(current, timers);
-    let default_toleration_ms = cx.settings.default_toleration_seconds.saturating_mul(1000);
+    let policy = DeadlinePolicy::new(state, current, &cx.settings, timers);
 
     for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if !PodHeader::new(pod).is_active() {
+        let header = PodHeader::new(pod);
+        if !header.is_active() {
             continue;
         }
 
@@ -216,23 +231,18 @@ fn evict(
         // An unreadable pod may tolerate the taints.
         let Ok(object) = record::parse(pod) else { continue };
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
-        let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
+        let spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
+        let pod = TaintedPod { key: pod_key, record: pod, object, spec };
 
-        let created_ms = timers.corrected_ms(&pod.header.uid, pod.header.creation_ms);
-        let deadlines = taints.iter().filter_map(|&(taint, since_ms)| {
-            let toleration_ms = toleration_ms(&pod_spec, taint)?;
-            let earliest_ms = match taint.key.as_str() {
-                UNREACHABLE | NOT_READY if is_irreplaceable(state, pod, &object) => return None,
-                UNREACHABLE | NOT_READY => {
-                    policy.earliest_ms((pod, &object), since_ms, toleration_ms.min(default_toleration_ms), timers)?
-                }
-                _ => since_ms,
-            };
-            // As in Kubernetes, a new pod gets its whole toleration, so that it is not replaced without pause.
-            Some(since_ms.max(created_ms).saturating_add(toleration_ms).max(earliest_ms))
-        });
-        let Some(at_ms) = deadlines.min() else { continue };
-        if !plan.is_due(at_ms, cx) {
+        let may_mark = !header.is_lost() && !header.is_ready();
+        let mut must_evict = false;
+        let mut must_mark = false;
+        for deadlines in taints.iter().filter_map(|&(taint, since_ms)| policy.deadlines(&pod, taint, since_ms, timers))
+        {
+            must_evict |= plan.is_due(deadlines.evict_ms, cx);
+            must_mark |= may_mark && deadlines.replace_ms.is_some_and(|at_ms| plan.is_due(at_ms, cx));
+        }
+        if !must_evict && !must_mark {
             continue;
         }
         if plan.writes.is_full() {
@@ -240,28 +250,33 @@ fn evict(
             break;
         }
 
-        let condition =
-            eviction::disruption_target("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
-        let mark =
-            |object: &mut Value| conditions::set_observed_on_pod(object, &condition, pod.header.generation, cx.now);
-        let Some(deleted) = write::delete_with(pod_key, pod, cx, mark) else { continue };
-
-        let message = format!("Marking for deletion Pod {}/{}", pod_key.namespace, pod_key.name);
-        let spec = EventSpec {
-            component: "taint-eviction-controller",
-            event_type: "Normal",
-            reason: "TaintManagerEviction",
-            message: &message,
-        };
-        plan.writes.push(deleted.and(event::record_event(state, &object, &spec, cx)));
+        let intent = if must_evict { evict_pod(state, &pod, cx) } else { mark_lost(state, &pod, cx) };
+        plan.writes.extend(intent);
     }
 }
 
-/// Whether no other node could take over for this pod, so that evicting it from a failed node would only destroy it.
-fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
-    PodHeader::new(pod).is_mirror()
-        || objects::meta::controller(object).is_some_and(|owner| owner.kind == "DaemonSet")
-        || storage::is_pinned(state, pod, &pod.header.node)
+fn mark_lost(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+    let marked = replacement::mark(pod.key, pod.record, Reason::NodeFailure, cx)?;
+    let message = Reason::NodeFailure.message();
+    let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Replacing", message };
+    Some(marked.and(event::record_event(state, &pod.object, &spec, cx)))
+}
+
+fn evict_pod(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+    let condition =
+        eviction::disruption_target("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
+    let generation = pod.record.header.generation;
+    let mark = |object: &mut Value| conditions::set_observed_on_pod(object, &condition, generation, cx.now);
+    let deleted = write::delete_with(pod.key, pod.record, cx, mark)?;
+
+    let message = format!("Marking for deletion Pod {}/{}", pod.key.namespace, pod.key.name);
+    let spec = EventSpec {
+        component: "taint-eviction-controller",
+        event_type: "Normal",
+        reason: "TaintManagerEviction",
+        message: &message,
+    };
+    Some(deleted.and(event::record_event(state, &pod.object, &spec, cx)))
 }
 
 #[cfg(test)]
@@ -343,7 +358,8 @@ mod tests {
         let mut world = with_silent_node();
         world.advance(Duration::from_secs(60));
         let pod = world.create("", "pods", crate::harness::pod("late", json!({ "nodeName": "node-1" })));
-        world.advance(Duration::from_secs(4));
+        world.settle();
+        world.advance(Duration::from_secs(299));
         assert_eq!(summary(&world, &pod).1, "not ready");
         world.advance(Duration::from_secs(2));
         assert_eq!(summary(&world, &pod).1, "terminating");

@@ -1,10 +1,10 @@
 //! Decides, for the node lifecycle controller, which pods of a failed node lose their endpoints and how soon they may
-//! be evicted.
+//! be replaced or evicted. `deadlines` adds their tolerations.
 //!
-//! | Node | Endpoints | Eviction |
+//! | Node | Endpoints | At the earliest |
 //! |---|---|---|
-//! | its pods are unreachable | removed | after the default toleration |
-//! | frozen, for a pod that can be probed | removed | after the default toleration |
+//! | its pods are unreachable | removed | after `pod-eviction-timeout` |
+//! | frozen, for a pod that can be probed | removed | after `pod-eviction-timeout` |
 //! | frozen, for other pods | removed, unless they are a Service's last | after 300 s |
 //! | no evidence either way | the same, but they stay after an announced stop | after 300 s |
 //! | silent, but serving | stay | after 300 s |

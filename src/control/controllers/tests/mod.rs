@@ -7,7 +7,9 @@ mod budgets;
 mod custom_kinds;
 #[cfg(test)]
 mod indexes;
+mod lost_pods;
 mod node_failures;
+mod replacements;
 #[cfg(test)]
 mod reports;
 mod workloads;

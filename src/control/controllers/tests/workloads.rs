@@ -467,7 +467,8 @@ fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
     world.settings.eviction_nodes = 1;
     for name in ["a1", "a2", "a3", "a4", "b1"] {
         world.create("", "nodes", with(node(name), "metadata.labels", json!({placement::ZONE: name[..1]})));
-        world.create("", "pods", pod(name, json!({"nodeName": name})));
+        let tolerations = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 6}]);
+        world.create("", "pods", pod(name, json!({"nodeName": name, "tolerations": tolerations})));
     }
     world.settle();
     world.report_silence(&["a1", "a2", "a3", "b1"].map(|name| (name, 60_000)));

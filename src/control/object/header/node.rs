@@ -101,6 +101,11 @@ impl<'a> NodeHeader<'a> {
         parsed(self.0, node_fields::PODS_UNREACHABLE_SINCE)
     }
 
+    /// Returns since when the Node's machine is given time to boot, in milliseconds since the Unix epoch.
+    pub fn awaiting_boot_since_ms(self) -> Option<i64> {
+        parsed(self.0, node_fields::AWAITING_BOOT_SINCE)
+    }
+
     /// Returns what other nodes' probes show about the Node, as the header stores it. It is empty if nothing is known.
     pub fn evidence(self) -> &'a str {
         text(self.0, node_fields::EVIDENCE)

@@ -5,6 +5,7 @@ use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
 use crate::object::record;
+use crate::replacement::Reason;
 
 /// The finalizer that keeps a pod until its Job has counted it.
 pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -68,6 +69,22 @@ impl<'a> PodHeader<'a> {
                     .is_ok_and(|pod| meta::int(&pod, &["metadata", "deletionGracePeriodSeconds"]) == Some(0))
         };
         !self.0.header.node.is_empty() && !self.is_finished() && !is_force_deleted()
+    }
+
+    /// Returns why the pod is being replaced, if it is. A terminating pod keeps its reason.
+    pub fn replacement_reason(self) -> Option<Reason> {
+        let stored = text(self.0, pod_fields::REPLACING);
+        [Reason::NodeFailure, Reason::Rebalance].into_iter().find(|reason| reason.as_str() == stored)
+    }
+
+    /// Returns whether the pod is marked for replacement because its node has failed. It may be terminating.
+    pub fn is_lost(self) -> bool {
+        self.replacement_reason() == Some(Reason::NodeFailure)
+    }
+
+    /// Returns whether the pod was lost, and its node has returned since.
+    pub fn has_returned(self) -> bool {
+        self.0.header.fields.get(pod_fields::REPLACING) == Some("")
     }
 
     /// Returns whether the pod has the [`JOB_TRACKING_FINALIZER`], which means that its Job has not counted it yet.

@@ -16,6 +16,8 @@ use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
 /// Node annotation: the time (RFC 3339) since which other nodes get no response from this node's pods.
 pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
+/// Node annotation: the time (RFC 3339) since which the leader waits for this machine after a start of all masters.
+pub const AWAITING_BOOT: &str = "hactl.io/awaiting-boot";
 /// Node annotation: what other nodes' probes show about this silent node, `serving`, `frozen` or `missing`.
 pub const EVIDENCE: &str = "hactl.io/evidence";
 /// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
@@ -238,6 +240,8 @@ pub mod node_fields {
     pub const EVICTABLE_SINCE: &str = "given-up";
     /// The time since which the Node's pods are unreachable, in milliseconds since the Unix epoch.
     pub const PODS_UNREACHABLE_SINCE: &str = "pods-unreachable";
+    /// The time since which the Node's machine is given time to boot, in milliseconds since the Unix epoch.
+    pub const AWAITING_BOOT_SINCE: &str = "awaiting-boot";
     /// What other nodes' probes show about the silent Node.
     pub const EVIDENCE: &str = "evidence";
     /// The kubelet instance that announced its restart.
@@ -253,9 +257,11 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
     };
     fields.insert(node_fields::READY.into(), ready.into());
     fields.insert(node_fields::TAINTS.into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
-    for (field, annotation) in
-        [(node_fields::EVICTABLE_SINCE, EVICTABLE_SINCE), (node_fields::PODS_UNREACHABLE_SINCE, PODS_UNREACHABLE)]
-    {
+    for (field, annotation) in [
+        (node_fields::EVICTABLE_SINCE, EVICTABLE_SINCE),
+        (node_fields::PODS_UNREACHABLE_SINCE, PODS_UNREACHABLE),
+        (node_fields::AWAITING_BOOT_SINCE, AWAITING_BOOT),
+    ] {
         if let Some(since) = meta::time(object, &["metadata", "annotations", annotation]) {
             fields.insert(field.into(), since.as_millisecond().to_string());
         }

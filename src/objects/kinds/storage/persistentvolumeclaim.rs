@@ -195,6 +195,8 @@ fn validate_data_sources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 
 /// Adds the claim's storage request to the quota usage, both in total and for its StorageClass.
 fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
+    uses.is_exempt = quota::is_released(claim);
+
     let storage = Quantity::parse(meta::text(claim, &["spec", "resources", "requests", "storage"]));
     let bytes = storage.map_or(0, |storage| quota::amount("storage", &storage));
     uses.add("requests.storage", bytes);

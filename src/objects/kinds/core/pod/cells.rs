@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::condition;
 use super::spec::lifecycle;
+use super::{condition, is_lost};
 use crate::kinds::{TableColumn, table};
 use crate::meta;
 
@@ -141,6 +141,8 @@ fn summarize(pod: &Value) -> PodStatusSummary {
         } else if !matches!(phase, "Succeeded" | "Failed") {
             summary.reason = "Terminating".to_owned();
         }
+    } else if is_lost(pod) && !matches!(phase, "Succeeded" | "Failed") {
+        summary.reason = "NodeLost".to_owned();
     }
     summary
 }

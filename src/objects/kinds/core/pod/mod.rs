@@ -266,6 +266,9 @@ pub mod pod_fields {
     pub const DESCHEDULE: &str = "deschedule";
     /// The value of the pod's deletion cost annotation.
     pub const DELETION_COST: &str = "deletion-cost";
+    /// The reason of the pod condition of this type while it is true. It is empty if the condition has another status,
+    /// and absent without the condition.
+    pub const REPLACING: &str = "hactl.io/Replacing";
 }
 
 fn fields(pod: &Value, fields: &mut HeaderFields) {
@@ -287,6 +290,11 @@ fn fields(pod: &Value, fields: &mut HeaderFields) {
     fields.insert(pod_fields::READY.into(), ready.is_some().to_string());
     if let Some(since) = ready.and_then(|condition| meta::time(condition, &["lastTransitionTime"])) {
         fields.insert(pod_fields::READY_SINCE.into(), since.as_millisecond().to_string());
+    }
+    if let Some(replacing) = condition(pod, pod_fields::REPLACING) {
+        let is_true = meta::text(replacing, &["status"]) == "True";
+        let reason = if is_true { meta::text(replacing, &["reason"]) } else { "" };
+        fields.insert(pod_fields::REPLACING.into(), reason.into());
     }
     let gates = meta::list(pod, &["spec", "schedulingGates"]).len();
     if gates > 0 {
@@ -329,6 +337,8 @@ fn add_quota_usage(pod: &Value, uses: &mut ObjectQuotaUsage) {
     if matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed") {
         return;
     }
+    uses.is_exempt = (is_lost(pod) || quota::is_released(pod)) && predates_node_failure(pod);
+
     uses.add("pods", 1);
     for (resource, requested) in requests::requests_with_overhead(pod) {
         uses.add(format!("requests.{resource}"), quota::amount(&resource, &requested));
@@ -339,6 +349,24 @@ fn add_quota_usage(pod: &Value, uses: &mut ObjectQuotaUsage) {
             uses.add(format!("limits.{resource}"), quota::amount(resource, limit));
         }
     }
+}
+
+/// Returns whether the pod is being replaced because its node has failed.
+fn is_lost(pod: &Value) -> bool {
+    condition(pod, pod_fields::REPLACING)
+        .is_some_and(|mark| mark["status"] == "True" && mark["reason"] == "NodeFailure")
+}
+
+/// Returns whether the pod was certainly placed while its node was Ready. A tenant can put any number of pods on a
+/// failed node, by `spec.nodeName` or by tolerations, and they would all start at its return.
+fn predates_node_failure(pod: &Value) -> bool {
+    let admits_failed_node = |toleration: &Value| {
+        matches!(meta::text(toleration, &["key"]), "" | "node.kubernetes.io/not-ready")
+            && matches!(meta::text(toleration, &["effect"]), "" | "NoSchedule")
+    };
+    let has_started = pod["status"]["phase"] == "Running" || pod["status"]["startTime"].is_string();
+    let is_scheduled = condition(pod, "PodScheduled").is_some_and(|scheduled| scheduled["status"] == "True");
+    has_started || (is_scheduled && !meta::list(pod, &["spec", "tolerations"]).iter().any(admits_failed_node))
 }
 
 fn has_affinity_across_namespaces(pod: &Value) -> bool {

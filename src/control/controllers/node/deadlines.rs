@@ -1,0 +1,148 @@
+//! Computes when a `NoExecute` taint causes a pod to be replaced and to be evicted.
+//!
+//! | Pod that is down on a failed node | Marked for replacement | Evicted |
+//! |---|---|---|
+//! | can overlap with a replacement | after `pod-eviction-timeout` | after 300 s |
+//! | the same, with its own toleration | after that toleration | 45 s later, when Kubernetes would |
+//! | has a fencing lease, or the node is out of service | never | after `pod-eviction-timeout` or its own toleration |
+//! | nothing could replace it | never | never |
+//! | any other | never | after 300 s or its own toleration |
+//!
+//! `pod_health` postpones both times for a pod that may still serve.
+
+use k8s_openapi::api::core::v1::{PodSpec, Taint};
+use objects::{meta, typed};
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::pod_health::EvictionPolicy;
+use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
+use crate::node::timers::Timers;
+use crate::node::{fencing_lease, placement};
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
+use crate::{Settings, replacement, storage};
+
+/// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
+const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
+
+/// An active pod on a node with `NoExecute` taints.
+pub(super) struct TaintedPod<'a> {
+    pub key: &'a Key,
+    pub record: &'a Record,
+    pub object: Value,
+    /// The scheduling fields of the pod's spec.
+    pub spec: PodSpec,
+}
+
+/// The times at which one taint acts on a pod, in Unix milliseconds.
+pub(super) struct Deadlines {
+    /// When the pod is marked for replacement, if it can be.
+    pub replace_ms: Option<i64>,
+    pub evict_ms: i64,
+}
+
+/// Computes the deadlines of the pods of one node.
+pub(super) struct DeadlinePolicy<'a> {
+    state: &'a State,
+    health: EvictionPolicy<'a>,
+    is_out_of_service: bool,
+    /// The setting `pod-eviction-timeout`.
+    timeout_ms: i64,
+    /// The toleration that admission adds.
+    default_ms: i64,
+    /// How much later Kubernetes would have tainted the node.
+    upstream_delay_ms: i64,
+}
+
+impl<'a> DeadlinePolicy<'a> {
+    pub(super) fn new(state: &'a State, node: &'a Record, settings: &Settings, timers: &mut Timers) -> Self {
+        let grace_period_ms = i64::try_from(settings.node_monitor_grace_period.as_millis()).unwrap_or(i64::MAX);
+        Self {
+            state,
+            health: EvictionPolicy::new(node, timers),
+            is_out_of_service: taints::is_out_of_service(node),
+            timeout_ms: settings.default_toleration_seconds.saturating_mul(1000),
+            default_ms: taints::added_toleration_seconds(settings).saturating_mul(1000),
+            upstream_delay_ms: (UPSTREAM_GRACE_PERIOD_MS - grace_period_ms).max(0),
+        }
+    }
+
+    /// Returns the deadlines for a taint that counts from `since_ms`, or `None` if the pod stays.
+    pub(super) fn deadlines(
+        &self,
+        pod: &TaintedPod<'_>,
+        taint: &Taint,
+        since_ms: i64,
+        timers: &mut Timers,
+    ) -> Option<Deadlines> {
+        let stored_ms = toleration_ms(&pod.spec, taint)?;
+        // As in Kubernetes, a new pod gets its whole toleration, so that it is not replaced without pause.
+        let created_ms = timers.corrected_ms(&pod.record.header.uid, pod.record.header.creation_ms);
+        let start_ms = since_ms.max(created_ms);
+        if !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
+            return Some(Deadlines { replace_ms: None, evict_ms: start_ms.saturating_add(stored_ms) });
+        }
+        if self.is_irreplaceable(pod) {
+            return None;
+        }
+
+        let own_ms = self.is_own_toleration(pod, taint, stored_ms).then_some(stored_ms);
+        let failover_ms = own_ms.unwrap_or(self.timeout_ms);
+        let wait_ms = failover_ms.min(self.timeout_ms);
+        let earliest_ms = self.health.earliest_ms((pod.record, &pod.object), since_ms, wait_ms, timers)?;
+        let after = |delay_ms: i64| start_ms.saturating_add(delay_ms).max(earliest_ms);
+
+        let is_hasty = state::mutants::is_chosen("hasty-eviction");
+        if is_hasty || self.is_out_of_service || fencing_lease::duration(pod.record).is_some() {
+            return Some(Deadlines { replace_ms: None, evict_ms: after(failover_ms) });
+        }
+        if !PodHeader::new(pod.record).is_lost() && !replacement::can_overlap(self.state, pod.key, pod.record) {
+            return Some(Deadlines { replace_ms: None, evict_ms: after(own_ms.unwrap_or(self.default_ms)) });
+        }
+
+        // The scheduler chose the failed node for this pod, and would choose it for every replacement.
+        let no_schedule = Taint { effect: "NoSchedule".into(), ..taint.clone() };
+        let would_repeat = created_ms > since_ms && toleration_ms(&pod.spec, &no_schedule).is_none();
+        let upstream_ms = own_ms.map_or(self.default_ms, |own_ms| own_ms.saturating_add(self.upstream_delay_ms));
+        Some(Deadlines { replace_ms: (!would_repeat).then(|| after(failover_ms)), evict_ms: after(upstream_ms) })
+    }
+
+    /// Returns whether the pod's author chose its toleration of `stored_ms`. One that admission may have added is the
+    /// author's only if the controller's template has it.
+    fn is_own_toleration(&self, pod: &TaintedPod<'_>, taint: &Taint, stored_ms: i64) -> bool {
+        let template_ms = || {
+            let owner = self.state.by_uid(query::controller_of(pod.record)?)?;
+            let owner = record::parse(self.state.get(owner)?).ok()?;
+            let spec = placement::scheduling_spec(&owner["spec"]["template"]["spec"]).ok()?;
+            toleration_ms(&spec, taint)
+        };
+        let may_be_added = stored_ms == self.default_ms || self.may_be_legacy_toleration(pod, taint, stored_ms);
+        !may_be_added || template_ms() == Some(stored_ms)
+    }
+
+    /// Returns whether an earlier version may have added the toleration. It added `pod-eviction-timeout` by name for
+    /// each of the two taints that the pod did not tolerate.
+    fn may_be_legacy_toleration(&self, pod: &TaintedPod<'_>, taint: &Taint, stored_ms: i64) -> bool {
+        let tolerations = typed::items(&pod.spec.tolerations);
+        let is_named = tolerations.iter().any(|toleration| toleration.key.as_ref() == Some(&taint.key));
+
+        let other_key = if taint.key == UNREACHABLE { NOT_READY } else { UNREACHABLE };
+        let other_ms = toleration_ms(&pod.spec, &Taint { key: other_key.into(), ..taint.clone() });
+        let is_newly_admitted = other_ms == Some(self.default_ms);
+
+        // A client owns only what it has sent, and this list holds no other length.
+        let managers = meta::list(&pod.object, &["metadata", "managedFields"]);
+        let is_owned = managers.iter().any(|manager| manager["fieldsV1"]["f:spec"]["f:tolerations"].is_object());
+        let is_from_client = is_owned && tolerations.len() == 2 && other_ms == Some(stored_ms);
+
+        stored_ms == self.timeout_ms && is_named && !is_newly_admitted && !is_from_client
+    }
+
+    /// Whether no other node could take over for this pod, so that evicting it would only destroy it.
+    fn is_irreplaceable(&self, pod: &TaintedPod<'_>) -> bool {
+        PodHeader::new(pod.record).is_mirror()
+            || meta::controller(&pod.object).is_some_and(|owner| owner.kind == "DaemonSet")
+            || storage::is_pinned(self.state, pod.record, &pod.record.header.node)
+    }
+}

@@ -1,0 +1,295 @@
+//! The descheduler, which moves running pods to better nodes: for the annotation `hactl.io/deschedule`, the setting
+//! `auto-rebalance` and `hactl cluster rebalance`.
+//!
+//! ```text
+//! mark a pod ─▶ its ReplicaSet creates another ─▶ available on a better node ─▶ evict the marked pod
+//!                                              └─▶ otherwise: unmark it, and note the failure on the ReplicaSet
+//! ```
+//!
+//! Both notes are stored, so a new leader continues a move. A pod that cannot run beside its replacement is evicted
+//! first, and only if it has the annotation.
+//!
+//! **Invariant:** one pod of a controller moves at a time, and only if all of that controller's pods are ready. It is
+//! evicted only for a strictly better node, so that moves end, and only within its PodDisruptionBudget.
+
+mod finish;
+mod obstacle;
+pub mod rebalance;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use objects::kinds::annotations::DESCHEDULE;
+use state::{Key, Record, State};
+
+use self::workload::Workload;
+use super::node::PodInfo;
+use super::pod::PodBeingScheduled;
+use super::scores::{self, FeasibleNode, NodePreferenceScore};
+use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{event, json, quarantine, query, record, write};
+use crate::replacement::{self, Reason};
+use crate::{ReconcileContext, WriteBatch, eviction, timers};
+
+/// The source of the descheduler's Events.
+const COMPONENT: &str = "default-scheduler";
+/// Maximum number of pods whose workloads one round examines. Each round starts at a random node.
+const MAX_PODS_EXAMINED: usize = 500;
+/// Maximum number of moves in flight in the cluster.
+const MAX_MOVES: usize = 10;
+/// Time for which a node must have been Ready before pods move to it automatically.
+const MIN_NODE_READY_MS: i64 = 60_000;
+/// Time after a failed move in which no pod of that workload moves automatically.
+const BACKOFF_MS: i64 = 30 * 60_000;
+/// The one reason for giving up that causes no back-off, because the workload must spread when the node returns.
+const NODE_FAILED: &str = "the node of its replacement or of another replica has failed";
+
+/// A pod that is better off on another node.
+struct Move<'a> {
+    key: &'a Key,
+    current: &'a Record,
+    info: Arc<PodInfo>,
+    /// The cache index of the pod's node.
+    from: usize,
+    /// The cache index of the node that the scheduler is expected to choose for the replacement.
+    to: usize,
+    /// Whether the replacement can start before the pod stops.
+    can_overlap: bool,
+}
+
+impl Scheduler {
+    /// Runs one descheduling round and returns the writes that start moves. [`Self::finish_moves`] ends them.
+    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
+        self.sync_cache(state);
+        self.cache.cost = 0;
+
+        let nodes = &self.cache.nodes;
+        let rotated = nodes.iter().cycle().skip(cx.next_random() as usize % nodes.len().max(1)).take(nodes.len());
+        let eligible = rotated.flat_map(|node| &node.pods).filter(|pod| pod.deschedule || cx.settings.auto_rebalance);
+        let sample = Vec::from_iter(eligible.take(MAX_PODS_EXAMINED).map(|pod| pod.key()));
+
+        let mut examined = BTreeSet::new();
+        let mut writes = Vec::new();
+        for key in sample {
+            if self.cache.cost > MAX_PASS_COST || self.cache.moving.len().max(writes.len()) >= MAX_MOVES {
+                break;
+            }
+            let Some(owner) = state.get(&key).and_then(|current| query::controller_of(current)) else { continue };
+            if examined.insert(owner) {
+                self.progress.enter(&key);
+                writes.extend(self.deschedule_workload(state, owner, cx));
+            }
+        }
+
+        self.cache.forget_assumed();
+        self.progress.current = None;
+        writes
+    }
+
+    fn deschedule_workload(&mut self, state: &State, owner: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+        let mut workload = Workload::read(state, owner)?;
+        self.cache.cost += workload.cost();
+        let failure = workload.failure().filter(|(_, message)| !message.ends_with(NODE_FAILED));
+        let is_backing_off = failure.is_some_and(|(since_ms, _)| !has_elapsed(since_ms, BACKOFF_MS, cx));
+        if is_backing_off || workload.is_moving || workload.instability(state).is_some() {
+            return None;
+        }
+
+        let is_replicated = matches!(workload.key.resource.as_str(), "replicasets" | "replicationcontrollers");
+        if !cx.settings.auto_rebalance || !is_replicated || workload.pods.len() < 2 {
+            workload.pods.retain(|(_, pod)| PodHeader::new(pod).allows_descheduling());
+        }
+        let planned = self.find_move(state, &workload)?;
+        let target = record::parse(state.get(&Key::node(&self.cache.nodes[planned.to].name))?).ok()?;
+        let ready_since_ms = json::time_ms(json::condition(&target, "Ready")?, "lastTransitionTime");
+        if !has_elapsed(ready_since_ms.unwrap_or(0), MIN_NODE_READY_MS, cx) {
+            return None;
+        }
+
+        if planned.can_overlap {
+            if self.obstacle(state, &planned).is_some() {
+                return None;
+            }
+            return self.start_move(state, &workload, planned, cx);
+        }
+        if !planned.info.deschedule {
+            return None;
+        }
+        let evicted = evict(state, planned.key, planned.current, &self.cache.nodes[planned.to].name, cx)?;
+        self.cache.assume(state, planned.to, planned.info);
+        Some(evicted)
+    }
+
+    /// Returns the write that marks the pod. Until the round ends, the cache counts the move and the replacement.
+    fn start_move(
+        &mut self,
+        state: &State,
+        workload: &Workload<'_>,
+        planned: Move<'_>,
+        cx: &mut ReconcileContext,
+    ) -> Option<WriteBatch> {
+        let marked = replacement::mark(planned.key, planned.current, Reason::Rebalance, cx)?;
+        let mut info = Arc::unwrap_or_clone(planned.info);
+        Arc::make_mut(&mut info.properties).moving = true;
+        self.cache.assume(state, planned.to, Arc::new(info));
+
+        let message = format!("Starting a replacement, because {} suits it better", self.cache.nodes[planned.to].name);
+        let subject = event::subject(planned.key, planned.current, cx)?;
+        let recorded = event::record_normal_event(state, &subject, (COMPONENT, "Rebalancing"), &message, cx);
+        Some(marked.if_unchanged(workload.key, workload.current).and(workload.set_failure(None, cx)).and(recorded))
+    }
+
+    /// Returns the workload's next move, trying its most crowded node first. Adds the work to the cache's `cost`.
+    fn find_move<'a>(&mut self, state: &State, workload: &Workload<'a>) -> Option<Move<'a>> {
+        let owner = json::fnv32(workload.current.header.uid.as_bytes());
+        let located =
+            workload.pods.iter().filter_map(|pod| Some((*self.cache.by_name.get(pod.1.header.node.as_str())?, *pod)));
+        let mut pods = Vec::from_iter(located);
+        pods.sort_by_cached_key(|(node, (_, pod))| {
+            let replicas = self.cache.nodes[*node].requested.owners.get(&owner).copied();
+            (Reverse(replicas), PodHeader::new(pod).deletion_cost(), Reverse(pod.created))
+        });
+
+        let cost_limit = self.cache.cost + MAX_PASS_COST;
+        let mut tried = BTreeSet::new();
+        for (from, (key, current)) in pods {
+            if self.cache.cost > cost_limit {
+                break;
+            }
+            let suspect = quarantine::suspect(current);
+            if tried.contains(&from) || suspect.is_quarantined() || !self.progress.enter(key) {
+                continue;
+            }
+
+            let _scope = suspect.enter();
+            self.cache.cost += attempt_cost(state, key);
+            let Some(pod) = self.read_movable(state, key, current) else { continue };
+            let can_overlap = replacement::can_overlap(state, key, current);
+            if let Some(to) = self.find_better_node(&pod, from, can_overlap) {
+                return Some(Move { key, current, info: pod.info, from, to, can_overlap });
+            }
+            // Replicas on one node differ only in their claims.
+            if pod.claims.is_empty() {
+                tried.insert(from);
+            }
+        }
+        None
+    }
+
+    /// Prepares a running pod for scheduling. Returns `None` if it must stay, is unreadable, or no node could take it.
+    fn read_movable<'a>(&mut self, state: &'a State, key: &Key, current: &Record) -> Option<PodBeingScheduled<'a>> {
+        // The node controller decides about a silent or restarting node, and the user about a cordoned one.
+        let node = NodeHeader::new(state.get(&Key::node(&current.header.node))?);
+        if !node.is_ready() || node.restarting_instance().is_some() || node.is_unschedulable() {
+            return None;
+        }
+
+        let object = record::parse(current).ok()?;
+        if json::entry(&object, "metadata.annotations", DESCHEDULE) == Some("false") {
+            return None;
+        }
+        let info = Arc::new(PodInfo::from_record(key, current));
+        PodBeingScheduled::read(state, &mut self.cache, (info, current), &object).ok()
+    }
+
+    /// Returns the node that the scheduler would choose for the pod's replacement, if it is better than `from`.
+    fn find_better_node(&mut self, pod: &PodBeingScheduled<'_>, from: usize, can_overlap: bool) -> Option<usize> {
+        if !can_overlap {
+            self.cache.count(from, &pod.info, -1);
+        }
+        let best = self.best_node(pod, can_overlap.then(|| (from, pod.info.clone())));
+        if !can_overlap {
+            self.cache.count(from, &pod.info, 1);
+        }
+
+        best.filter(|to| self.is_better(pod, from, *to))
+    }
+
+    /// Returns the moving pod of the same controller, with the index of its node.
+    pub(super) fn moving_replica(&self, pod: &PodBeingScheduled<'_>) -> Option<(usize, Arc<PodInfo>)> {
+        let owner = pod.info.owner?;
+        self.cache.moving.values().take(MAX_MOVES).find(|(_, moving)| moving.owner == Some(owner)).cloned()
+    }
+
+    /// Returns the feasible node with the highest score. With the default profile, the replacement of a moving pod
+    /// prefers the nodes that are better than that pod's, so that images and free resources cannot undo the move.
+    pub(super) fn best_node(
+        &mut self,
+        pod: &PodBeingScheduled<'_>,
+        replaced: Option<(usize, Arc<PodInfo>)>,
+    ) -> Option<usize> {
+        let fits = self.find_feasible_nodes(pod);
+        let better = match replaced {
+            Some((from, old)) if pod.profile.name == scores::PROFILES[0].name => {
+                self.better_nodes(pod, &old, from, &fits)
+            }
+            _ => Vec::new(),
+        };
+
+        let candidates = if better.is_empty() { fits } else { better };
+        scores::best(pod, &self.cache, &candidates).map(|(node, _)| node)
+    }
+
+    fn is_better(&mut self, pod: &PodBeingScheduled<'_>, from: usize, to: usize) -> bool {
+        let preference = NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[to]);
+        !self.better_nodes(pod, &pod.info, from, &[(to, preference)]).is_empty()
+    }
+
+    /// Returns the candidates that suit a pod better than `from`, on which the cache counts it as `old`. More free
+    /// resources are not enough, because they change constantly. Without the annotation, the replicas must also spread.
+    fn better_nodes(
+        &mut self,
+        pod: &PodBeingScheduled<'_>,
+        old: &PodInfo,
+        from: usize,
+        candidates: &[FeasibleNode],
+    ) -> Vec<FeasibleNode> {
+        self.cache.count(from, old, -1);
+        let cluster = &self.cache;
+        let fits = |node: usize| filters::all_failures(pod, cluster, node).next().is_none();
+        let rank = |fit: FeasibleNode| Rank {
+            preference: fit.1,
+            affinity: scores::inter_pod_affinity(pod, cluster, fit),
+            spread: [scores::topology_spread(pod, cluster, fit), scores::owner_spread(pod, cluster, fit)],
+        };
+
+        let here = rank((from, NodePreferenceScore::compute(&pod.spec, &cluster.nodes[from])));
+        let must_leave = old.deschedule && !fits(from);
+        let is_gain = |there: Rank| {
+            let spreads = there.spread > here.spread && !pod.profile.bin_packs;
+            must_leave || (there > here && (old.deschedule || spreads))
+        };
+        let better = candidates.iter().copied().filter(|fit| is_gain(rank(*fit)) && fits(fit.0)).collect();
+        self.cache.count(from, old, 1);
+        better
+    }
+}
+
+/// The scores of a node that do not depend on its load, the most important first. Higher is better.
+#[derive(PartialEq, PartialOrd)]
+struct Rank {
+    preference: NodePreferenceScore,
+    affinity: i64,
+    /// The spread over topology domains, and over nodes.
+    spread: [i64; 2],
+}
+
+fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
+    delay_ms == 0 || timers::delay_end_ms(since_ms, delay_ms, cx.now_ms()) <= cx.now_ms()
+}
+
+/// Returns the eviction of a pod in favour of the node `to`, or `None` while its PodDisruptionBudget forbids it.
+fn evict(state: &State, key: &Key, current: &Record, to: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+    let charge = eviction::decrement_budget(state, key, current, cx).ok()?;
+    let evicted = write::delete_with(key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
+
+    let message = format!("Evicted from node {}: {to} suits it better", current.header.node);
+    let subject = event::subject(key, current, cx)?;
+    let recorded = event::record_normal_event(state, &subject, (COMPONENT, "Descheduled"), &message, cx);
+    Some(evicted.and(charge).and(recorded))
+}

@@ -1,0 +1,130 @@
+//! The descheduler's view of one controller and its pods.
+
+use serde_json::{Value, json};
+use state::{Key, Record, State};
+
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{json, quarantine, query, record, write};
+use crate::replacement::Reason;
+use crate::{ReconcileContext, WriteBatch};
+
+/// The type of the controller's condition that says when and why its last move failed.
+const FAILURE_CONDITION: &str = "hactl.io/RebalanceFailed";
+/// The cost of reading one pod's header, on the scale of bytes parsed.
+pub const HEADER_COST: u64 = 64;
+
+/// A controller of pods, such as a ReplicaSet.
+pub struct Workload<'a> {
+    /// The key of the controller.
+    pub key: &'a Key,
+    /// The stored controller.
+    pub current: &'a Record,
+    /// The controller as JSON.
+    pub object: Value,
+    /// The pods that are neither finished nor terminating.
+    pub pods: Vec<(&'a Key, &'a Record)>,
+    /// Whether an earlier move has not ended.
+    pub is_moving: bool,
+}
+
+/// Returns the pods of the controller with this UID that are neither finished nor terminating.
+pub fn active_pods<'a>(state: &'a State, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+    let pods = query::controlled_by(state, uid, ("", "pods")).map(|(key, pod)| (key, &**pod));
+    pods.filter(|(_, pod)| PodHeader::new(pod).is_active())
+}
+
+/// Returns the key by which users know a controller: that of its Deployment, or else its own.
+pub fn public_key<'a>(state: &'a State, key: &'a Key, controller: &Record) -> &'a Key {
+    let parent = query::controller_of(controller).and_then(|uid| state.by_uid(uid));
+    let is_deployment = |parent: &&Key| query::is_builtin(parent, "deployments") && parent.namespace == key.namespace;
+    parent.filter(is_deployment).unwrap_or(key)
+}
+
+fn is_moving(state: &State, pod: &Record) -> bool {
+    let header = PodHeader::new(pod);
+    if header.is_active() {
+        return header.replacement_reason() == Some(Reason::Rebalance);
+    }
+
+    // Annotated pods also move for affinity and capacity, in which a terminating pod still counts.
+    header.allows_descheduling() && is_stopping(state, pod)
+}
+
+/// Returns whether a pod is terminating on a node that will report its end.
+pub fn is_stopping(state: &State, pod: &Record) -> bool {
+    pod.header.deletion_ms != 0 && !PodHeader::new(pod).is_finished() && is_on_ready_node(state, pod)
+}
+
+/// Returns whether a pod is bound to a node that is Ready.
+pub fn is_on_ready_node(state: &State, pod: &Record) -> bool {
+    state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready())
+}
+
+impl<'a> Workload<'a> {
+    /// Reads the controller with this UID. Returns `None` if it is unreadable, or if it would create no replacement
+    /// on another node.
+    pub fn read(state: &'a State, uid: &'a str) -> Option<Self> {
+        let key = state.by_uid(uid)?;
+        let current: &Record = state.get(key)?;
+        let suspect = quarantine::suspect(current);
+        if current.header.deletion_ms != 0 || suspect.is_quarantined() {
+            return None;
+        }
+
+        let _scope = suspect.enter();
+        let object = record::parse(current).ok()?;
+        if !json::text(&object, "spec.template.spec.nodeName").is_empty() {
+            return None;
+        }
+        let is_moving = query::controlled_by(state, uid, ("", "pods")).any(|(_, pod)| is_moving(state, pod));
+        Some(Self { key, current, object, pods: active_pods(state, uid).collect(), is_moving })
+    }
+
+    /// Estimates the work of reading the workload, in bytes.
+    pub fn cost(&self) -> u64 {
+        self.current.stored_bytes() + HEADER_COST * self.pods.len() as u64
+    }
+
+    /// Returns why no pod of the workload may start to move now.
+    pub fn instability(&self, state: &State) -> Option<&'static str> {
+        let parent = query::controller_of(self.current).into_iter();
+        let mut sets = parent.flat_map(|uid| query::controlled_by(state, uid, ("apps", "replicasets")));
+        if sets.any(|(key, set)| key != self.key && active_pods(state, &set.header.uid).next().is_some()) {
+            return Some("a rollout is in progress");
+        }
+
+        let is_scaling = json::int(&self.object, "spec.replicas").is_some_and(|count| count != self.pods.len() as i64);
+        let mut headers = self.pods.iter().map(|(_, pod)| PodHeader::new(pod));
+        if is_scaling || headers.any(|pod| !pod.is_ready() || pod.is_lost()) {
+            return Some("not all of its replicas are Ready");
+        }
+        None
+    }
+
+    /// Returns when the last move failed, in Unix milliseconds, and why.
+    pub fn failure(&self) -> Option<(i64, &str)> {
+        let condition = json::condition(&self.object, FAILURE_CONDITION)?;
+        Some((json::time_ms(condition, "lastTransitionTime")?, json::text(condition, "message")))
+    }
+
+    /// Returns the write that records why a move has failed or, with `None`, that removes such a record.
+    pub fn set_failure(&self, message: Option<&str>, cx: &ReconcileContext) -> Option<WriteBatch> {
+        if message.is_none() && self.failure().is_none() {
+            return None;
+        }
+
+        let mut object = self.object.clone();
+        let conditions = json::list(&mut object, "status.conditions");
+        conditions.retain(|condition| condition["type"] != FAILURE_CONDITION);
+        if let Some(message) = message {
+            conditions.push(json!({
+                "type": FAILURE_CONDITION, "status": "True", "reason": "FailedRebalance",
+                "message": json::truncated(message), "lastTransitionTime": cx.time(),
+            }));
+        }
+        if conditions.is_empty() {
+            json::remove(&mut object, "status.conditions");
+        }
+        write::update_status(self.key, self.current, &object, cx)
+    }
+}

@@ -1,0 +1,64 @@
+//! Names the workloads whose replicas all run on one machine although they could spread. They are notices and not
+//! problems: the cluster works, and any user can create such a workload.
+
+use std::sync::Arc;
+
+use base::task;
+use control::scheduler::rebalance::{self, Concentration};
+use state::State;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Maximum number of workloads that one notice names.
+const MAX_EXAMPLES: usize = 5;
+/// A result is reused for this many times as long as it took to compute, which limits the load in a large cluster.
+const TTL_FACTOR: u32 = 20;
+
+/// Finds lost redundancy, and keeps the last notices with the time at which they expire.
+#[derive(Default)]
+pub struct RedundancyCheck(Mutex<Option<(Instant, Vec<String>)>>);
+
+impl RedundancyCheck {
+    /// Returns the notices for the cluster's status, each with its remedy.
+    pub async fn notices(&self, state: Arc<State>) -> Vec<String> {
+        let mut last = self.0.lock().await;
+        let started = Instant::now();
+        if let Some((expires, notices)) = &*last
+            && started < *expires
+        {
+            return notices.clone();
+        }
+
+        let search = task::blocking(move || describe(&rebalance::concentrations(&state)));
+        let notices = task::catch_panic("status", "redundancy", search)
+            .await
+            .unwrap_or_else(|error| vec![format!("failed to check the spread of the workloads: {error}")]);
+        *last = Some((started + started.elapsed() * TTL_FACTOR, notices.clone()));
+        notices
+    }
+}
+
+fn describe(all: &[Concentration]) -> Vec<String> {
+    let remedies = [
+        (true, "run `hactl cluster rebalance`"),
+        (false, "a new pod cannot start before the old one stops, so delete a pod to move it"),
+    ];
+
+    let mut notices = Vec::new();
+    for (can_rebalance, remedy) in remedies {
+        let mut matching = all.iter().filter(|found| found.can_rebalance == can_rebalance);
+        let examples = matching.by_ref().take(MAX_EXAMPLES).map(|Concentration { workload, node, .. }| {
+            format!("{}/{}/{} on {node}", workload.resource, workload.namespace, workload.name)
+        });
+        let names = Vec::from_iter(examples).join(", ");
+        let more = match matching.count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        if !names.is_empty() {
+            notices
+                .push(format!("all replicas run on one machine although they could spread ({names}{more}): {remedy}"));
+        }
+    }
+    notices
+}
