@@ -8,6 +8,7 @@
 # make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-matrix      inject each lasting fault on a leader, a follower and a node (docs/failures.md); FILTER selects cells
+# make test-plug        pull the plug on each machine and measure what visitors notice (chaos/README.md); FILTER selects trials
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
@@ -41,7 +42,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-LONG_TESTS = test-install test-stability test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
+LONG_TESTS = test-install test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
 .PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
@@ -107,6 +108,9 @@ test-programs: rocksdb
 
 test-stability: test-programs
 	$(ROOT) $(CHAOS) run --scenario stability --target systemd --hactl $(or $(BINARY),$(STRIPPED))
+
+test-plug: test-programs
+	$(ROOT) $(CHAOS) plug --hactl $(or $(BINARY),$(STRIPPED)) $(FILTER)
 
 # Wrong clocks and slow disks need a dynamically linked binary, so this ignores BINARY.
 test-matrix: test-programs

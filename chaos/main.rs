@@ -2,7 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RelayArgs, RunArgs, benchmarks, matrix, nemeses, scenarios, stability, workloads};
+use chaos::run::{RelayArgs, RunArgs, benchmarks, matrix, nemeses, plug, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -18,6 +18,11 @@ enum ChaosCommand {
     Figures(Box<benchmarks::AvailabilityBenchmarkArgs>),
     /// Inject each lasting fault on a leader, a follower and a node, and measure the recovery
     Matrix(matrix::Args),
+    /// Pull the plug on each machine, and measure what the visitors of an application notice
+    Plug(plug::Args),
+    /// Run the application of `chaos plug` inside a pod
+    #[command(hide = true)]
+    Serve,
     /// Forward TCP traffic with added latency, for the `delay` nemesis
     #[command(hide = true)]
     Relay(RelayArgs),
@@ -44,7 +49,7 @@ fn main() -> Result<()> {
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
         ChaosCommand::Figures(figures) => figures.target_args.prepare_process()?,
-        ChaosCommand::Matrix(_) => lab::isolate_process()?,
+        ChaosCommand::Matrix(_) | ChaosCommand::Plug(_) => lab::isolate_process()?,
         _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
@@ -55,6 +60,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Figures(figures) => figures.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,
+        ChaosCommand::Plug(plug) => plug.run().await,
+        ChaosCommand::Serve => plug::serve().await,
         ChaosCommand::Relay(relay) => relay.run().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,
@@ -75,6 +82,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
             benchmarks::ALL.iter().for_each(|figure| line(figure.name, figure.objective));
             println!("Cells (matrix):");
             matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
+            println!("Trials (plug):");
+            plug::names().for_each(|name| println!("{name}"));
             println!("Workloads (sim):");
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");

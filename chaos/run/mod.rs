@@ -22,6 +22,7 @@ mod history;
 pub mod matrix;
 pub mod nemeses;
 mod observe;
+pub mod plug;
 mod relay;
 mod report;
 pub mod scenarios;

@@ -35,7 +35,7 @@ fn a_leader_with_a_hung_disk_a_wrong_clock_or_a_blocked_port_is_replaced() {
         run(|chaos| chaos.args(["matrix", "leader/disk-hung", "leader/clock-ahead", "leader/6444-out"]));
     println!("{printed}");
     assert_eq!(code, Some(0));
-    assert!(printed.contains("3 of 3 cells hold"));
+    assert!(printed.contains("3 of 3 trials passed"));
 }
 
 #[test]

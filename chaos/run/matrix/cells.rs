@@ -36,8 +36,6 @@ pub enum Visitors {
     Unaffected,
     /// No request fails after this many seconds.
     Recover(u64),
-    /// Requests fail until the fault ends: hactl reports a broken pod network, but does not route around it.
-    Affected,
 }
 
 /// A fault and its expected effects.
@@ -67,7 +65,7 @@ const ROWS: &[Row] = &[
     row("disk-read-only", Fault::ReadOnlyDisk, "read-only", Visitors::Unaffected),
     row("disk-full", Fault::FullDisk(0), "disk", Visitors::Recover(30)),
     row("disk-rolled-back", Fault::RollBackDisk, "rolled back", Visitors::Recover(30)),
-    row("frozen", Fault::Freeze, "is frozen.", Visitors::Recover(30)),
+    row("frozen", Fault::Freeze, "is frozen.", Visitors::Recover(2)),
     row("runtime-hung", Fault::StallRuntime, "runtime", Visitors::Unaffected),
     row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), "clock", Visitors::Unaffected),
     row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), "clock", Visitors::Unaffected),
@@ -75,8 +73,8 @@ const ROWS: &[Row] = &[
     row("6443-out", Fault::BlockPort(Outbound, 6443), "6443", Visitors::Unaffected),
     row("6444-in", Fault::BlockPort(Inbound, 6444), "6444", Visitors::Unaffected),
     row("6444-out", Fault::BlockPort(Outbound, 6444), "6444", Visitors::Unaffected),
-    row("8472-in", Fault::BlockPort(Inbound, 8472), "8472", Visitors::Affected),
-    row("8472-out", Fault::BlockPort(Outbound, 8472), "8472", Visitors::Affected),
+    row("8472-in", Fault::BlockPort(Inbound, 8472), "8472", Visitors::Recover(2)),
+    row("8472-out", Fault::BlockPort(Outbound, 8472), "8472", Visitors::Recover(2)),
 ];
 
 /// One fault on one victim. It is displayed as its name, such as `leader/disk-hung`.

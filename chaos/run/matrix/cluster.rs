@@ -22,8 +22,8 @@ pub const MASTERS: [&str; 3] = [OBSERVER, "m2", VICTIM_MASTER];
 pub const NODE_PORT: u16 = 30080;
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+pub const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// The part of `hactl cluster status -o json` that the checks use.
 #[derive(Debug, Deserialize)]
@@ -41,7 +41,7 @@ pub enum Placement<'a> {
     Required(&'a str),
 }
 
-/// Three masters that are also nodes and a further node, installed as documented.
+/// Three masters that are also nodes, and any further nodes, installed as documented.
 pub struct Cluster {
     pub lab: Arc<Lab>,
     /// The clients of [`MASTERS`], in that order.
@@ -49,7 +49,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Installs the cluster, with a Service and an Ingress for the pods of the application `web`.
+    /// Installs the cluster of the matrix, with a Service and an Ingress for the pods of the application `web`.
     pub async fn install(program: &Path) -> Result<Self> {
         let mut topology = Topology::combined(3);
         topology.machines.push(Spec::new(VICTIM_NODE, 14, Role::Node));
@@ -61,18 +61,26 @@ impl Cluster {
                 spec.address = [198, 51, 100, spec.address.octets()[3]].into();
             }
         }
+
+        let cluster = Self::start(program, topology, |_| Ok(())).await?;
+        cluster.expose(json!({"ports": [{"port": 80, "targetPort": 8080, "nodePort": NODE_PORT}]})).await?;
+        cluster.deploy("steady", "web", Placement::Required(OBSERVER)).await?;
+        eventually("the application runs", async || cluster.ready_node("steady").await).await?;
+        Ok(cluster)
+    }
+
+    /// Installs an empty cluster whose first machines are [`MASTERS`]. `provide` runs before they boot.
+    pub async fn start(program: &Path, topology: Topology, provide: fn(&Lab) -> Result<()>) -> Result<Self> {
         let masters = Vec::from_iter(topology.machines[..MASTERS.len()].iter().map(TargetMachine::from));
 
         let dir = tempfile::Builder::new().prefix("lab").tempdir()?.keep();
         let lab = create_lab(Backend::Systemd, program, &dir).await?;
+        blocking(lab.clone(), provide).await?;
         blocking(lab.clone(), move |lab| lab.start(&topology)).await?;
         let clients = ApiClients::open(&lab.kubeconfig(), &masters).await?;
 
         let cluster = Self { lab, clients };
         eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
-        cluster.expose().await?;
-        cluster.deploy("steady", "web", Placement::Required(OBSERVER)).await?;
-        eventually("the application runs", async || cluster.ready_node("steady").await).await?;
         Ok(cluster)
     }
 
@@ -81,11 +89,13 @@ impl Cluster {
         blocking(self.lab, move |lab| lab.stop(keep)).await
     }
 
-    fn api(&self) -> &ApiClient {
+    /// Returns the client of [`OBSERVER`].
+    pub fn api(&self) -> &ApiClient {
         &self.clients.0[0]
     }
 
-    async fn create(&self, collection: &str, object: &Value) -> Result<()> {
+    /// Creates an object unless it exists.
+    pub async fn create(&self, collection: &str, object: &Value) -> Result<()> {
         let path = format!("{collection}/{}", object["metadata"]["name"].as_str().context("the object has no name")?);
         eventually(&format!("{path} exists"), async || {
             if let Err(error) = self.api().request(Method::POST, collection, Some(object)).await {
@@ -96,9 +106,10 @@ impl Cluster {
         .await
     }
 
-    async fn expose(&self) -> Result<()> {
-        let ports = json!([{"port": 80, "targetPort": 8080, "nodePort": NODE_PORT}]);
-        let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ports": ports});
+    /// Creates a NodePort Service for the application `web`, with the ports in `spec`, and an Ingress for its port 80.
+    pub async fn expose(&self, mut spec: Value) -> Result<()> {
+        spec["type"] = json!("NodePort");
+        spec["selector"] = json!({"app": "web"});
         self.create("/api/v1/namespaces/default/services", &json!({"metadata": {"name": "web"}, "spec": spec})).await?;
 
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
@@ -133,9 +144,7 @@ impl Cluster {
         let mut seen = Vec::new();
         for pod in list(self.api(), &format!("{PODS}?labelSelector=name%3D{name}")).await? {
             let node = pod["spec"]["nodeName"].as_str().unwrap_or("no node");
-            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-            let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-            if is_ready && pod["metadata"]["deletionTimestamp"].is_null() {
+            if is_ready(&pod) {
                 return Ok(node.to_owned());
             }
             seen.push(format!("{} on {node}", pod["status"]["phase"]));
@@ -223,6 +232,14 @@ pub async fn write(client: &ApiClient, bytes: usize) -> Result<String> {
     Ok(created["metadata"]["name"].as_str().context("the response has no name")?.to_owned())
 }
 
-async fn list(client: &ApiClient, path: &str) -> Result<Vec<Value>> {
+/// Returns whether a pod is Ready and not being deleted.
+pub fn is_ready(pod: &Value) -> bool {
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    is_ready && pod["metadata"]["deletionTimestamp"].is_null()
+}
+
+/// Returns the objects of a collection.
+pub async fn list(client: &ApiClient, path: &str) -> Result<Vec<Value>> {
     Ok(serde_json::from_value(client.get(path).await?["items"].take())?)
 }

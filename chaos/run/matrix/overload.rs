@@ -59,7 +59,7 @@ async fn fingerprint(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 /// Keeps every core busy until the result is dropped.
-fn saturate_cores() -> Result<DropGuard> {
+pub fn saturate_cores() -> Result<DropGuard> {
     let stop = CancellationToken::new();
     for _ in 0..std::thread::available_parallelism()?.get() {
         let stop = stop.child_token();

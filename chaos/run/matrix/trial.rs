@@ -94,8 +94,6 @@ async fn check_status(cluster: &Cluster, cell: Cell, victim: &str) -> Result<()>
 /// Waits until the visitors have recovered, and describes their last failure.
 async fn check_visitors(load: &Load, expected: Visitors, began: Instant) -> Result<String> {
     let limit = match expected {
-        Visitors::Affected if !load.is_quiet(began) => return Ok("until healed".to_owned()),
-        Visitors::Affected => Duration::MAX,
         Visitors::Recover(limit) => Duration::from_secs(limit),
         Visitors::Unaffected => Duration::ZERO,
     };
@@ -131,7 +129,7 @@ async fn start_pod(
 }
 
 /// Returns the time from `since` until `check` succeeds, and fails if that exceeds `limit`.
-async fn measure(since: Instant, limit: Duration, check: impl AsyncFn() -> Result<()>) -> Result<Duration> {
+pub async fn measure(since: Instant, limit: Duration, check: impl AsyncFn() -> Result<()>) -> Result<Duration> {
     loop {
         match check().await {
             Ok(()) => return within(since.elapsed(), limit),
@@ -146,6 +144,7 @@ fn within(time: Duration, limit: Duration) -> Result<Duration> {
     Ok(time)
 }
 
-fn seconds(time: Duration) -> String {
+/// Formats a time for a table.
+pub fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }

@@ -42,7 +42,7 @@ pub const POWER_OFF: &str = "power-off";
 /// The name of the scenario that upgrades the cluster. On other targets, it names a scenario of `run::scenarios`.
 pub const UPGRADE: &str = "upgrade";
 
-/// Long enough for a silent node to be declared dead (5 s) and for its pods to be evicted (5 s more).
+/// Long enough for a silent node to be declared dead (5 s) and for its pods to be replaced (5 s more).
 const SHORT_OUTAGE: Duration = Duration::from_secs(20);
 
 /// Time within which the pods of a dead machine must run elsewhere, as the README promises.

@@ -115,7 +115,7 @@ impl SystemdTarget {
 }
 
 /// Provides the files that every machine has besides hactl.
-fn provide_files(lab: &Lab) -> Result<()> {
+pub fn provide_files(lab: &Lab) -> Result<()> {
     lab.provide(&std::env::current_exe()?, CHAOS_PROGRAM)?;
     lab.provide(&lab::images("stable")?.join("postgres.tar"), POSTGRES_ARCHIVE)?;
     if let Ok(mutant) = std::env::var("HACTL_MUTANT") {

@@ -1,0 +1,157 @@
+//! The cluster of `chaos plug`, and the application on it.
+//!
+//! The pods run this program, because the sample application has no UDP port and closes every connection, so that the
+//! Ingress would have no pooled connections to a failed machine.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use http::Method;
+use lab::Topology;
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, UdpSocket};
+
+use crate::run::matrix::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, is_ready, list};
+use crate::run::stability::cluster::eventually;
+use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, provide_files};
+
+pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
+pub const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
+pub const UDP_NODE_PORT: u16 = 30081;
+pub const REPLICAS: usize = 6;
+/// The body of every HTTP response.
+pub const BODY: &str = "served\n";
+
+const POOL: &str = "192.0.2.110-120";
+const PORT: u16 = 8080;
+/// An image with the C and C++ libraries that this program needs.
+const IMAGE: &str = "hactl.local/postgres:17";
+
+/// Responds to HTTP requests and echoes UDP datagrams on port 8080, until the process is killed.
+///
+/// # Errors
+/// When a socket fails.
+pub async fn serve() -> Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    let routes: axum::Router = axum::Router::new().fallback(|| async { BODY });
+    tokio::try_join!(axum::serve(listener, routes).into_future(), echo(socket))?;
+    Ok(())
+}
+
+async fn echo(socket: UdpSocket) -> std::io::Result<()> {
+    let mut datagram = [0; 64];
+    loop {
+        let (length, sender) = socket.recv_from(&mut datagram).await?;
+        socket.send_to(&datagram[..length], sender).await?;
+    }
+}
+
+/// Installs the cluster and the application, which has no pods until [`spread`] is called.
+pub async fn install(program: &Path) -> Result<Cluster> {
+    let mut topology = Topology::combined(3);
+    topology.machines[0].arguments =
+        vec![format!("--virtual-ip={API_ADDRESS}"), format!("--load-balancer-pool={POOL}")];
+    let cluster = Cluster::start(program, topology, provide_files).await?;
+    for machine in MASTERS {
+        cluster.sh(machine, &format!("docker import {POSTGRES_ARCHIVE} {IMAGE}")).await?;
+    }
+
+    let tcp = json!({"name": "http", "port": 80, "targetPort": PORT, "nodePort": NODE_PORT});
+    let udp = json!({"name": "echo", "port": 7, "targetPort": PORT, "nodePort": UDP_NODE_PORT, "protocol": "UDP"});
+    cluster.expose(json!({"clusterIP": CLUSTER_IP, "ports": [tcp, udp]})).await?;
+    cluster.create(DEPLOYMENTS, &deployment()).await?;
+    Ok(cluster)
+}
+
+fn deployment() -> Value {
+    let selector = json!({"matchLabels": {"app": "web"}});
+    let container = json!({
+        "name": "web",
+        "image": IMAGE,
+        "command": ["/chaos", "serve"],
+        "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 1, "timeoutSeconds": 10},
+        "volumeMounts": [{"name": "program", "mountPath": "/chaos", "readOnly": true}],
+    });
+    let constraint = json!({
+        "maxSkew": 1,
+        "topologyKey": "kubernetes.io/hostname",
+        "whenUnsatisfiable": "DoNotSchedule",
+        "nodeTaintsPolicy": "Honor",
+        "labelSelector": selector,
+    });
+    let pod = json!({
+        "terminationGracePeriodSeconds": 1,
+        "topologySpreadConstraints": [constraint],
+        "containers": [container],
+        "volumes": [{"name": "program", "hostPath": {"path": CHAOS_PROGRAM, "type": "File"}}],
+    });
+
+    let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": pod});
+    json!({"metadata": {"name": "web"}, "spec": {"replicas": 0, "selector": selector, "template": template}})
+}
+
+/// Gives every machine the same number of Ready pods.
+pub async fn spread(cluster: &Cluster) -> Result<()> {
+    eventually("no node has a taint", async || {
+        for node in list(cluster.api(), "/api/v1/nodes").await? {
+            ensure!(node["spec"]["taints"][0].is_null(), "{} has {}", node["metadata"]["name"], node["spec"]["taints"]);
+        }
+        Ok(())
+    })
+    .await?;
+    if check_spread(cluster, REPLICAS).await.is_ok() {
+        return Ok(());
+    }
+
+    for replicas in [0, REPLICAS] {
+        let patch = json!([{"op": "add", "path": "/spec/replicas", "value": replicas}]);
+        eventually(&format!("the application has {replicas} pods"), async || {
+            cluster.api().request(Method::PATCH, &format!("{DEPLOYMENTS}/web"), Some(&patch)).await?;
+            check_spread(cluster, replicas).await
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn check_spread(cluster: &Cluster, replicas: usize) -> Result<()> {
+    let pods = list(cluster.api(), PODS).await?.len();
+    ensure!(pods == replicas, "there are {pods} pods");
+
+    let nodes = ready_nodes(cluster, OBSERVER).await?;
+    for machine in MASTERS {
+        let count = nodes.iter().filter(|node| *node == machine).count();
+        ensure!(count == replicas / MASTERS.len(), "the Ready pods are on {nodes:?}");
+    }
+    Ok(())
+}
+
+/// Returns the node of each Ready pod, according to `master`.
+pub async fn ready_nodes(cluster: &Cluster, master: &str) -> Result<Vec<String>> {
+    let client = cluster.clients.for_master(master).context("the master is unknown")?;
+    let mut pods = list(client, PODS).await?;
+    pods.retain(is_ready);
+    Ok(pods.iter().filter_map(|pod| pod["spec"]["nodeName"].as_str()).map(str::to_owned).collect())
+}
+
+/// Returns the IDs of the application's running containers.
+pub async fn containers(cluster: &Cluster) -> Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for machine in MASTERS {
+        let printed = cluster.sh(machine, "docker ps --quiet --filter label=hactl.io/container=web").await?;
+        ids.extend(printed.lines().map(str::to_owned));
+    }
+    Ok(ids)
+}
+
+/// Waits until the Ingress has a floating address, and returns it.
+pub async fn ingress_address(cluster: &Cluster) -> Result<Ipv4Addr> {
+    eventually("the Ingress has an address", async || {
+        let service = cluster.api().get("/api/v1/namespaces/kube-system/services/hactl-ingress").await?;
+        let address = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().context("it has none")?;
+        Ok(address.parse::<Ipv4Addr>()?)
+    })
+    .await
+}
