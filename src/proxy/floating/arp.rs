@@ -8,6 +8,7 @@
 //! | announcement | the floating one | digest (8 bytes); not in older versions: interval in ms (2), 1 if new (1) |
 //! | tentative announcement | 0.0.0.0 | the same |
 //! | probe | 0.0.0.0 | 11 zero bytes |
+//! | confirmation | 0.0.0.0 | the same, with the priority 255 |
 //! | reply to a request | the floating one | the tag |
 
 use std::io::{self, Read as _};
@@ -26,6 +27,8 @@ use super::election::{Announcement, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Mess
 const ARP: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
+/// No candidate has this priority.
+const CONFIRMATION: u8 = u8::MAX;
 const PADDING_BYTES: usize = 11;
 
 /// Distinguishes the packets of this cluster from all others.
@@ -48,6 +51,7 @@ impl Packet {
         let mut padding = [0; PADDING_BYTES];
         let priority = match message {
             Message::Probe(priority) => priority,
+            Message::Confirmation => Some(CONFIRMATION),
             Message::Announcement(Announcement { candidate, interval, is_tentative, is_new }) => {
                 if !is_tentative {
                     sender.1 = address;
@@ -91,6 +95,7 @@ impl Packet {
         let priority = self.target.0[5];
         let [digest @ .., high, low, new] = self.padding;
         let interval = match u16::from_be_bytes([high, low]) {
+            0 if is_anonymous && priority == CONFIRMATION => return Some(Message::Confirmation),
             0 if is_anonymous => return Some(Message::Probe(Some(priority))),
             0 => MAX_INTERVAL,
             interval_ms => Duration::from_millis(interval_ms.into()).clamp(MIN_INTERVAL, MAX_INTERVAL),

@@ -10,6 +10,9 @@
 //! receives no traffic at all, or was stalled, therefore becomes *tentative*: its announcements change no ARP cache,
 //! and it yields to a holder that is not tentative. Clients then do not notice its return. A holder that stays
 //! tentative is probed like a silent one, because its link may work in only one direction.
+//!
+//! A candidate may be cut off from the holder alone. A third machine that hears both *confirms* the holder, like an
+//! indirect probe of SWIM, so that the address does not get two holders.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -72,6 +75,8 @@ pub enum Message {
     Announcement(Announcement),
     /// Asks whether the address is in use. With the sender's priority, it also makes other candidates wait.
     Probe(Option<u8>),
+    /// Responds to a probe in place of the holder, which the sender has just heard.
+    Confirmation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,12 +96,18 @@ pub struct Election {
     /// A random delay, so that machines do not all probe at once and addresses spread over them.
     skew: Duration,
     phase: Phase,
-    /// The time at which `advance` must be called next.
-    pub deadline: Instant,
+    /// The end of the current step of the phase.
+    deadline: Instant,
+    /// When to confirm the holder, unless another machine does so first.
+    confirms_at: Option<Instant>,
     /// The interval that the last holder stated.
     holder_interval: Duration,
     /// Whether the last announcement of another machine was tentative.
     is_holder_tentative: bool,
+    /// Whether that announcement released the address.
+    is_released: bool,
+    /// The time at which the announcement after that one is overdue.
+    hears_holder_until: Instant,
     last_announcement: Instant,
     last_traffic: Instant,
     tentative_until: Instant,
@@ -118,8 +129,11 @@ impl Election {
             skew: MAX_SKEW * u32::from(random) / u32::from(u16::MAX),
             phase: Phase::Listening,
             deadline: now,
+            confirms_at: None,
             holder_interval: MAX_INTERVAL,
             is_holder_tentative: false,
+            is_released: false,
+            hears_holder_until: now,
             last_announcement: now,
             last_traffic: now,
             tentative_until: now,
@@ -136,6 +150,11 @@ impl Election {
     /// Returns whether this machine holds the address, tentatively or not.
     pub fn is_holding(&self) -> bool {
         self.phase == Phase::Holding
+    }
+
+    /// Returns the time at which [`Self::advance`] must be called next.
+    pub fn due(&self) -> Instant {
+        self.confirms_at.map_or(self.deadline, |at| at.min(self.deadline))
     }
 
     /// Returns whether to reply to an ARP request for the address. Requests that were queued during a stall get no
@@ -186,6 +205,7 @@ impl Election {
         match message {
             Message::Announcement(announcement) => self.handle_announcement(from, announcement, now),
             Message::Probe(priority) => self.handle_probe(from, priority, now),
+            Message::Confirmation => self.handle_confirmation(now),
         }
         // The winner may never have heard this machine, but must correct the ARP caches (acassen/keepalived#166).
         (was_holding && !self.is_holding()).then_some(Message::Probe(Some(0)))
@@ -204,6 +224,10 @@ impl Election {
     /// announces the address every `interval`.
     pub fn advance(&mut self, interval: Duration, now: Instant) -> Option<Message> {
         self.recover_from_stall(now);
+        let is_confirmation_due = self.confirms_at.take_if(|at| *at <= now).is_some();
+        if is_confirmation_due && self.can_confirm(now) {
+            return Some(Message::Confirmation);
+        }
         if now < self.deadline {
             return None;
         }
@@ -294,7 +318,25 @@ impl Election {
         }
     }
 
+    /// A dead holder is never confirmed, because probes begin only after several of its announcements are overdue.
+    fn can_confirm(&self, now: Instant) -> bool {
+        let has_firm_holder = now < self.hears_holder_until && !self.is_holder_tentative && !self.is_released;
+        self.phase == Phase::Listening && has_firm_holder
+    }
+
+    /// A candidate that hears the holder itself probes in order to replace it, and continues.
+    fn handle_confirmation(&mut self, now: Instant) {
+        self.confirms_at = None;
+        if !self.is_holding() && self.conflict.is_none() && self.hears_holder_until <= now {
+            self.listen(now);
+        }
+    }
+
     fn handle_probe(&mut self, from: MacAddress, priority: Option<u8>, now: Instant) {
+        if priority != Some(0) && self.can_confirm(now) {
+            self.confirms_at.get_or_insert(now + self.skew);
+        }
+
         let should_wait = match (self.phase, priority) {
             (Phase::Holding, _) => return self.defend(priority, now),
             // One candidate is enough to test a tentative holder.
@@ -318,6 +360,8 @@ impl Election {
         let stays_tentative = self.is_holder_tentative && announcement.is_tentative;
         let should_replace = self.should_replace(announcement.candidate, now);
         self.is_holder_tentative = announcement.is_tentative;
+        self.is_released = announcement.candidate.priority == 0;
+        self.hears_holder_until = now + announcement.interval + PROBE_INTERVAL;
 
         match self.phase {
             Phase::Holding => self.settle_two_holders(from, announcement, now),

@@ -89,7 +89,7 @@ impl Manager {
     /// Follows `configs` from its first change, and returns when its sender is dropped.
     pub async fn run(mut self, mut configs: watch::Receiver<Config>) {
         loop {
-            let due = self.elections.values().map(|(_, election)| election.deadline).min();
+            let due = self.elections.values().map(|(_, election)| election.due()).min();
             tokio::select! {
                 biased;
                 changed = configs.changed() => {
@@ -221,7 +221,7 @@ impl Manager {
             if is_serving != was_serving {
                 election.set_candidate(if is_serving { self.desired[address] } else { Candidate::LAST_RESORT }, now);
             }
-            if now < election.deadline {
+            if now < election.due() {
                 continue;
             }
 

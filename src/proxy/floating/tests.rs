@@ -20,6 +20,8 @@ enum Fault {
     Cut,
     Frozen,
     SendOnly,
+    /// No frame passes between this machine and the one with this index.
+    Severed(usize),
 }
 
 struct Machine {
@@ -41,6 +43,7 @@ struct Simulation {
     /// The machines to which the client has sent its traffic, in order.
     history: Vec<usize>,
     probes: usize,
+    confirmations: usize,
 }
 
 /// The first holder has the highest hardware address, so it would win a tie at its return.
@@ -68,6 +71,7 @@ impl Simulation {
             random: 1,
             history: Vec::new(),
             probes: 0,
+            confirmations: 0,
         };
 
         link.machines[0].election.resume(now);
@@ -93,7 +97,8 @@ impl Simulation {
             return sent;
         }
 
-        election.observe_traffic(fault.is_none() && !self.is_idle, self.now);
+        let can_receive = matches!(fault, None | Some(Fault::Severed(_)));
+        election.observe_traffic(can_receive && !self.is_idle, self.now);
         sent.extend(election.advance(self.interval, self.now));
         while queue.front().is_some_and(|(arrival, _)| *arrival <= self.now) {
             let packet = Packet::decode(&queue.pop_front().unwrap().1).unwrap();
@@ -112,10 +117,14 @@ impl Simulation {
             self.history.push(from);
         }
         self.probes += usize::from(matches!(message, Message::Probe(_)));
+        self.confirmations += usize::from(message == Message::Confirmation);
 
-        for machine in &mut self.machines {
+        let sender_fault = self.machines[from].fault;
+        for (index, machine) in self.machines.iter_mut().enumerate() {
             self.random = self.random * 48_271 % 2_147_483_647;
-            if !matches!(machine.fault, Some(Fault::Cut | Fault::SendOnly)) && self.random % 100 >= self.loss_percent {
+            let is_severed = sender_fault == Some(Fault::Severed(index)) || machine.fault == Some(Fault::Severed(from));
+            let is_deaf = matches!(machine.fault, Some(Fault::Cut | Fault::SendOnly));
+            if !is_severed && !is_deaf && self.random % 100 >= self.loss_percent {
                 machine.queue.push_back((self.now + self.delay, packet.encode()));
             }
         }
@@ -206,6 +215,43 @@ fn a_machine_that_only_sends_loses_the_address() {
         assert_eq!(link.history, history);
         assert_eq!(link.holders(), [1]);
     }
+}
+
+#[test]
+fn a_cut_between_the_holder_and_one_candidate_does_not_give_the_address_two_holders() {
+    for interval in [MIN_INTERVAL, MAX_INTERVAL] {
+        for (severed, holder_priority) in [(1, 6), (2, 6), (1, 3)] {
+            let mut link = Simulation { interval, ..Simulation::new(3) };
+            link.set_candidate(0, Candidate { priority: holder_priority, ..HEALTHY });
+            link.machines[severed].fault = Some(Fault::Severed(0));
+            link.run(60_000);
+            assert_eq!(link.history, [0], "machine {severed}, {interval:?}");
+
+            link.machines[0].fault = Some(Fault::Frozen);
+            link.run(if interval == MIN_INTERVAL { 700 } else { 1500 });
+            assert_eq!(link.history.len(), 2, "machine {severed}, {interval:?}");
+        }
+    }
+}
+
+#[test]
+fn an_outdated_machine_does_not_protect_an_outdated_holder() {
+    let mut link = Simulation::new(3);
+    for index in [0, 1] {
+        link.set_candidate(index, Candidate { priority: 3, backends_digest: 8 });
+    }
+    link.run(400);
+    assert_eq!(link.holders(), [2]);
+}
+
+#[test]
+fn few_of_500_machines_confirm_the_holder() {
+    let mut link = Simulation::new(500);
+    link.machines[300].fault = Some(Fault::Severed(0));
+    link.run(1000);
+    assert_eq!(link.history, [0]);
+    // The candidate probes four times a second, and 20 machines have their turn in the same step.
+    assert!((1..=4 * 20).contains(&link.confirmations), "{} confirmations", link.confirmations);
 }
 
 #[test]
@@ -320,14 +366,14 @@ fn a_thawed_holder_does_not_reply_to_queued_requests() {
 fn an_address_is_not_taken_while_a_foreign_machine_uses_it() {
     let mut election = Election::new(mac(0), HEALTHY, 0, Instant::now());
     for _ in 0..9 {
-        let now = election.deadline;
+        let now = election.due();
         assert_eq!(election.advance(MIN_INTERVAL, now), Some(Message::Probe(None)));
         election.handle_untagged_claim([9; 6], now);
         assert_eq!(election.conflict, Some([9; 6]));
     }
 
     for _ in 0..5 {
-        election.advance(MIN_INTERVAL, election.deadline);
+        election.advance(MIN_INTERVAL, election.due());
     }
     assert!(election.is_holding() && election.conflict.is_none());
 }
