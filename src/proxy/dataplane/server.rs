@@ -289,6 +289,7 @@ impl DataplaneControlServer {
             view: self.view.subscribe(),
             feed_is_current: feed_is_current.subscribe(),
             has_rules: self.has_rules.subscribe(),
+            is_starting: self.is_starting.subscribe(),
             suspects: self.suspects.subscribe(),
             state: self.floating.clone(),
             problems: self.problems.clone(),

@@ -119,6 +119,8 @@ pub struct Channels {
     pub feed_is_current: watch::Receiver<bool>,
     /// Whether the kernel has this node's rules. The elections wait for that.
     pub has_rules: watch::Receiver<bool>,
+    /// Whether this node's pods are still starting after a reboot, although they count as ready endpoints.
+    pub is_starting: watch::Receiver<bool>,
     /// The nodes that this node cannot reach.
     pub suspects: watch::Receiver<Suspects>,
     /// The results of the elections. It starts with those of the previous process.
@@ -132,8 +134,16 @@ pub struct Channels {
 /// Takes part in the elections until the shutdown, then releases the addresses. `prefix` is the cluster's interface
 /// prefix. Returns only if the elections cannot start.
 pub async fn run(channels: Channels, node: String, prefix: String) {
-    let Channels { view: mut views, mut feed_is_current, mut has_rules, mut suspects, state, problems, drain } =
-        channels;
+    let Channels {
+        view: mut views,
+        mut feed_is_current,
+        mut has_rules,
+        mut is_starting,
+        mut suspects,
+        state,
+        problems,
+        drain,
+    } = channels;
     let desired = watch::Sender::new(DesiredFloatingIps::new());
     let mut results = state.subscribe();
 
@@ -160,11 +170,13 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 );
             }
             let is_informed = *feed_is_current.borrow_and_update();
+            let can_serve = !*is_starting.borrow_and_update();
             let current = suspects.borrow_and_update().clone();
             let (lasting, due) = timers.update(&current, Instant::now());
             let all = services.iter().filter_map(|(name, address)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
-                Some((*address, candidacy(&view, &node, name, is_informed, unreachable, &mut digests)?))
+                let candidate = candidacy(&view, &node, name, is_informed, unreachable, &mut digests)?;
+                Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
             if std::mem::take(&mut is_first) {
@@ -186,6 +198,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 () = drain.shutdown.cancelled() => {}
                 Ok(()) = views.changed() => {}
                 Ok(()) = feed_is_current.changed() => {}
+                Ok(()) = is_starting.changed() => {}
                 Ok(()) = suspects.changed() => {}
                 Ok(()) = results.changed() => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
