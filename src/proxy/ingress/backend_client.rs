@@ -40,8 +40,9 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a request waits for its response before the pod's node is checked.
 const SLOW_RESPONSE_DELAY: Duration = Duration::from_millis(200);
 /// How long a request waits for a pod whose node stays suspected. TCP cannot end the wait if the node is frozen,
-/// because its kernel still responds.
-const SUSPECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// because its kernel still responds. A node on which only hactl hangs looks the same, so this is nginx's
+/// `proxy_read_timeout`, which outlasts the restart by the watchdog.
+const SUSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a body that is buffered so that its request can be repeated. Linkerd has the same limit.
 const MAX_BUFFERED_BYTES: u64 = 64 << 10;
 /// Maximum number of buffered bodies. No namespace may hold more than are still free; further ones are streamed.

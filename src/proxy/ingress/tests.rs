@@ -310,7 +310,7 @@ async fn a_request_that_is_not_idempotent_or_too_large_is_never_repeated() {
 #[tokio::test]
 async fn a_request_to_a_frozen_node_fails_unless_the_node_recovers() {
     for (method, nodes, frozen_seconds, expected) in
-        [("POST", ["a", "b"], 20, 502), ("GET", ["a", "a"], 20, 502), ("POST", ["a", "b"], 5, 200)]
+        [("POST", ["a", "b"], 65, 502), ("GET", ["a", "a"], 65, 502), ("POST", ["a", "b"], 50, 200)]
     {
         let mut fixture = Fixture::start(&nodes);
         let status = fixture.send(method, "text/plain", "");
