@@ -61,7 +61,8 @@ pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<SchedulerFil
 type FilterFn = for<'a> fn(&'a PodBeingScheduled<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
 
 /// The filters that depend on other pods, in order. The first failure is the one reported for a node.
-const FILTERS: &[FilterFn] = &[lost_replicas, host_ports, resources, claims, spread, affinity, anti_affinity];
+const FILTERS: &[FilterFn] =
+    &[lost_replicas, returning_pods, host_ports, resources, claims, spread, affinity, anti_affinity];
 
 /// Runs the filters that depend on the pods on the node and in its topology domains, and returns the first failure.
 pub fn check_against_pods<'a>(
@@ -94,6 +95,22 @@ fn lost_replicas<'a>(
     // `check_node` reports the usual case.
     let is_rejected = has_lost && check_node(&pod.spec, &cluster.nodes[node]).is_none();
     is_rejected.then_some(SchedulerFilterFailure::NotReady)
+}
+
+/// Keeps a pod with required anti-affinity off a node that has just returned, until its lost pods are unmarked and
+/// repel other pods again.
+fn returning_pods<'a>(
+    pod: &'a PodBeingScheduled<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
+    if cluster.lost_replicas.is_empty() || pod.inter_pod.required_anti_affinity.is_empty() {
+        return None;
+    }
+
+    let NodeInfo { properties, pods, .. } = &cluster.nodes[node];
+    let is_returning = properties.ready && pods.iter().any(|other| other.may_return());
+    is_returning.then_some(SchedulerFilterFailure::NotReady)
 }
 
 fn host_ports<'a>(

@@ -278,6 +278,27 @@ fn a_pending_replacement_is_not_bound_beside_a_pod_that_is_about_to_be_unmarked(
 }
 
 #[test]
+fn a_pod_that_is_about_to_be_unmarked_is_not_joined_by_one_that_must_avoid_it() {
+    for (avoided, expected) in [("web", 1), ("other", 2)] {
+        let mut cluster = Cluster::with_replicas(1);
+        cluster.fail();
+        let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": avoided}}});
+        let spec = json!({
+            "nodeSelector": {"kubernetes.io/hostname": "node-1"},
+            "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}},
+        });
+        cluster.world.create("", "pods", pod("rival", spec));
+        assert_eq!(cluster.after(1), "lost");
+
+        cluster.world.dead_nodes.clear();
+        cluster.world.report_silence(&[("node-1", 0)]);
+        cluster.world.schedule();
+        assert_eq!(cluster.after(1), "ready");
+        assert_eq!(cluster.world.state.on_node("node-1").count(), expected, "{avoided}");
+    }
+}
+
+#[test]
 fn a_failing_rollout_keeps_as_many_lost_pods_as_max_unavailable_requires() {
     for (replicas, kept) in [(1, 1), (4, 3)] {
         let mut cluster = Cluster::with_replicas(replicas);
