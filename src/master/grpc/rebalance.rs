@@ -13,9 +13,6 @@ use super::linearizable_read;
 use crate::sessions::{SessionManager, WriteRejection};
 use crate::storage::records;
 
-/// The first state version at which every master, and so every leader, finishes moves.
-const MIN_STATE_VERSION: u32 = 9;
-
 /// Predicts all moves, or starts the next ones.
 ///
 /// # Errors
@@ -27,7 +24,7 @@ pub async fn step(
     request: pb::RebalanceRequest,
 ) -> Result<pb::RebalanceResponse, Status> {
     let mut state = linearizable_read(replica).await?;
-    if state.version() < MIN_STATE_VERSION {
+    if state.version() < rebalance::MIN_STATE_VERSION {
         return Err(Status::failed_precondition("not all machines support rebalancing yet; finish the upgrade first"));
     }
 

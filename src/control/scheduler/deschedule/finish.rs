@@ -2,10 +2,10 @@
 
 use state::{Key, Record, State};
 
-use super::workload::{Workload, is_on_ready_node, public_key};
-use super::{COMPONENT, MAX_MOVES, NODE_FAILED, evict, has_elapsed};
+use super::workload::{Workload, is_on_ready_node};
+use super::{MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
 use crate::object::header::PodHeader;
-use crate::object::{event, json, quarantine, query, record, write};
+use crate::object::{json, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler};
@@ -65,9 +65,7 @@ impl Scheduler {
         };
 
         let message = format!("pod {} stays on {}: {reason}", key.name, current.header.node);
-        let subject = public_key(state, workload.key, workload.current);
-        let subject = event::subject(subject, state.get(subject)?, cx)?;
-        let recorded = event::warn_once(state, &subject, (COMPONENT, "FailedRebalance"), &message, cx);
+        let recorded = warn_of_failure(state, &workload, &message, cx);
         let unmarked = replacement::unmark(key, current, cx)?.and(delete_replacement(&workload, cx));
         Some(unmarked.and(workload.set_failure(Some(&message), cx)).and(recorded))
     }

@@ -26,7 +26,9 @@ use std::sync::Arc;
 use objects::kinds::annotations::DESCHEDULE;
 use state::{Key, Record, State};
 
-use self::workload::Workload;
+use self::obstacle::Obstacle;
+use self::workload::{Workload, public_key};
+use super::cache::SchedulerCache;
 use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
 use super::scores::{self, FeasibleNode, NodePreferenceScore};
@@ -65,6 +67,10 @@ struct Move<'a> {
 impl Scheduler {
     /// Runs one descheduling round and returns the writes that start moves. [`Self::finish_moves`] ends them.
     pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
+        if state.version() < rebalance::MIN_STATE_VERSION {
+            return Vec::new();
+        }
+
         self.sync_cache(state);
         self.cache.cost = 0;
 
@@ -112,10 +118,11 @@ impl Scheduler {
         }
 
         if planned.can_overlap {
-            if self.obstacle(state, &planned).is_some() {
-                return None;
-            }
-            return self.start_move(state, &workload, planned, cx);
+            return match self.obstacle(state, &planned) {
+                None => self.start_move(state, &workload, planned, cx),
+                Some(Obstacle::Busy) => None,
+                Some(Obstacle::Refused(reason)) => warn_of_failure(state, &workload, &reason, cx),
+            };
         }
         if !planned.info.deschedule {
             return None;
@@ -255,7 +262,7 @@ impl Scheduler {
         let rank = |fit: FeasibleNode| Rank {
             preference: fit.1,
             affinity: scores::inter_pod_affinity(pod, cluster, fit),
-            spread: [scores::topology_spread(pod, cluster, fit), scores::owner_spread(pod, cluster, fit)],
+            spread: [scores::topology_spread(pod, cluster, fit), node_spread(pod, cluster, fit)],
         };
 
         let here = rank((from, NodePreferenceScore::compute(&pod.spec, &cluster.nodes[from])));
@@ -277,6 +284,31 @@ struct Rank {
     affinity: i64,
     /// The spread over topology domains, and over nodes.
     spread: [i64; 2],
+}
+
+/// Scores a node higher if it has fewer replicas. Unlike in the scheduler, this also applies to a pod with soft spread
+/// constraints, because they may be satisfied on one node, as in a cluster without zones.
+fn node_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
+    // An annotated pod may be evicted first, and then only the scheduler's own scores place its replacement.
+    if pod.info.deschedule {
+        return scores::owner_spread(pod, cluster, fit);
+    }
+
+    let owners = &cluster.nodes[fit.0].requested.owners;
+    let replicas = pod.info.owner.and_then(|owner| owners.get(&owner));
+    -replicas.copied().unwrap_or(0)
+}
+
+/// Returns the Event that tells the workload's owner why a pod does not move, or `None` if it exists.
+fn warn_of_failure(
+    state: &State,
+    workload: &Workload<'_>,
+    message: &str,
+    cx: &mut ReconcileContext,
+) -> Option<WriteBatch> {
+    let key = public_key(state, workload.key, workload.current);
+    let subject = event::subject(key, state.get(key)?, cx)?;
+    event::warn_once(state, &subject, (COMPONENT, "FailedRebalance"), message, cx)
 }
 
 fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {

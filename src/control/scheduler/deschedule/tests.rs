@@ -130,6 +130,24 @@ fn the_annotation_and_the_setting_decide_what_moves_automatically() {
 }
 
 #[test]
+fn replicas_that_prefer_zones_spread_over_nodes_without_zones() {
+    let constraints = json!([{
+        "maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone", "whenUnsatisfiable": "ScheduleAnyway",
+        "labelSelector": {"matchLabels": {"app": "web"}},
+    }]);
+    let mut world = crowded(with(deployment("web", 3), "spec.template.spec.topologySpreadConstraints", constraints));
+    assert_eq!(rebalance::concentrations(&world.state).len(), 1);
+
+    for _ in 0..2 {
+        assert_eq!(run(&mut world, command), 1);
+        assert_eq!(run(&mut world, finish), 1);
+    }
+
+    assert_eq!(run(&mut world, command), 0);
+    assert_eq!(placement(&world), "abc");
+}
+
+#[test]
 fn a_pod_that_cannot_overlap_is_reported_and_stays_within_its_budget() {
     let mut world = crowded(annotated(recreated(deployment("web", 2)), "true"));
     assert!(!rebalance::concentrations(&world.state)[0].can_rebalance);
@@ -288,7 +306,11 @@ fn a_dry_run_predicts_the_refusals_of_quotas_and_budgets() {
         let report = rebalance::plan(&world.state, &Scope::Cluster);
         assert!(matches!(&report.entries[0].outcome, Outcome::Failed(why) if why.contains(reason)), "{report:?}");
         assert_eq!(run(world, command), 0);
+
+        assert_eq!(run(world, round), 1);
         assert_eq!(run(world, round), 0);
+        assert_eq!(placement(world), "aa");
+        assert!(world.events_about("web").iter().any(|(_, message)| message.contains(reason)));
     };
 
     let mut world = crowded(annotated(deployment("web", 2), "true"));
