@@ -140,6 +140,13 @@ impl ProxyClient {
         }
     }
 
+    /// Asks the proxy to catch up with the first assignment of a session, which may stop pods that have been replaced.
+    pub fn session_opened(&self, revision: u64) {
+        if let Some(link) = &self.0 {
+            link.required_revision.send_modify(|required| *required = revision.max(*required));
+        }
+    }
+
     /// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and
     /// pauses: it would compete for that node's floating addresses and tunnels.
     pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::FailoverClient>) {

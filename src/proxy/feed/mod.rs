@@ -60,6 +60,21 @@ pub async fn catch_up(mut is_current: watch::Receiver<bool>) {
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, is_current.wait_for(|is_current| *is_current)).await;
 }
 
+/// Returns when the kubelet hears from a master while the network state is stale. A pending connection attempt may then
+/// be seconds away from its next retransmission, while the kubelet stops pods that the rules still use.
+async fn kubelet_reconnected(link: &ProxyLink, is_current: &watch::Sender<bool>, last_contact: Instant) {
+    let mut required = link.required_revision.subscribe();
+    let mut known = *required.borrow_and_update();
+    while required.changed().await.is_ok() {
+        let previous = std::mem::replace(&mut known, *required.borrow_and_update());
+        let is_stale = !*is_current.borrow() && last_contact.elapsed() > STALE_AFTER;
+        if is_stale && known > previous {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
 impl Follower {
     /// Follows the feed while the node is registered, and reconnects when its address changes.
     ///
@@ -91,10 +106,21 @@ impl Follower {
         let mut backoff = Backoff::new(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         let mut last_contact = Instant::now();
         let masters = masters.independent(PING_TIMEOUT);
+        // Once per outage, so that new pods cannot keep interrupting a slow attempt.
+        let mut may_start_over = true;
         loop {
-            let (address, outcome) = match masters.connect().await {
-                Ok((address, channel)) => (address, self.session(channel, problems).await),
-                Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
+            let attempt = async {
+                match masters.connect().await {
+                    Ok((address, channel)) => (address, self.session(channel, problems).await),
+                    Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
+                }
+            };
+            let (address, outcome) = tokio::select! {
+                ended = attempt => ended,
+                () = kubelet_reconnected(&self.link, &self.is_current, last_contact), if may_start_over => {
+                    may_start_over = false;
+                    continue;
+                }
             };
 
             masters.fail_over();
@@ -107,6 +133,7 @@ impl Follower {
                 Ok(()) => {
                     backoff.reset();
                     last_contact = Instant::now();
+                    may_start_over = true;
                 }
                 // The masters are too old to serve a network feed, so pods start without waiting for one.
                 Err(status) if status.code() == Code::Unimplemented && self.view.borrow().cluster().is_none() => {
@@ -170,6 +197,30 @@ impl Follower {
         tokio::select! {
             () = send_problems => Ok(()),
             heard = receive_updates => heard,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_news_from_a_master_during_an_outage_interrupts_an_attempt() {
+        for (is_current, outage_seconds, revision, expected) in
+            [(false, 20, 8, true), (true, 20, 8, false), (false, 1, 8, false), (false, 20, 7, false)]
+        {
+            let link = ProxyLink::default();
+            link.required_revision.send_replace(7);
+            let is_current = watch::Sender::new(is_current);
+            let mut reconnected = std::pin::pin!(kubelet_reconnected(&link, &is_current, Instant::now()));
+            assert!(reconnected.as_mut().now_or_never().is_none());
+
+            tokio::time::advance(Duration::from_secs(outage_seconds)).await;
+            link.required_revision.send_replace(revision);
+            assert_eq!(reconnected.now_or_never().is_some(), expected, "{outage_seconds} s, revision {revision}");
         }
     }
 }

@@ -182,6 +182,9 @@ impl PodManager {
         }
         self.context.proxy.assignment_applied();
         let full = assignment.full;
+        if full {
+            self.context.proxy.session_opened(assignment.revision);
+        }
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             checkpoint.epoch = assignment.epoch;
             checkpoint.revision = assignment.revision;
