@@ -136,10 +136,12 @@ fn render(report: &WhatIfReport) -> String {
         text.push_str("\nNotes:\n");
         text.extend(report.notes.iter().map(|note| format!("- {}\n", printable(note))));
     }
-    let verdict = if report.recovers() {
+    let verdict = if !report.recovers() {
+        failure("The cluster would not fully recover by itself.")
+    } else if report.services.is_empty() {
         success("The cluster would recover by itself.")
     } else {
-        failure("The cluster would not fully recover by itself.")
+        warning("The cluster would recover by itself, but the Services above would be down until their pods move.")
     };
     format!("{text}\n{verdict}\n")
 }
