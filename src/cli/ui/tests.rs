@@ -168,7 +168,7 @@ impl FakeMaster {
         let subject = ApiServerSubject { member: 1, hosts: Vec::new(), shared_ips: Vec::new() };
         let certificate = issuers.issue_api(&csr, &subject, Duration::from_secs(3600), rpc::pki::unix_now());
         let credential = CertifiedKeyPem { certificate_pem: certificate.expect("a certificate"), key_pem };
-        let tls = rpc::tls::web_server(&credential).expect("a configuration");
+        let tls = rpc::tls::web_server(&credential).expect("a configuration").config;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let master = Arc::new(Self::default());
         let address = listener.local_addr().expect("an address").to_string();

@@ -145,7 +145,7 @@ async fn client_and_node() -> (Arc<BackendHttpsClient>, Arc<FakeNode>, Bytes) {
     let (key_pem, request) = rpc::pki::signing_request().expect("a key");
     let subject = ApiServerSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
     let certificate_pem = cas.issue_api(&request, &subject, HOUR, now).expect("a certificate");
-    let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration");
+    let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration").config;
     let node = Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0), requests: Arc::default() });
     let replica = store().await;
     let created = front_proxy::plan(&replica.local_state(), &FakeEncryptor("a"), "a", "", jiff::Timestamp::now());

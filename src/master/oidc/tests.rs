@@ -160,7 +160,7 @@ impl FakeProvider {
         let life = Duration::from_secs(3600);
         let credential = rpc::pki::authority::self_signed_server("localhost", life, rpc::pki::unix_now());
         let credential = credential.expect("a certificate");
-        let mut tls = Arc::unwrap_or_clone(rpc::tls::web_server(&credential).expect("a configuration"));
+        let mut tls = Arc::unwrap_or_clone(rpc::tls::web_server(&credential).expect("a configuration").config);
         tls.alpn_protocols.clear();
         let tls = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -131,7 +131,9 @@ impl IngressRoutingTable {
                 // The parser's error is dropped, because it may quote the private key.
                 Arc::new((
                     pair.clone(),
-                    rpc::tls::web_server(&rpc::pki::CertifiedKeyPem { certificate_pem, key_pem }).ok(),
+                    rpc::tls::web_server(&rpc::pki::CertifiedKeyPem { certificate_pem, key_pem })
+                        .ok()
+                        .map(|site| site.config),
                 ))
             })
         });

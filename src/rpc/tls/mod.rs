@@ -5,6 +5,9 @@
 //! require a certificate. hactl's clients verify an API server by the name `kubernetes`, which every master's
 //! certificate has, and a Raft member by its own name.
 
+mod applications;
+mod fallback;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +28,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use crate::identity::AuthenticatedCertIdentity;
 use crate::pki::grace::GracePeriod;
 use crate::pki::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
+pub use applications::{Site, SiteError, pod_client, web_server};
 
 /// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
@@ -148,21 +152,6 @@ fn server(
     // Session resumption would keep the identity of an expired certificate.
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
-}
-
-/// Returns the TLS server configuration for a site behind an Ingress. It also allows TLS 1.2, which some browsers and
-/// devices need.
-///
-/// # Errors
-/// Fails if the certificate or the key is malformed, or if they do not match.
-pub fn web_server(credential: &CertifiedKeyPem) -> Result<Arc<ServerConfig>, PkiError> {
-    let mut config = ServerConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|cause| PkiError::Issue(cause.to_string()))?
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(ReloadableCertificate::new(credential, "site's")?));
-    config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
     Ok(Arc::new(config))
 }
 
@@ -367,7 +356,14 @@ pub(crate) fn without_verification(config: &ClientConfig) -> Arc<ClientConfig> {
 /// # Errors
 /// When this build lacks TLS 1.3.
 pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, PkiError> {
-    any_server(&[&rustls::version::TLS13], H2)
+    let mut config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|cause| PkiError::Issue(cause.to_string()))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider())))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![H2.to_vec()];
+    Ok(Arc::new(config))
 }
 
 /// Returns the TLS client configuration for public HTTP/1.1 servers, which are verified with the system's root
@@ -375,7 +371,7 @@ pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, PkiError> {
 ///
 /// # Errors
 /// When this machine has no root certificates.
-pub(crate) fn web_client() -> Result<ClientConfig, PkiError> {
+pub fn web_client() -> Result<ClientConfig, PkiError> {
     let mut store = RootCertStore::empty();
     // `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's locations.
     // Unreadable certificates are ignored as long as there are others.
@@ -412,15 +408,6 @@ fn web_client_with(store: RootCertStore) -> Result<ClientConfig, PkiError> {
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|cause| PkiError::Issue(cause.to_string()))?;
     Ok(builder.with_root_certificates(store).with_no_client_auth())
-}
-
-/// Returns a TLS client configuration for HTTP/1.1 to pods. It accepts any server certificate, as Kubernetes' probes
-/// and proxies do.
-///
-/// # Errors
-/// When this build lacks TLS.
-pub fn pod_client() -> Result<Arc<ClientConfig>, PkiError> {
-    any_server(&[&rustls::version::TLS13, &rustls::version::TLS12], HTTP1)
 }
 
 /// The certificates that verify a webhook or an aggregated API server.
@@ -529,20 +516,6 @@ impl ServerCertVerifier for CaBundleVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.chains.supported_verify_schemes()
     }
-}
-
-fn any_server(
-    versions: &[&'static rustls::SupportedProtocolVersion],
-    protocol: &[u8],
-) -> Result<Arc<ClientConfig>, PkiError> {
-    let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(versions)
-        .map_err(|cause| PkiError::Issue(cause.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider())))
-        .with_no_client_auth();
-    config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(Arc::new(config))
 }
 
 #[derive(Debug)]
