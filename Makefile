@@ -3,7 +3,7 @@
 # make test-fast the tests that start no real cluster; with FILTER=text, those whose name contains the text
 # make test      those, and then each feature with real processes, Docker, kubectl and a browser; takes FILTER
 # make test-long what takes long or needs other programs, on the files of `make release`; its parts take BINARY (docs/internals/testing.md)
-# make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
+# make test-pure the tests of the pure crates (objects, routing, state, control), which need no Docker, RocksDB or root; takes FILTER
 # make lint      check the format and the lints
 # make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
@@ -67,7 +67,7 @@ test: rocksdb
 	python3 tests/run-suites all $(FILTER)
 
 test-pure:
-	cargo test --locked --package objects --package state --package control $(FILTER)
+	cargo test --locked --package objects --package routing --package state --package control $(FILTER)
 
 # Nothing is linked here, so RocksDB need not be compiled yet.
 lint: setup
