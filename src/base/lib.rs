@@ -12,3 +12,4 @@ pub mod error;
 pub mod fs;
 pub mod health;
 pub mod task;
+pub mod tcp;

@@ -108,6 +108,9 @@ enum TopLevelCommand {
     },
     #[command(hide = true)]
     Dataplane(run::DataplaneArgs),
+    /// Serve Ingresses without privileges; started automatically by the dataplane
+    #[command(hide = true)]
+    Edge,
     /// Install a new binary, and restore this one if it fails; started automatically during an upgrade
     #[command(hide = true)]
     UpgradeWatchdog {
@@ -128,6 +131,10 @@ impl HactlCli {
                 kubelet::fencing::guard::run(dir).context("the guard is started by its node, not by hand")
             }
             TopLevelCommand::Dataplane(command) => command.run().await,
+            TopLevelCommand::Edge => {
+                let dataplane = proxy::parent_connection().context("the edge is started by its node, not by hand")?;
+                Ok(edge::run(dataplane).await?)
+            }
             TopLevelCommand::UpgradeWatchdog { dir } => Ok(daemon::upgrade::run_watchdog(&dir)?),
             TopLevelCommand::Local(command) => command.run().await,
             TopLevelCommand::Ui(command) => Box::pin(command.run()).await,

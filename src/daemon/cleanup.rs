@@ -16,7 +16,7 @@ use crate::error::{DataDirError, ErrorContextExt, Result};
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
-const KEY_FILES: [&str; 23] = [
+const KEY_FILES: [&str; 25] = [
     "pki/seal.key",
     "pki/issuers.sealed",
     "pki/next-issuers.sealed",
@@ -40,6 +40,8 @@ const KEY_FILES: [&str; 23] = [
     crate::diagnostics::node_report::FILE,
     "proxy/wireguard.key",
     "proxy/dataplane.sock",
+    "proxy/access.log",
+    "proxy/access.log.1",
 ];
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";

@@ -298,12 +298,21 @@ fn network_settings(settings: &ResolvedSettings) -> Result<control::network::Clu
         let rule = format!("{address} is in load-balancer-pool: remove it from the pool");
         settings.require(!pool.overlaps(address.into()), setting!(virtual_ip), &rule)?;
     }
+
+    let trusted_proxies = settings.ingress_trusted_proxies.clone().unwrap_or_default();
+    let proxy_protocol = settings.ingress_proxy_protocol == "on";
+    let rule = "needs ingress-trusted-proxies, the addresses of the load balancers that send the header";
+    settings.require(!proxy_protocol || !trusted_proxies.0.is_empty(), setting!(ingress_proxy_protocol), rule)?;
+
     Ok(control::network::ClusterNetworkSettings {
         mode: settings.pod_network.clone(),
         load_balancer_pool: pool,
         external_ips: settings.external_ips.clone().unwrap_or_default(),
         virtual_ip: settings.virtual_ip,
         dns_forwarders: settings.dns_forward.clone().unwrap_or_default(),
+        trusted_proxies,
+        proxy_protocol,
+        access_log: settings.ingress_access_log == "on",
     })
 }
 

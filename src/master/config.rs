@@ -277,6 +277,9 @@ pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (S
         ("external-ips", network.external_ips.to_string()),
         ("virtual-ip", network.virtual_ip.map(|address| address.to_string()).unwrap_or_default()),
         ("dns-forward", network.dns_forwarders.to_string()),
+        ("ingress-trusted-proxies", network.trusted_proxies.to_string()),
+        ("ingress-proxy-protocol", if network.proxy_protocol { "on" } else { "" }.to_owned()),
+        ("ingress-access-log", if network.access_log { "on" } else { "" }.to_owned()),
     ];
     all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), value))
 }

@@ -42,7 +42,7 @@ pub type AvoidedMasters = BTreeSet<SocketAddr>;
 
 /// Servers that recently failed to accept a connection, each with the time of the failure.
 #[derive(Default)]
-pub(crate) struct RecentlyFailedServers(Mutex<BTreeMap<SocketAddr, Instant>>);
+struct RecentlyFailedServers(Mutex<BTreeMap<SocketAddr, Instant>>);
 
 impl RecentlyFailedServers {
     /// Records that `server` has just failed to accept a connection.
@@ -165,7 +165,8 @@ pub async fn connect_any(servers: &[SocketAddr], delay: impl Fn(usize) -> Durati
 /// Copies bytes in both directions until either connection ends or the server's machine stops responding.
 pub async fn relay(mut client: TcpStream, server: TcpStream) {
     // Neither side's errors matter here: either way both connections end.
-    if let Ok(mut server) = client.set_nodelay(true).and(sockets::KeepaliveTcpStream::new(server, KEEPALIVE_INTERVAL)) {
+    if let Ok(mut server) = client.set_nodelay(true).and(base::tcp::KeepaliveTcpStream::new(server, KEEPALIVE_INTERVAL))
+    {
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     }
 }

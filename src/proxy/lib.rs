@@ -4,7 +4,8 @@
 //! ```text
 //!   masters ── feed ─▶ state ─┬─ tables (pure) ─▶ sync ─▶ nftables
 //!      ▲        │             ├─ mesh (pure) ─▶ routes, tunnels
-//!      │       disk           └─ dataplane, a process of its own ─┬─ dns · ingress · forward · ports
+//!      │       disk           └─ dataplane, a process of its own ─┬─ dns · forward · ports
+//!      │                                                          ├─ ingress ─▶ edge, a process without privileges
 //!      │                                                          └─ floating ─▶ ARP
 //!      └────── traffic, problems
 //! ```
@@ -18,6 +19,7 @@
 
 pub mod bench;
 mod channels;
+mod child;
 mod config;
 pub mod dataplane;
 mod digest;
@@ -44,6 +46,7 @@ mod tables;
 mod teardown;
 mod traffic;
 
+pub use child::parent as parent_connection;
 pub use config::Config;
 pub use error::Error;
 pub use floating::api::hold as hold_virtual_ip;

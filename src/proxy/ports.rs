@@ -39,7 +39,8 @@ use crate::{forward, sockets};
 const MAX_CONNECTIONS: usize = 1024;
 /// Maximum number of connection attempts for one relayed connection. The kernel chooses an endpoint for each.
 const MAX_RELAY_ATTEMPTS: usize = 4;
-const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
+/// The Service that stands for the edge processes. The masters create it with the first Ingress.
+pub const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
 /// A dataplane of an earlier version holds the Ingress proxy's ports, and may take this long to release them.

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::task::blocking;
+use edge::protocol::Responses;
 use parking_lot::Mutex;
 use rpc::link::ProxyLink;
 use rpc::pb::{self, feed_item::Item};
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::channels::publish;
 use crate::feed::network_state::{NetworkState, ServiceIndexKey};
+use crate::ingress::responses::ResponseCounts;
 use crate::kernel::netfilter;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
@@ -28,64 +29,44 @@ const BYTE_COUNTING_PERIOD: Duration = Duration::from_secs(600);
 /// How long a measurement waits for the dataplane's counts. Later ones go into the next.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The quantities that are counted for each Service and pod. The first three are in the order of [`COUNTERS`].
-#[derive(Clone, Copy)]
-pub enum TrafficMetric {
-    /// Number of new connections.
-    Connections,
-    /// Bytes that the pod received.
-    ReceivedBytes,
-    /// Bytes that the pod sent.
-    SentBytes,
-    /// Number of HTTP requests through the Ingress proxy.
-    Requests,
-    /// Total latency of the Ingress proxy's requests, in microseconds.
-    LatencyMicros,
-}
+/// Maximum number of pods whose counts wait to be collected.
+const MAX_FLOWS: usize = 200_000;
+const MAX_NAME_BYTES: usize = 253;
 
-/// For each `TrafficMetric`, its Prometheus name and the divisor that converts a count to the exported unit.
+/// The quantities that are counted for each Service and pod: the Prometheus name, and the divisor that converts a count
+/// to the exported unit. The first three are in the order of [`COUNTERS`].
 const METRICS: [(&str, f64); 5] =
     [("connections", 1.0), ("received_bytes", 1.0), ("sent_bytes", 1.0), ("requests", 1.0), ("request_seconds", 1e6)];
 
 /// A map keyed by Service name and pod name.
 type EndpointMap<T> = BTreeMap<(String, String), T>;
 
-/// The atomic counters of one Service and pod, indexed by `TrafficMetric`.
-#[derive(Default)]
-pub struct EndpointCounters([AtomicU64; 5]);
-
-impl EndpointCounters {
-    /// Adds `amount` to one counter.
-    pub fn add(&self, count: TrafficMetric, amount: u64) {
-        self.0[count as usize].fetch_add(amount, Ordering::Relaxed);
-    }
-}
-
 /// The Ingress proxy's traffic counters, by Service and pod.
 #[derive(Default)]
 pub struct IngressTrafficCounters {
-    by_pod: Mutex<EndpointMap<Arc<EndpointCounters>>>,
+    by_pod: Mutex<EndpointMap<[u64; 5]>>,
+    /// The responses by rule and status.
+    pub responses: Mutex<ResponseCounts>,
     /// Asks the supervisor to fetch the dataplane's counts.
     pub collection_requested: Notify,
     collected: Notify,
 }
 
 impl IngressTrafficCounters {
-    /// Returns the counters of a Service's pod, and creates them if necessary.
-    pub fn counters(&self, service: &str, pod: &str) -> Arc<EndpointCounters> {
-        self.by_pod.lock().entry((service.into(), pod.into())).or_default().clone()
-    }
-
-    /// Adds the counts that the dataplane reported.
-    pub fn add_collected(&self, flows: Vec<pb::Flow>) {
+    /// Adds the counts that another process reported.
+    pub fn add_collected(&self, flows: Vec<pb::Flow>, responses: Vec<Responses>) {
+        let mut by_pod = self.by_pod.lock();
         for flow in flows {
-            let counters = self.counters(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
-            counters.add(TrafficMetric::Connections, flow.connections);
-            counters.add(TrafficMetric::ReceivedBytes, flow.received_bytes);
-            counters.add(TrafficMetric::SentBytes, flow.sent_bytes);
-            counters.add(TrafficMetric::Requests, flow.requests);
-            counters.add(TrafficMetric::LatencyMicros, flow.latency_us);
+            if by_pod.len() >= MAX_FLOWS || flow.pod.len() > MAX_NAME_BYTES {
+                continue;
+            }
+            let counts = [flow.connections, flow.received_bytes, flow.sent_bytes, flow.requests, flow.latency_us];
+            let totals = by_pod.entry((format!("{}/{}", flow.namespace, flow.service), flow.pod)).or_default();
+            for (total, more) in totals.iter_mut().zip(counts) {
+                *total = total.wrapping_add(more);
+            }
         }
+        self.responses.lock().add(responses);
         self.collected.notify_waiters();
     }
 
@@ -99,13 +80,7 @@ impl IngressTrafficCounters {
 
     /// Returns the counts since the previous call, and resets the counters.
     pub fn take(&self) -> EndpointMap<[u64; 5]> {
-        let mut taken = EndpointMap::new();
-        self.by_pod.lock().retain(|flow, counters| {
-            let in_use = Arc::strong_count(counters) > 1;
-            taken.insert(flow.clone(), counters.0.each_ref().map(|count| count.swap(0, Ordering::Relaxed)));
-            in_use
-        });
-        taken
+        std::mem::take(&mut self.by_pod.lock())
     }
 }
 
@@ -114,6 +89,7 @@ struct ServiceTrafficMeter {
     /// The kernel's counter values at the last reading.
     last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
     totals: EndpointMap<[u64; 5]>,
+    responses: ResponseCounts,
 }
 
 /// What the traffic meter reads and writes.
@@ -157,7 +133,9 @@ pub async fn run(channels: Channels, network: NodeNetworkConfig) {
             if let Err(error) = meter.read_kernel(&network, &view, &mut flows) {
                 tracing::debug!(%error, "failed to read traffic counters");
             }
-            if !flows.is_empty() {
+            let responses = channels.requests.responses.lock().take();
+            if !flows.is_empty() || !responses.is_empty() {
+                meter.responses.add(responses);
                 channels.link.metrics.send_replace(meter.update_and_render(&view, &flows));
             }
             channels.traffic.send_replace(Some(pb::Traffic {
@@ -205,7 +183,7 @@ impl ServiceTrafficMeter {
         let mut now = BTreeMap::new();
         for (count, set) in COUNTERS.into_iter().enumerate() {
             for counter in netfilter::counters(&table_name(&network.bridge), set)? {
-                let value = if count == TrafficMetric::Connections as usize { counter.packets } else { counter.bytes };
+                let value = if METRICS[count].0 == "connections" { counter.packets } else { counter.bytes };
                 now.insert((count, counter.frontend, counter.backend), value);
             }
         }
@@ -247,7 +225,7 @@ impl ServiceTrafficMeter {
             };
             pods.entry(service.clone()).or_insert_with(current).contains(pod.as_str())
         });
-        let mut text = String::new();
+        let mut text = self.responses.render(view);
         for (count, (name, unit)) in METRICS.into_iter().enumerate() {
             text += &format!("# TYPE hactl_proxy_{name}_total counter\n");
             for ((service, pod), totals) in self.totals.iter().filter(|(_, totals)| totals[count] > 0) {

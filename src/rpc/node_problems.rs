@@ -59,6 +59,8 @@ problem_types! {
     DockerConfiguration,
     /// A pod or a program has a port of the built-in Ingress. The node's address is left out of the Ingresses' status.
     IngressPort,
+    /// The process that serves Ingresses keeps failing.
+    Ingress,
     /// hactl cannot add the exception for pod traffic to the host's firewall.
     Firewall,
     /// Another network of the machine lies in the range of the pods or of the Services.

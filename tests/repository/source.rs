@@ -37,16 +37,21 @@ fn all_sources() -> Vec<PathBuf> {
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("objects", &[]),
+    ("routing", &[]),
     ("state", &[]),
-    ("control", &["objects", "state"]),
+    ("control", &["objects", "routing", "state"]),
     ("replica", &["control", "objects", "state"]),
-    ("rpc", &["base"]),
+    ("rpc", &["base", "routing"]),
     ("consensus", &["base", "control", "replica", "rpc", "state"]),
     ("apiserver", &["base", "control", "objects", "replica", "state"]),
     ("cloud", &["base", "control", "objects", "replica", "rpc", "state"]),
-    ("master", &["apiserver", "base", "cloud", "consensus", "control", "objects", "replica", "rpc", "state"]),
+    (
+        "master",
+        &["apiserver", "base", "cloud", "consensus", "control", "objects", "replica", "routing", "rpc", "state"],
+    ),
     ("kubelet", &["base", "objects", "rpc"]),
-    ("proxy", &["base", "objects", "rpc"]),
+    ("edge", &["base", "routing", "rpc"]),
+    ("proxy", &["base", "edge", "objects", "rpc"]),
     ("daemon", &["base", "cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "state"]),
 ];
 
@@ -104,7 +109,7 @@ fn crate_dependencies_follow_the_layering() {
 
 #[test]
 fn pure_crates_depend_on_no_runtime_or_randomness() {
-    for name in ["objects", "state", "control"] {
+    for name in ["objects", "routing", "state", "control"] {
         let dependencies = dependencies(&root().join("src").join(name).join("Cargo.toml"));
         for banned in ["tokio", "rand", "tonic", "reqwest"] {
             assert!(!dependencies.contains(banned), "{name} is pure and must not use {banned}");

@@ -1,4 +1,5 @@
-//! Records when an Ingress of hactl's class first named each of its hosts; see [`crate::network::ingress_claims`].
+//! Admission of the Ingresses of hactl's class: records their [claims](crate::network::ingress::claims), and warns
+//! about their annotations.
 
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::typed::{TypedJson as _, text};
@@ -7,7 +8,7 @@ use state::{Revision, State};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::network;
-use crate::network::ingress_claims::{CLAIMS_ANNOTATION, IngressClaims, OTHER_NAMES, UNRECORDED, claims, recorded};
+use crate::network::ingress::claims::{CLAIMS_ANNOTATION, IngressClaims, OTHER_NAMES, UNRECORDED, claims, recorded};
 use crate::object::{json, record};
 
 /// Maximum total size of the Ingresses that are read to find a namespace's earlier host claims, in bytes.
@@ -25,6 +26,21 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
         None => json::remove_entry(request.object, "metadata.annotations", CLAIMS_ANNOTATION),
     }
     Ok(())
+}
+
+/// Returns why a written Ingress will not be served, and which of its annotations have no effect.
+pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
+    if request.kind.group != network::GROUP || request.kind.plural != "ingresses" {
+        return Vec::new();
+    }
+    // `record_claims` rejects an Ingress that cannot be decoded.
+    let Ok(ingress) = Ingress::from_json(request.object) else { return Vec::new() };
+    if !network::is_builtin_ingress(state, &ingress) {
+        return Vec::new();
+    }
+
+    let translation = network::ingress::translate(state, &ingress);
+    [translation.errors, translation.warnings].concat()
 }
 
 fn annotation(ingress: &Ingress, old: Option<&Ingress>, state: &State) -> Option<String> {

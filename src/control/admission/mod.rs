@@ -415,6 +415,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let mut diagnostics = pod_security::diagnostics(request, state);
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
+        diagnostics.warnings.extend(ingresses::warnings(request, state));
     }
     diagnostics
 }

@@ -3,14 +3,14 @@
 //! `master::network` sends the network state to nodes, and the `proxy` crate applies it.
 
 pub(crate) mod backends;
-pub mod ingress_claims;
+pub mod ingress;
 pub mod traffic;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
-use ipnet::{Ipv4AddrRange, Ipv4Net};
+use ipnet::{IpNet, Ipv4AddrRange, Ipv4Net};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use objects::typed::{self, items, text};
@@ -43,6 +43,12 @@ pub struct ClusterNetworkSettings {
     pub virtual_ip: Option<Ipv4Addr>,
     /// The upstream name servers to which cluster DNS forwards queries, by domain.
     pub dns_forwarders: DnsUpstreams,
+    /// The load balancers in front of the Ingress proxy, which may state a client's address.
+    pub trusted_proxies: Cidrs,
+    /// Whether their connections begin with a PROXY protocol header.
+    pub proxy_protocol: bool,
+    /// Whether the Ingress proxy logs every request.
+    pub access_log: bool,
 }
 
 impl Default for ClusterNetworkSettings {
@@ -53,6 +59,9 @@ impl Default for ClusterNetworkSettings {
             external_ips: Ipv4Ranges::default(),
             virtual_ip: None,
             dns_forwarders: DnsUpstreams::default(),
+            trusted_proxies: Cidrs::default(),
+            proxy_protocol: false,
+            access_log: false,
         }
     }
 }
@@ -63,6 +72,9 @@ pub enum NetworkSettingError {
     /// An item of [`Ipv4Ranges`] is malformed.
     #[error("{0:?} is not an IPv4 address or an ascending range")]
     Range(String),
+    /// An item of [`Cidrs`] is malformed.
+    #[error("{0:?} is not an address or a CIDR range")]
+    Cidr(String),
     /// A domain of [`DnsUpstreams`] is malformed.
     #[error("{0:?} is not a valid domain")]
     Domain(String),
@@ -124,6 +136,28 @@ impl std::fmt::Display for Ipv4Ranges {
     }
 }
 
+/// Address ranges of either family, parsed from a comma-separated list of CIDR ranges and addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cidrs(pub Vec<IpNet>);
+
+impl FromStr for Cidrs {
+    type Err = NetworkSettingError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let range = |item: &str| {
+            let range = item.parse().or_else(|_| item.parse::<IpAddr>().map(IpNet::from));
+            range.map_err(|_| NetworkSettingError::Cidr(format!("{item:.64}")))
+        };
+        text.split_terminator(',').map(str::trim).map(range).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl std::fmt::Display for Cidrs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&Vec::from_iter(self.0.iter().map(ToString::to_string)).join(","))
+    }
+}
+
 /// Upstream DNS servers by domain, parsed from a list such as `corp.example=10.0.0.53,consul=127.0.0.1:8600,9.9.9.9`.
 /// An entry without a domain applies to the root domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -155,12 +189,16 @@ impl std::fmt::Display for DnsUpstreams {
     }
 }
 
+/// Returns the name of an Ingress's class.
+fn ingress_class(ingress: &Ingress) -> Option<&str> {
+    typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class")
+        .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref())
+}
+
 /// Returns whether hactl's own proxy serves this Ingress. An IngressClass that cannot be read names no controller.
 pub fn is_builtin_ingress(state: &State, ingress: &Ingress) -> bool {
-    let class = typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class")
-        .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref());
     let is_builtin = |class: IngressClass| class.spec.is_some_and(|spec| text(&spec.controller) == INGRESS_CONTROLLER);
-    class
+    ingress_class(ingress)
         .and_then(|class| state.get(&Key::new(GROUP, "ingressclasses", "", class)))
         .is_some_and(|class| record::decode(class).is_ok_and(is_builtin))
 }

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use control::network::{DnsUpstreams, Ipv4Ranges};
+use control::network::{Cidrs, DnsUpstreams, Ipv4Ranges};
 use ipnet::Ipv4Net;
 
 use super::units;
@@ -64,6 +64,15 @@ pub struct Settings {
     /// to each node's own resolvers.
     #[arg(long, value_parser = units::forwarders, group = INHERITED)]
     pub dns_forward: Option<DnsUpstreams>,
+    /// CIDR ranges of the load balancers in front of the Ingress. Only they may state a visitor's address and scheme.
+    #[arg(long, value_parser = units::cidrs, group = INHERITED)]
+    pub ingress_trusted_proxies: Option<Cidrs>,
+    /// `on` requires a PROXY protocol header on the connections from `ingress-trusted-proxies`.
+    #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
+    pub ingress_proxy_protocol: String,
+    /// `on` writes each request to an Ingress to `proxy/access.log` in the data dir of the node that serves it.
+    #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
+    pub ingress_access_log: String,
     /// Cloud provider for machines, load balancers, routes and disks (docs/cloud.md); `hactl cloud up` sets all
     /// `cloud-` settings.
     #[arg(long, default_value = "none", value_parser = units::cloud_provider, group = INHERITED)]

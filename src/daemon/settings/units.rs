@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use control::network::{DnsUpstreams, Ipv4Ranges};
+use control::network::{Cidrs, DnsUpstreams, Ipv4Ranges};
 use ipnet::Ipv4Net;
 use objects::names;
 
@@ -100,6 +100,11 @@ pub(super) fn ip(text: &str) -> Result<Ipv4Addr, InvalidSettingValue> {
 /// Parses IPv4 address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
 pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidSettingValue> {
     text.parse::<Ipv4Ranges>().map_err(|reason| invalid(reason, "192.0.2.10-20"))
+}
+
+/// Parses a list of CIDR ranges and addresses.
+pub(super) fn cidrs(text: &str) -> Result<Cidrs, InvalidSettingValue> {
+    text.parse::<Cidrs>().map_err(|reason| invalid(reason, "192.0.2.0/24,198.51.100.7"))
 }
 
 /// Parses upstream DNS servers with optional stub domains.

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use control::Services;
+use control::network::ingress::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
+use control::network::ingress::{self, Translation};
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
 use control::object::header::PodHeader;
 use control::object::{encryption, record};
@@ -17,18 +19,20 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
+use routing::{PathMatch, Route};
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
 use state::{ChangeEvent, Key, Record, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
-use super::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use crate::leader::catch_panic;
 
 /// Fixed cost of each path and TLS entry of an Ingress in addition to its encoded size, in bytes.
 const ROUTE_OVERHEAD_BYTES: usize = 64;
+/// Fixed cost of each regular expression of an Ingress, in bytes.
+const PATTERN_OVERHEAD_BYTES: usize = 1024;
 /// This many bytes of a Service's item cost as much as one nftables entry.
 const BYTES_PER_ENTRY: usize = 32;
 /// Maximum number of pending Warning Events per namespace. Further ones are dropped.
@@ -113,9 +117,13 @@ pub struct FeedCompiler {
     /// The number of endpoints of each Service that has some.
     endpoints: BTreeMap<Key, usize>,
     /// The Secrets that each Ingress names.
-    tls_secrets: BTreeMap<Key, BTreeSet<Key>>,
+    secrets: BTreeMap<Key, BTreeSet<Key>>,
     /// The number of Ingresses that name each Secret.
     secret_users: BTreeMap<Key, usize>,
+    /// The objects on which the `auth-url` of each Ingress depends.
+    auth_dependencies: BTreeMap<Key, Vec<Key>>,
+    /// The same pairs, ordered by the dependency.
+    auth_dependents: BTreeSet<(Key, Key)>,
 }
 
 fn item_key(kind: &str, key: &Key) -> String {
@@ -136,6 +144,20 @@ fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usi
 
 fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
     FeedCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
+}
+
+fn ingress_charge(current: &Record, ingress: &Ingress, route: &Route) -> FeedCost {
+    let hosts = ingress.spec.as_ref().and_then(|spec| spec.rules.as_ref()).map_or(0, Vec::len)
+        + route.listeners.iter().map(|listener| 1 + listener.hosts.len()).sum::<usize>();
+    let patterns = route.rules.iter().filter(|rule| matches!(rule.path, PathMatch::Regex(_))).count();
+    let overhead = (route.rules.len() + hosts) * ROUTE_OVERHEAD_BYTES + patterns * PATTERN_OVERHEAD_BYTES;
+
+    let mut charge = byte_charge(current, rpc::routes::encode(route).encoded_len() + overhead);
+    // Protected routes are admitted first, because a broader route would serve the requests of an omitted one.
+    if route.is_protected() {
+        charge.created = 0;
+    }
+    charge
 }
 
 /// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
@@ -178,11 +200,20 @@ impl FeedCompiler {
             *self = Self::new(state, self.settings.clone());
             return;
         };
-        for key in BTreeSet::from_iter(events.filter(|event| depends_on(event)).map(|event| &event.key)) {
+        let changed = BTreeSet::from_iter(events.filter(|event| depends_on(event)).map(|event| &event.key));
+        let dependents = BTreeSet::from_iter(changed.iter().flat_map(|key| self.dependents_of(key)));
+        for key in changed.into_iter().chain(&dependents) {
             self.compile(state, key);
         }
         self.resolve_dependencies(state);
         self.revision = state.revision();
+    }
+
+    /// Returns the Ingresses whose `auth-url` must be checked again after a change of the object `key`.
+    fn dependents_of(&self, key: &Key) -> impl Iterator<Item = Key> {
+        let key = if key.resource == "networkpolicies" { Key::namespace(&key.namespace) } else { key.clone() };
+        let pairs = self.auth_dependents.range((key.clone(), Key::default())..);
+        pairs.take_while(move |(dependency, _)| *dependency == key).map(|(_, ingress)| ingress.clone())
     }
 
     /// Resolves everything that depends on several objects: budgets, ownership of Ingress hosts and pod groups.
@@ -193,8 +224,8 @@ impl FeedCompiler {
                 self.compile(state, &key);
             }
         }
-        for ConflictResolvedIngress { key, item, conflict } in self.hosts.resolve() {
-            self.items.set(&item_key("ingress", &key), Some(Item::Ingress(item)));
+        for ConflictResolvedIngress { key, route, conflict } in self.hosts.resolve() {
+            self.items.set(&item_key("ingress", &key), Some(Item::Ingress(rpc::routes::encode(&route))));
             if let Some(message) = conflict {
                 self.warn(&key, "HostAlreadyClaimed", message);
             }
@@ -359,45 +390,65 @@ impl FeedCompiler {
         // A damaged Ingress gets no routes. The Ingress controller reports it.
         let object = current.and_then(|current| record::read::<Ingress>(current).ok());
         let object = object.filter(|ingress| network::is_builtin_ingress(state, ingress));
-        let item = object.as_ref().map(|ingress| items::ingress(ingress.raw()));
-        let charge = current.zip(item.as_ref()).map(|(current, item)| {
-            let hosts = object.as_ref().and_then(|ingress| ingress.spec.as_ref()?.rules.as_ref()).map_or(0, Vec::len)
-                + item.tls.iter().map(|tls| 1 + tls.hosts.len()).sum::<usize>();
-            byte_charge(current, item.encoded_len() + (item.paths.len() + hosts) * ROUTE_OVERHEAD_BYTES)
-        });
+        self.update_auth_dependencies(key, object.as_deref());
+
+        let route = object.as_deref().map(|ingress| self.translate(state, key, ingress));
+        let compiled = current.zip(object.as_deref()).zip(route);
+        let charge = compiled.as_ref().map(|((current, ingress), route)| ingress_charge(current, ingress, route));
         let is_admitted = self.admit(key, charge);
-        let item = item.filter(|_| is_admitted);
-        self.update_secret_references(state, key, item.as_ref());
-        let claimant = match (current, object, item) {
-            (Some(current), Some(object), Some(item)) => Some(CompiledIngress::new(&object, item, current.created)),
-            _ => {
-                self.items.set(&item_key("ingress", key), None);
-                None
-            }
-        };
+        let compiled = compiled.filter(|_| is_admitted);
+
+        self.update_secret_references(state, key, compiled.as_ref().map(|(_, route)| route));
+        if compiled.is_none() {
+            self.items.set(&item_key("ingress", key), None);
+        }
+        let claimant =
+            compiled.map(|((current, ingress), route)| CompiledIngress::new(ingress, route, current.created));
         self.hosts.set(key, claimant);
     }
 
-    fn update_secret_references(&mut self, state: &State, key: &Key, ingress: Option<&pb::Ingress>) {
-        let named = ingress.iter().flat_map(|ingress| &ingress.tls);
-        let now = BTreeSet::from_iter(named.map(|tls| Key::new("", "secrets", &key.namespace, &tls.secret)));
-        let before = self.tls_secrets.remove(key).unwrap_or_default();
+    fn translate(&mut self, state: &State, key: &Key, ingress: &Ingress) -> Route {
+        let Translation { route, errors, warnings } = ingress::translate(state, ingress);
+        if !errors.is_empty() {
+            self.warn(key, "NotServed", errors.join("; "));
+        } else if !warnings.is_empty() {
+            self.warn(key, "AnnotationIgnored", warnings.join("; "));
+        }
+        route
+    }
+
+    fn update_auth_dependencies(&mut self, key: &Key, ingress: Option<&Ingress>) {
+        for dependency in self.auth_dependencies.remove(key).unwrap_or_default() {
+            self.auth_dependents.remove(&(dependency, key.clone()));
+        }
+
+        let dependencies = ingress.map(ingress::dependencies).unwrap_or_default();
+        if !dependencies.is_empty() {
+            self.auth_dependents.extend(dependencies.iter().map(|dependency| (dependency.clone(), key.clone())));
+            self.auth_dependencies.insert(key.clone(), dependencies);
+        }
+    }
+
+    fn update_secret_references(&mut self, state: &State, key: &Key, route: Option<&Route>) {
+        let names = route.into_iter().flat_map(Route::secrets);
+        let now = BTreeSet::from_iter(names.map(|name| Key::new("", "secrets", &key.namespace, name)));
+        let before = self.secrets.remove(key).unwrap_or_default();
         for secret in now.symmetric_difference(&before) {
             let change = |users: usize| if now.contains(secret) { users + 1 } else { users - 1 };
             if recount(&mut self.secret_users, secret, change) {
                 self.compile(state, secret);
             }
         }
-        self.tls_secrets.extend((!now.is_empty()).then(|| (key.clone(), now)));
+        self.secrets.extend((!now.is_empty()).then(|| (key.clone(), now)));
     }
 
     fn compile_secret(&mut self, key: &Key, current: Option<&Record>) {
         let item = current.filter(|_| self.secret_users.contains_key(key)).and_then(|secret| {
             let decrypted = encryption::decrypt_record(secret, self.settings.encryptor.as_deref());
             let decrypted = decrypted
-                .inspect_err(|reason| tracing::error!(%key, %reason, "failed to decrypt a TLS Secret"))
+                .inspect_err(|reason| tracing::error!(%key, %reason, "failed to decrypt the Secret of an Ingress"))
                 .ok()?;
-            items::key_pair(&record::parse(&decrypted).ok()?)
+            Some(items::secret(&record::parse(&decrypted).ok()?))
         });
         let charge = current.zip(item.as_ref()).map(|(current, item)| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);

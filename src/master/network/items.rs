@@ -6,10 +6,11 @@ use base64::Engine as _;
 use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use control::controllers::network::load_balancer;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
-use control::object::json::{at, entry, int, items, text};
+use control::object::json::{entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
 use objects::typed::TypedJson as _;
+use routing::password;
 use rpc::pb;
 use serde_json::Value;
 
@@ -43,6 +44,9 @@ pub fn cluster(settings: &control::Services) -> pb::ClusterNetwork {
         services: settings.service_cidr.to_string(),
         mode: settings.network.mode.clone(),
         forwardings: forwardings.collect(),
+        trusted_proxies: settings.network.trusted_proxies.0.iter().map(ToString::to_string).collect(),
+        proxy_protocol: settings.network.proxy_protocol,
+        access_log: settings.network.access_log,
     }
 }
 
@@ -145,38 +149,26 @@ pub fn slice(slice: &Value) -> pb::Slice {
     pb::Slice { ports: items(slice, "ports").iter().map(port).collect(), endpoints: endpoints.collect() }
 }
 
-/// Converts an Ingress to its feed item, before host conflicts are resolved.
-pub fn ingress(ingress: &Value) -> pb::Ingress {
-    let backend = |backend: &Value| {
-        backend.is_object().then(|| pb::IngressBackend {
-            service: text(backend, "service.name").into(),
-            port: number(backend, "service.port.number"),
-            port_name: text(backend, "service.port.name").into(),
-        })
+/// Extracts the certificate, its key and the password hashes of a Secret. No other value enters the network feed.
+pub fn secret(secret: &Value) -> pb::RouteSecret {
+    let value = |name: &str| {
+        String::from_utf8(base64::prelude::BASE64_STANDARD.decode(entry(secret, "data", name)?).ok()?).ok()
     };
-    let paths = items(ingress, "spec.rules").iter().flat_map(|rule| {
-        items(rule, "http.paths").iter().map(move |path| pb::IngressPath {
-            host: text(rule, "host").into(),
-            path: text(path, "path").into(),
-            exact: path["pathType"] == "Exact",
-            backend: backend(&path["backend"]),
-        })
-    });
-    let tls = |tls| pb::IngressTls { hosts: strings(tls, "hosts"), secret: text(tls, "secretName").into() };
-    pb::Ingress {
-        created_ms: meta::creation_timestamp(ingress).unwrap_or_default().as_millisecond(),
-        paths: paths.collect(),
-        default: backend(at(ingress, "spec.defaultBackend")),
-        tls: items(ingress, "spec.tls").iter().map(tls).collect(),
-        default_only_for_hosts: false,
-    }
-}
+    let user = |user: &str, hash: &str| match password::is_supported(hash) {
+        true => pb::PasswordHash { user: user.into(), hash: hash.into() },
+        false => pb::PasswordHash::default(),
+    };
 
-/// Extracts the certificate and key of a TLS Secret. No other field of a Secret enters the network feed.
-pub fn key_pair(secret: &Value) -> Option<pb::KeyPair> {
-    let pem =
-        |name| String::from_utf8(base64::prelude::BASE64_STANDARD.decode(entry(secret, "data", name)?).ok()?).ok();
-    Some(pb::KeyPair { certificate_pem: pem("tls.crt")?, key_pem: pem("tls.key")? })
+    let (certificate_pem, key_pem) = value("tls.crt").zip(value("tls.key")).unwrap_or_default();
+    let passwords = match value("auth") {
+        Some(file) => password::parse_file(&file).map(|(name, hash)| user(name, hash)).collect(),
+        None if key_pem.is_empty() => {
+            let names = secret["data"].as_object().into_iter().flat_map(|data| data.keys());
+            names.map(|name| user(name, value(name).unwrap_or_default().trim())).collect()
+        }
+        None => Vec::new(),
+    };
+    pb::RouteSecret { certificate_pem, key_pem, passwords }
 }
 
 /// Returns the first 64 bits of the SHA-256 hash of a feed item's key and encoding.

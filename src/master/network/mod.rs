@@ -15,7 +15,6 @@ mod budget;
 pub(crate) mod checks;
 mod compile;
 mod groups;
-mod hosts;
 mod items;
 mod policies;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Tests of tenant isolation in the network feed: budgets, ownership of Ingress hosts, and extreme objects.
 
 use control::admission::{self, AdmissionOperation};
-use control::network::ingress_claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
+use control::network::ingress::claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
 use control::network::{GROUP, INGRESS_CONTROLLER};
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
@@ -278,4 +278,30 @@ fn a_quarantined_policy_isolates_its_whole_namespace() {
     let nothing = Some(pb::PolicyRules::default());
     let isolating = pb::Policy { selector: String::new(), ingress: nothing.clone(), egress: nothing };
     assert_eq!(cluster.item("policy/a/fatal"), Some(Item::Policy(isolating)));
+}
+
+#[test]
+fn an_auth_url_follows_the_service_and_the_policies_of_its_server() {
+    let mut cluster = Fixture::new();
+    let mut ingress = rules(&[("shop.example", "/")]);
+    ingress["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.b.svc/"});
+    let is_closed = |cluster: &Fixture| {
+        matches!(rpc::routes::decode(&cluster.ingress("a/shop")).filters[..], [routing::Filter::Closed { .. }])
+    };
+    cluster.admit("a/shop", ingress);
+    assert!(is_closed(&cluster));
+
+    let service = json!({"spec": {"selector": {"app": "login"}, "ports": [{"port": 80}]}});
+    cluster.store("", "services", named("b/login", service));
+    assert!(!is_closed(&cluster));
+    cluster.store(GROUP, "networkpolicies", named("b/deny", json!({"spec": {"policyTypes": ["Ingress"]}})));
+    assert!(is_closed(&cluster));
+    assert_eq!(cluster.warnings(), ["a/shop NotServed"]);
+}
+
+#[test]
+fn only_password_hashes_of_a_secret_reach_the_nodes() {
+    // The values are `{SHA}x` and `token`.
+    let secret = items::secret(&json!({"data": {"ann": "e1NIQX14", "api-key": "dG9rZW4="}}));
+    assert_eq!(secret.passwords, [pb::PasswordHash { user: "ann".into(), hash: "{SHA}x".into() }, Default::default()]);
 }

@@ -6,8 +6,8 @@ use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 
 use socket2::{Socket, Type};
 
-use crate::sockets;
 use crate::tables::DataplanePorts;
+use crate::{ingress, sockets};
 
 /// The names of the sockets, in the order in which they are passed between processes. Names and order must never
 /// change.
@@ -30,10 +30,6 @@ pub struct AsyncDataplaneListeners {
     pub dns_udp: tokio::net::UdpSocket,
     /// Accepts DNS connections over TCP.
     pub dns_tcp: tokio::net::TcpListener,
-    /// Accepts plain HTTP connections for Ingresses.
-    pub http: tokio::net::TcpListener,
-    /// Accepts TLS connections for Ingresses.
-    pub https: tokio::net::TcpListener,
 }
 
 impl DataplaneListeners {
@@ -74,16 +70,24 @@ impl DataplaneListeners {
         self.sockets.each_ref().map(Socket::as_raw_fd)
     }
 
-    /// Duplicates the sockets for serving.
+    /// Duplicates the sockets that the edge process serves.
+    pub fn for_edge(&self) -> io::Result<ingress::Sockets> {
+        let [.., http, https] = &self.sockets;
+        Ok(ingress::Sockets {
+            http: http.try_clone()?.into(),
+            https: https.try_clone()?.into(),
+            dns_port: self.ports.dns_udp,
+        })
+    }
+
+    /// Duplicates the sockets that the dataplane serves itself.
     pub fn to_async(&self) -> io::Result<AsyncDataplaneListeners> {
-        let [api, dns_udp, dns_tcp, http, https] = &self.sockets;
+        let [api, dns_udp, dns_tcp, ..] = &self.sockets;
         let tcp = |socket: &Socket| tokio::net::TcpListener::from_std(socket.try_clone()?.into());
         Ok(AsyncDataplaneListeners {
             api: tcp(api)?,
             dns_udp: tokio::net::UdpSocket::from_std(dns_udp.try_clone()?.into())?,
             dns_tcp: tcp(dns_tcp)?,
-            http: tcp(http)?,
-            https: tcp(https)?,
         })
     }
 }

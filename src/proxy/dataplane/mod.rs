@@ -1,6 +1,6 @@
-//! `hactl dataplane`: the process that serves a node's DNS, API forwarder, Ingress, node ports and floating addresses.
-//! It outlives `hactl run`, so that a restart, an upgrade or a crash of that process is invisible to pods and their
-//! clients.
+//! `hactl dataplane`: the process that serves a node's DNS, API forwarder, node ports and floating addresses, and
+//! supervises the edge process. It outlives `hactl run`, so that a restart, an upgrade or a crash of that process is
+//! invisible to pods and their clients.
 //!
 //! ```text
 //!   hactl run (supervisor)                                   hactl dataplane (server)

@@ -156,6 +156,15 @@ pub struct DataplaneActivityReport {
     /// The nodes to route around; absent if they have not changed.
     #[prost(message, optional, tag = "7")]
     pub suspects: Option<SuspectsMessage>,
+    /// The edge's responses by rule and status, if the update requested the traffic counts.
+    #[prost(message, repeated, tag = "8")]
+    pub responses: Vec<edge::protocol::Responses>,
+    /// Whether the edge process serves, or is not needed.
+    #[prost(bool, tag = "9")]
+    pub edge_is_ready: bool,
+    /// Why the edge process keeps failing, if it does.
+    #[prost(string, optional, tag = "10")]
+    pub edge_failure: Option<String>,
 }
 
 /// One line for the supervisor's log.

@@ -1,9 +1,9 @@
 //! The dataplane process itself: it serves from the last state that a supervisor sent, whether or not one is connected.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd as _, RawFd};
+use std::os::fd::RawFd;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::problems::ProxyProblemReporter;
 use crate::reachability::{self, Hints, Suspects, passive};
 use crate::sockets::Drain;
 use crate::traffic::IngressTrafficCounters;
-use crate::{Error, dns, floating, forward, ingress, traffic};
+use crate::{Error, child, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
 const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -88,11 +88,7 @@ fn detach() -> io::Result<UnixStream> {
             }
         }
     }
-    let stream = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    nix::unistd::dup2_stdin(File::open("/dev/null")?)?;
-    stream.peer_addr()?;
-    stream.set_nonblocking(true)?;
-    UnixStream::from_std(stream)
+    child::parent()
 }
 
 /// Serves until a signal or a change of the control socket's path, then drains.
@@ -112,6 +108,7 @@ pub async fn serve(
     // A failure ends this process. The supervisor reports that, and starts another.
     let health = Registry::<()>::default();
     let mut servers = Tasks::new(&drain.shutdown, &health);
+    control.start_edge(&servers, data_dir, &drain).map_err(Error::context("failed to use the listening sockets"))?;
     control.start_servers(&servers, sockets, &drain);
     control.start_detector(&servers, queued_hints);
     // The elections continue after the shutdown, to release their addresses.
@@ -169,6 +166,7 @@ struct DataplaneControlServer {
     /// Whether the kernel has the node's rules. They outlive a supervisor, so this never becomes false again.
     has_rules: watch::Sender<bool>,
     is_starting: watch::Sender<bool>,
+    edge: watch::Sender<ingress::Status>,
     floating: watch::Sender<FloatingIpState>,
     suspects: watch::Sender<Suspects>,
     hints: Hints,
@@ -212,6 +210,7 @@ impl DataplaneControlServer {
             node_ports,
             has_rules: watch::Sender::new(!state.floating.held.is_empty()),
             is_starting: watch::Sender::new(false),
+            edge: watch::Sender::default(),
             floating: watch::Sender::new(state.floating),
             suspects,
             hints,
@@ -244,17 +243,6 @@ impl DataplaneControlServer {
         let api = forward::serve_api(channels, drain.connections.clone(), sockets.api);
         tasks.essential("dataplane-api", drain.connections.track_future(api));
 
-        let channels = ingress::Channels {
-            view: self.view.subscribe(),
-            suspects: self.suspects.subscribe(),
-            hints: self.hints.clone(),
-            problems: self.problems.clone(),
-            requests: self.requests.clone(),
-            drain: drain.clone(),
-        };
-        let ingress = ingress::run(channels, self.listeners.gateway, sockets.http, sockets.https);
-        tasks.essential("dataplane-ingress", drain.connections.track_future(ingress));
-
         let hints = passive::run(self.table.clone(), self.view.subscribe(), self.hints.clone(), self.problems.clone());
         tasks.essential("dataplane-hints", hints);
 
@@ -267,6 +255,22 @@ impl DataplaneControlServer {
         };
         let dns = server.run(sockets.dns_udp, sockets.dns_tcp);
         tasks.graceful().essential("dataplane-dns", drain.connections.track_future(dns));
+    }
+
+    /// Starts the supervisor of the edge process, which writes `edge`.
+    fn start_edge(&self, tasks: &Tasks, data_dir: &Path, drain: &Drain) -> io::Result<()> {
+        let channels = ingress::Channels {
+            view: self.view.subscribe(),
+            suspects: self.suspects.subscribe(),
+            hints: self.hints.clone(),
+            problems: self.problems.clone(),
+            requests: self.requests.clone(),
+            status: self.edge.clone(),
+            drain: drain.clone(),
+        };
+        let supervisor = ingress::Supervisor::new(channels, self.listeners.for_edge()?, data_dir);
+        tasks.graceful().essential("dataplane-ingress", drain.connections.track_future(supervisor.run()));
+        Ok(())
     }
 
     /// Starts the failure detector, which writes `suspects`.
@@ -289,6 +293,7 @@ impl DataplaneControlServer {
             view: self.view.subscribe(),
             feed_is_current: feed_is_current.subscribe(),
             has_rules: self.has_rules.subscribe(),
+            edge: self.edge.subscribe(),
             is_starting: self.is_starting.subscribe(),
             suspects: self.suspects.subscribe(),
             state: self.floating.clone(),
@@ -380,12 +385,17 @@ impl DataplaneControlServer {
                 self.feed_confirmations.send_replace(());
             }
             let requests = if update.collect_requests { self.requests.take() } else { Default::default() };
+            let responses = if update.collect_requests { self.requests.responses.lock().take() } else { Vec::new() };
+            let edge = self.edge.borrow().clone();
             let current = suspects.borrow_and_update().clone();
             let report = DataplaneActivityReport {
                 suspects: (reported_suspects.as_ref() != Some(&current)).then(|| (&current).into()),
                 problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),
+                responses,
+                edge_is_ready: edge == ingress::Status::Ready,
+                edge_failure: if let ingress::Status::Failing(cause) = edge { Some(cause) } else { None },
                 dns_queries: self.dns.queries.swap(0, Ordering::Relaxed),
                 dns_upstream_failures: self.dns.upstream_failures.swap(0, Ordering::Relaxed),
                 floating: Some(floating.borrow_and_update()).filter(|now| now.has_changed()).map(|now| (&*now).into()),

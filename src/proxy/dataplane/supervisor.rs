@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +14,10 @@ use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use rpc::link::ProxyLink;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use rpc::node_problems::NodeProblemType;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -27,6 +27,7 @@ use super::protocol::{
 };
 use super::{connect, log, send_signal, signal_until_exit, systemd};
 use crate::channels::publish;
+use crate::child::{self, with_timeout};
 use crate::config::network_config;
 use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
@@ -53,8 +54,6 @@ const MIN_RESTART_DELAY: Duration = Duration::from_millis(50);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of replaced dataplane processes that may drain at once. Each holds the whole network state in memory.
 const MAX_DRAINING_SERVERS: usize = 2;
-/// Longer lines of the server's standard error are split.
-const MAX_STDERR_LINE_BYTES: u64 = 2048;
 
 /// The gateway address and the ports at which the dataplane listens, or why it cannot. `None` until that is known.
 pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>;
@@ -214,17 +213,12 @@ impl DataplaneSupervisor {
                 started.map_err(Error::context("it failed to start"))?
             }
         };
-        channels.link.dataplane.send_modify(|health| health.is_pending = false);
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
         let moved = |view: &NetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
         let result = server.follow(channels, moved).await.inspect_err(|_| record_failure(channels));
-        let exited = result.as_ref().is_err_and(|error| {
-            use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-            matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
-        });
-        if exited {
+        if result.as_ref().is_err_and(child::has_closed) {
             return Err(Error::DataplaneExited);
         }
         self.server = Some(DataplaneConnection { usable: false, ..server });
@@ -302,17 +296,28 @@ impl DataplaneSupervisor {
         }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the child outlives this process")]
     fn spawn(&self) -> io::Result<(UnixStream, Child)> {
-        let (ours, theirs) = UnixStream::pair()?;
-        // This very binary, also when an upgrade has put another file in its place.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("hactl-dataplane").args(["dataplane", "--data-dir"]).arg(&self.data_dir).current_dir("/");
-        command.stdin(OwnedFd::from(theirs.into_std()?)).stdout(Stdio::null()).stderr(Stdio::piped());
+        let (mut command, ours) = child::command("dataplane")?;
+        command.arg("--data-dir").arg(&self.data_dir);
         // SAFETY: setsid is async-signal-safe and touches no memory. It keeps a terminal's signals away from the
         // server.
         unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
         Ok((ours, command.spawn()?))
+    }
+}
+
+/// Reports the state of the edge process. A new binary is not confirmed until its edge serves.
+fn publish_edge(channels: &Channels, report: &DataplaneActivityReport) {
+    let ProxyLink { dataplane, problems, .. } = &*channels.link;
+    let is_pending = !report.edge_is_ready;
+    dataplane.send_if_modified(|health| std::mem::replace(&mut health.is_pending, is_pending) != is_pending);
+
+    match &report.edge_failure {
+        None => problems.clear(NodeProblemType::Ingress),
+        Some(cause) => {
+            let message = format!("the process that serves Ingresses keeps failing: {cause}; see this node's log");
+            problems.raise(NodeProblemType::Ingress, "EdgeFailing", message);
+        }
     }
 }
 
@@ -416,6 +421,7 @@ impl DataplaneConnection {
     async fn exchange(&mut self, channels: &Channels, update: &SupervisorMessage) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
+        publish_edge(channels, &report);
         if let Some(suspects) = report.suspects {
             publish_suspects(channels, suspects.into());
         }
@@ -432,7 +438,7 @@ impl DataplaneConnection {
             publish(&channels.floating, floating);
         }
         if update.collect_requests {
-            channels.requests.add_collected(report.requests);
+            channels.requests.add_collected(report.requests, report.responses);
         }
         Ok(())
     }
@@ -461,26 +467,9 @@ impl DataplaneConnection {
 /// Logs what a server writes to its standard error, which is a panic or its last error, and how it exits.
 async fn reap(mut child: Child) {
     let pid = child.id();
-    if let Some(mut stderr) = child.stderr.take().map(BufReader::new) {
-        let mut line = Vec::new();
-        while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_BYTES).read_until(b'\n', &mut line).await {
-            tracing::error!(target: "proxy::dataplane", pid, "{}", String::from_utf8_lossy(&line).trim_end());
-            line.clear();
-        }
-    }
+    child::log_stderr(child.stderr.take(), pid).await;
     match child.wait().await {
         Ok(status) => tracing::info!(pid, %status, "the dataplane exited"),
         Err(error) => tracing::warn!(pid, %error, "failed to wait for the dataplane"),
     }
-}
-
-/// A timeout that counts single seconds, so that a long pause of this process is not blamed on the server.
-async fn with_timeout<T>(seconds: u32, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let mut work = std::pin::pin!(work);
-    for _ in 0..seconds {
-        if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut work).await {
-            return result;
-        }
-    }
-    Err(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {seconds} s")))
 }

@@ -112,8 +112,7 @@ impl NetworkState {
         slices: "slice/" => Slice(pb::Slice),
         policies: "policy/" => Policy(pb::Policy),
         peers peer: "pod/" => Pod(pb::PolicyPeer),
-        ingresses: "ingress/" => Ingress(pb::Ingress),
-        secrets secret: "secret/" => Secret(pb::KeyPair),
+        ingresses ingress: "ingress/" => Ingress(pb::Ingress),
     }
 
     fn below(&self, begin: String) -> impl Iterator<Item = (&str, &Item)> {

@@ -9,6 +9,8 @@ use tokio::time::Instant;
 use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
 use crate::feed::network_state::{ChangedKeys, NetworkState, parse_valid};
+use crate::ingress;
+use crate::ports::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
 use crate::sockets::Drain;
@@ -60,8 +62,8 @@ impl DigestCache {
         let (routes, backends) = self.ingresses.get_or_insert_with(|| {
             let backends = view.ingresses("").flat_map(|(name, ingress)| {
                 let namespace = name.split('/').next().unwrap_or_default();
-                let named = ingress.paths.iter().filter_map(|path| path.backend.as_ref()).chain(&ingress.default);
-                named.map(move |backend| format!("{namespace}/{}", backend.service))
+                let route = rpc::routes::decode(ingress);
+                Vec::from_iter(route.services().map(|service| format!("{namespace}/{service}")))
             });
             (view.digest_below("ingress/") ^ view.digest_below("secret/"), backends.collect())
         });
@@ -121,6 +123,8 @@ pub struct Channels {
     pub has_rules: watch::Receiver<bool>,
     /// Whether this node's pods are still starting after a reboot, although they count as ready endpoints.
     pub is_starting: watch::Receiver<bool>,
+    /// The state of the process that serves Ingresses.
+    pub edge: watch::Receiver<ingress::Status>,
     /// The nodes that this node cannot reach.
     pub suspects: watch::Receiver<Suspects>,
     /// The results of the elections. It starts with those of the previous process.
@@ -139,6 +143,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         mut feed_is_current,
         mut has_rules,
         mut is_starting,
+        mut edge,
         mut suspects,
         state,
         problems,
@@ -171,11 +176,13 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             }
             let is_informed = *feed_is_current.borrow_and_update();
             let can_serve = !*is_starting.borrow_and_update();
+            let edge_fails = matches!(*edge.borrow_and_update(), ingress::Status::Failing(_));
             let current = suspects.borrow_and_update().clone();
             let (lasting, due) = timers.update(&current, Instant::now());
             let all = services.iter().filter_map(|(name, address)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
                 let candidate = candidacy(&view, &node, name, is_informed, unreachable, &mut digests)?;
+                let can_serve = can_serve && !(edge_fails && name == INGRESS_SERVICE);
                 Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
@@ -199,6 +206,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 Ok(()) = views.changed() => {}
                 Ok(()) = feed_is_current.changed() => {}
                 Ok(()) = is_starting.changed() => {}
+                Ok(()) = edge.changed() => {}
                 Ok(()) = suspects.changed() => {}
                 Ok(()) = results.changed() => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}

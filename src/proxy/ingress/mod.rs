@@ -1,63 +1,61 @@
-//! The Ingress proxy that runs on every node. It routes HTTP/1.1, HTTP/2, WebSocket and gRPC by host and path, using
-//! hyper for the protocols, connection pools and draining, and rustls for TLS.
+//! The dataplane's supervisor of the [edge](edge) process, which serves Ingresses. It starts one when the cluster has
+//! an Ingress, sends it the network feed, and replaces it when it exits, hangs or exceeds its memory limit.
 //!
-//! Annotations of other Ingress controllers, such as rewrites, are not supported.
-//!
-//! **Invariant:** forwarding headers sent by a client, such as `X-Forwarded-For`, never reach a pod.
+//! **Invariant:** nothing else in the dataplane waits for the edge or trusts its reports. The listening sockets stay
+//! open here, so clients wait for the next edge instead of being refused.
 
-mod backend_client;
-mod body;
-mod connector;
-mod routes;
-#[cfg(test)]
-mod tests;
+mod access_log;
+mod process;
+pub mod responses;
 
-use std::net::IpAddr;
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::backoff::Backoff;
 use base::task::blocking;
-use http::header::{CONNECTION, CONTENT_TYPE, COOKIE, FORWARDED, HOST, TE, UPGRADE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, uri::Authority};
-use http_body_util::Either;
-use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use edge::protocol::{self, Report, Update};
+use rpc::pb;
+use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::sync::watch;
-use tokio_rustls::LazyConfigAcceptor;
+use tokio::time::Instant;
 
+use crate::channels::publish;
+use crate::child::with_timeout;
 use crate::feed::network_state::NetworkState;
+use crate::ports::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::{Hints, Suspects};
-use crate::sockets::{self, Drain};
-use crate::traffic::{EndpointCounters, IngressTrafficCounters, TrafficMetric};
-use backend_client::{BackendRequest, IngressBackendClient};
-use body::CountingBody;
-use routes::IngressRoutingTable;
+use crate::sockets::Drain;
+use crate::traffic::IngressTrafficCounters;
+use access_log::AccessLog;
+use process::Process;
+pub use process::Sockets;
 
-/// Maximum number of connections on each of the two ports, and of WebSockets.
-const MAX_CONNECTIONS: usize = 20_000;
-/// Maximum number of requests that wait for a pod's response. No client or namespace may hold more than are still free.
-const MAX_PENDING_REQUESTS: usize = 20_000;
-/// Maximum size of an HTTP/1.1 request line and headers, and therefore of a connection's buffer, in bytes. nginx allows
-/// 32 KiB.
-const MAX_HEAD_BYTES: usize = 64 << 10;
-const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection without a new request for this long is closed once its in-flight requests have finished.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// How long an idle connection stays open after the dataplane began to drain. A response in that time has `Connection:
-/// close`.
-const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-const HOP_BY_HOP: [&str; 7] =
-    ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade"];
+/// An edge without a report for this many seconds is killed, which breaks its connections.
+const REPORT_TIMEOUT_S: u32 = 10;
+const MAX_REPORT_BYTES: u32 = 32 << 20;
+const MAX_MESSAGE_CHARS: usize = 1024;
+/// An edge that fails sooner than this after its start is restarted with a growing delay.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(50);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(2);
 
-type IngressRejection = (StatusCode, &'static str);
+/// The state of the edge process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Status {
+    /// It does not accept connections yet.
+    #[default]
+    Starting,
+    /// It serves, or is not needed.
+    Ready,
+    /// It has failed twice in a short time, last for this reason.
+    Failing(String),
+}
 
-/// What the Ingress proxy reads and writes.
-#[derive(Clone)]
+/// What the supervisor reads and writes.
 pub struct Channels {
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
@@ -67,262 +65,129 @@ pub struct Channels {
     pub hints: Hints,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
-    /// The Ingress proxy's request counters.
+    /// The request counters.
     pub requests: Arc<IngressTrafficCounters>,
-    /// The signal to stop, and the work that may finish afterwards.
+    /// The state of the edge.
+    pub status: watch::Sender<Status>,
+    /// The signal to stop.
     pub drain: Drain,
 }
 
-struct IngressProxy {
+/// Keeps one edge process running.
+pub struct Supervisor {
     channels: Channels,
-    routes: watch::Sender<IngressRoutingTable>,
-    pods: IngressBackendClient,
-    websockets: sockets::FairConcurrencyLimiter,
-    client_requests: sockets::FairConcurrencyLimiter,
-    namespace_requests: sockets::FairConcurrencyLimiter<String>,
+    sockets: Sockets,
+    access_log: AccessLog,
 }
 
-/// The state of one client connection to the Ingress proxy.
-struct IngressClientConnection {
-    address: IpAddr,
-    secure: bool,
-    counted: AtomicBool,
-    has_new_request: AtomicBool,
-}
-
-/// Serves Ingresses on both listeners, and rebuilds the routing table when an Ingress or TLS Secret changes. Connects
-/// to pods from the address `gateway`.
-pub async fn run(channels: Channels, gateway: IpAddr, http: TcpListener, https: TcpListener) {
-    let proxy = Arc::new(IngressProxy {
-        channels: channels.clone(),
-        routes: Default::default(),
-        pods: IngressBackendClient::new(channels, gateway),
-        websockets: sockets::FairConcurrencyLimiter::new(MAX_CONNECTIONS),
-        client_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
-        namespace_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
-    });
-    let mut views = proxy.channels.view.clone();
-    let mut view = views.borrow_and_update().clone();
-    proxy.rebuild_routes(view.clone()).await;
-    let follow = async {
-        while views.changed().await.is_ok() {
-            let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
-            let changes = view.changes_since(&old);
-            if changes.any("ingress/") || changes.any("secret/") {
-                proxy.rebuild_routes(view.clone()).await;
-            }
-        }
-    };
-    let serve = |listener, secure| {
-        let proxy = proxy.clone();
-        sockets::serve(listener, MAX_CONNECTIONS, move |stream| {
-            proxy.channels.drain.connections.track_future(proxy.clone().accept(stream, secure))
-        })
-    };
-    tokio::join!(follow, serve(http, false), serve(https, true));
-}
-
-impl IngressProxy {
-    async fn rebuild_routes(&self, view: NetworkState) {
-        let previous = self.routes.borrow().key_pairs.clone();
-        let problems = self.channels.problems.clone();
-        let routes = blocking(move || {
-            let routes = IngressRoutingTable::build(&view, &previous);
-            for (ingress, why) in &routes.problems {
-                problems.report(ingress, "NotServed", why);
-            }
-            routes
-        })
-        .await;
-        self.routes.send_replace(routes);
+impl Supervisor {
+    /// Creates a supervisor whose edge serves `sockets`.
+    pub fn new(channels: Channels, sockets: Sockets, data_dir: &Path) -> Self {
+        let access_log = AccessLog::new(data_dir, channels.problems.clone());
+        Self { channels, sockets, access_log }
     }
 
-    async fn accept(self: Arc<Self>, stream: TcpStream, secure: bool) -> Option<()> {
-        let client = Arc::new(IngressClientConnection {
-            address: stream.peer_addr().ok()?.ip(),
-            secure,
-            counted: false.into(),
-            has_new_request: false.into(),
-        });
-        if !secure {
-            return self.serve_connection(stream, client).await;
-        }
-        let handshake = async {
-            let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
-            let config = self.routes.borrow().certificate(started.client_hello().server_name().unwrap_or_default())?;
-            started.into_stream(config).await.ok()
-        };
-        let stream = tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, handshake).await.ok()??;
-        self.serve_connection(stream, client).await
-    }
-
-    async fn serve_connection(
-        self: Arc<Self>,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        client: Arc<IngressClientConnection>,
-    ) -> Option<()> {
-        let service = hyper::service::service_fn(|request| {
-            let proxy = self.clone();
-            let client = client.clone();
-            client.has_new_request.store(true, Ordering::Relaxed);
-            async move {
-                match proxy.proxy_request(request, &client).await {
-                    Ok(response) => Ok(response.map(Either::Left)),
-                    Err((status, why)) => {
-                        Response::builder().status(status).body(Either::Right(format!("{status}: {why}\n")))
-                    }
-                }
-            }
-        });
-        let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
-        builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE_TIMEOUT);
-        let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
-        let stops = async {
-            self.channels.drain.shutdown.cancelled().await;
-            tokio::time::sleep(DRAIN_IDLE_TIMEOUT).await;
-        };
-        let idles = async {
-            tokio::time::sleep(IDLE_TIMEOUT).await;
-            while client.has_new_request.swap(false, Ordering::Relaxed) {
-                tokio::time::sleep(IDLE_TIMEOUT).await;
-            }
-        };
+    /// Returns after the shutdown, when the edge has finished its requests. Dropping the future kills the edge.
+    pub async fn run(self) {
         tokio::select! {
-            ended = &mut connection => return ended.ok(),
-            () = stops => {}
-            () = idles => {}
+            () = self.keep_running() => {}
+            never = self.access_log.run() => match never {},
         }
-        connection.as_mut().graceful_shutdown();
-        connection.await.ok()
     }
 
-    async fn proxy_request(
-        &self,
-        request: Request<Incoming>,
-        client: &IngressClientConnection,
-    ) -> Result<Response<CountingBody>, IngressRejection> {
-        let (mut head, body) = request.into_parts();
-        let from_http1 = head.version < Version::HTTP_2;
-        let authority = head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.as_bytes().try_into().ok());
-        let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
-        if head.method == Method::CONNECT || !head.uri.path().starts_with('/') || has_path_traversal(head.uri.path()) {
-            return Err((StatusCode::BAD_REQUEST, "the request method or path is not allowed"));
+    async fn keep_running(&self) {
+        let Channels { problems, status, drain, .. } = &self.channels;
+        let mut views = self.channels.view.clone();
+        let is_needed = |view: &NetworkState| view.service(INGRESS_SERVICE).is_some();
+        if !is_needed(&views.borrow()) {
+            publish(status, Status::Ready);
+            drain.shutdown.run_until_cancelled(async { views.wait_for(is_needed).await.is_ok() }).await;
         }
-        let backend = self.routes.borrow().backend(&host, head.uri.path()).cloned();
-        let backend = backend.ok_or((StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
-        let overloaded = (StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting");
-        let namespace = crate::tables::namespace_of(&backend.service).to_owned();
-        let _client_permit = self.client_requests.try_acquire(client.address).ok_or(overloaded)?;
-        let _namespace_permit = self.namespace_requests.try_acquire(namespace).ok_or(overloaded)?;
-        let view = self.channels.view.borrow().clone();
-        let Some(port) = backend.port(&view) else {
-            let why = format!("the backend {} is no Service with endpoints and that TCP port", backend.service);
-            self.channels.problems.report(&backend.ingress, "NotServed", why);
-            return Err((StatusCode::SERVICE_UNAVAILABLE, "the Service or its port is missing"));
-        };
-        // Behind any other protocol, such as h2c, a client could ask for paths that are not routed.
-        let is_websocket = head.headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| is_websocket);
-        let http2 = upgrade.is_none()
-            && (matches!(&*port.app_protocol, "kubernetes.io/h2c" | "grpc") || is_grpc(&head.headers));
-        head.version = if http2 { Version::HTTP_2 } else { Version::HTTP_11 };
-        strip_hop_by_hop_headers(&mut head.headers, upgrade.is_some());
-        set_forwarding_headers(&mut head.headers, client, authority.as_ref().map_or("", Authority::as_str), http2);
 
-        let pods = view.targets(&backend.service, port);
-        let request = BackendRequest { head, body, service: &backend.service, pods };
-        let mut response = self.pods.send(request).await?;
-        response
-            .body()
-            .counters
-            .add(TrafficMetric::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
-        let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        strip_hop_by_hop_headers(response.headers_mut(), upgrade.is_some());
-        *response.version_mut() = Version::HTTP_11;
-        if let Some(upgrade) = upgrade {
-            self.tunnel(client.address, upgrade, hyper::upgrade::on(&mut response), response.body().counters.clone())?;
-        } else if from_http1 && self.channels.drain.shutdown.is_cancelled() {
-            // Closing a busy connection without notice would race with the client's next request.
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        Ok(response)
-    }
-
-    fn tunnel(
-        &self,
-        from: IpAddr,
-        client: OnUpgrade,
-        pod: OnUpgrade,
-        counters: Arc<EndpointCounters>,
-    ) -> Result<(), IngressRejection> {
-        let permit =
-            self.websockets.try_acquire(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
-        self.channels.drain.spawn("ingress-websocket", async move {
-            if let Ok((client, pod)) = tokio::try_join!(client, pod)
-                && let Ok((received, sent)) =
-                    tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await
-            {
-                counters.add(TrafficMetric::ReceivedBytes, received);
-                counters.add(TrafficMetric::SentBytes, sent);
+        let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+        let mut failed_at: Option<Instant> = None;
+        while !drain.shutdown.is_cancelled() {
+            let Err(error) = self.supervise().await;
+            if drain.shutdown.is_cancelled() {
+                return;
             }
-            drop(permit);
-        });
-        Ok(())
-    }
-}
 
-/// Returns true if the path has a `..` segment. `/public/../admin` would be routed as one path and served as another.
-fn has_path_traversal(path: &str) -> bool {
-    let plain = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
-    plain.split(['/', '\\', ';']).any(|segment| segment == "..")
-}
+            problems.report("", "IngressFailed", format!("restarting the edge process: {error}"));
+            let previous = failed_at.replace(Instant::now());
+            // An edge that hangs at its start takes the report timeout to fail.
+            if previous.is_some_and(|at| at.elapsed() < 2 * STABLE_AFTER) {
+                publish(status, Status::Failing(error.to_string()));
+                backoff.wait().await;
+            } else {
+                backoff.reset();
+            }
+        }
+    }
 
-fn is_grpc(headers: &HeaderMap) -> bool {
-    let rest = headers.get(CONTENT_TYPE).and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
-    rest.is_some_and(|rest| !rest.starts_with(b"-web"))
-}
+    /// Runs one edge process, and returns why it has ended.
+    async fn supervise(&self) -> io::Result<Infallible> {
+        let (process, mut stream) = Process::start(&self.sockets).await?;
+        let (reports, updates) = stream.split();
+        let Err(error) = tokio::try_join!(self.send(updates), self.receive(reports), process.watch_memory());
+        Err(process.kill(error).await)
+    }
 
-/// Removes the hop-by-hop headers (RFC 9110, section 7.6.1), and restores the upgrade headers for a WebSocket.
-fn strip_hop_by_hop_headers(headers: &mut HeaderMap, websocket: bool) {
-    let named =
-        headers.get_all(CONNECTION).iter().filter_map(|names| names.to_str().ok()).flat_map(|names| names.split(','));
-    let named = Vec::from_iter(named.map(|name| name.trim().to_owned()));
-    if headers.contains_key(http::header::TRANSFER_ENCODING) {
-        headers.remove(http::header::CONTENT_LENGTH);
-    }
-    for name in named.iter().map(String::as_str).chain(HOP_BY_HOP) {
-        headers.remove(name);
-    }
-    if websocket {
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    }
-}
+    async fn send(&self, mut stream: WriteHalf<'_>) -> io::Result<Infallible> {
+        let shutdown = &self.channels.drain.shutdown;
+        let mut views = self.channels.view.clone();
+        let mut suspects = self.channels.suspects.clone();
+        let mut sent = NetworkState::default();
+        loop {
+            let view = views.borrow_and_update().clone();
+            let old = std::mem::replace(&mut sent, view.clone());
+            let mut entries = blocking(move || view.update_since(&old)).await.unwrap_or_default().entries;
+            entries.retain(|entry| !entry.key.starts_with("policy/") && !entry.key.starts_with("pod/"));
 
-/// Sets the `X-Forwarded-*` and related headers, which give the pod the client's address and the requested host.
-fn set_forwarding_headers(headers: &mut HeaderMap, client: &IngressClientConnection, host: &str, http2: bool) {
-    // HTTP/2 sends cookies as separate headers, but HTTP/1.1 servers read only one.
-    let cookies = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes)).join(&b"; "[..]);
-    let address = client.address.to_string();
-    let (scheme, port) = if client.secure { ("https", "443") } else { ("http", "80") };
-    for (name, value) in [
-        ("cookie", &cookies[..]),
-        // In HTTP/2 a `Host` header would contradict the authority, which is the pod's address.
-        ("host", if http2 { b"" } else { host.as_bytes() }),
-        ("x-forwarded-for", address.as_bytes()),
-        ("x-real-ip", address.as_bytes()),
-        ("x-forwarded-host", host.as_bytes()),
-        ("x-forwarded-proto", scheme.as_bytes()),
-        ("x-forwarded-port", host.rsplit_once(':').map_or(port, |(_, port)| port).as_bytes()),
-    ] {
-        match HeaderValue::from_bytes(value) {
-            Ok(value) if !value.is_empty() => headers.insert(name, value),
-            _ => headers.remove(name),
-        };
+            let nodes = suspects.borrow_and_update().iter().map(str::to_owned).collect();
+            let drain = shutdown.is_cancelled();
+            protocol::send(&mut stream, &Update { entries, suspects: nodes, drain }).await?;
+            if drain {
+                return std::future::pending().await;
+            }
+            tokio::select! {
+                Ok(()) = views.changed() => {}
+                Ok(()) = suspects.changed() => {}
+                () = shutdown.cancelled() => {}
+            }
+        }
     }
-    headers.remove(FORWARDED);
-    if http2 {
-        headers.insert(TE, HeaderValue::from_static("trailers"));
+
+    async fn receive(&self, mut stream: ReadHalf<'_>) -> io::Result<Infallible> {
+        let status = &self.channels.status;
+        let started = Instant::now();
+        loop {
+            let report: Report =
+                with_timeout(REPORT_TIMEOUT_S, protocol::receive(&mut stream, MAX_REPORT_BYTES)).await?;
+            let was_failing = matches!(*status.borrow(), Status::Failing(_));
+            if report.is_ready && (!was_failing || started.elapsed() > STABLE_AFTER) {
+                publish(status, Status::Ready);
+            }
+            self.record(report);
+        }
+    }
+
+    fn record(&self, mut report: Report) {
+        let Channels { view, hints, problems, requests, .. } = &self.channels;
+        for address in report.hints.iter().filter_map(|address| address.parse().ok()) {
+            hints.report(address);
+        }
+
+        let view = view.borrow().clone();
+        for pb::Problem { about, reason, message } in report.problems {
+            if responses::is_current(&view, &about) {
+                let message =
+                    String::from_iter(message.chars().filter(|one| !one.is_control()).take(MAX_MESSAGE_CHARS));
+                problems.report(&about, &format!("{reason:.64}"), message);
+            }
+        }
+
+        report.flows.retain(|flow| view.service(&format!("{}/{}", flow.namespace, flow.service)).is_some());
+        requests.add_collected(report.flows, report.responses);
+        self.access_log.append(&report.access_log);
     }
 }

@@ -20,8 +20,8 @@ pub const SERVICE: &str = "0x2000";
 pub const MASQUERADE: &str = "0x4000";
 /// Connection mark for a connection to a Service without endpoints, which is rejected.
 const NO_ENDPOINTS: &str = "0x8000";
-/// Packet mark of the Ingress proxy. Unlike other packets from the node itself, these are subject to NetworkPolicies.
-pub const INGRESS_MARK: u32 = 0x1000;
+/// Packet mark of the Ingress proxy of earlier versions, which may still drain after an upgrade.
+const INGRESS_MARK: u32 = 0x1000;
 /// Names of the nftables sets that count new connections, received traffic and sent traffic, by Service address,
 /// backend and Service port.
 pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
@@ -185,8 +185,14 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            {counted} iifname != "lo" jump tally"#
     );
     out.chain("filter-input", &input);
+    // Unlike other packets of the node itself, those of the edge are subject to NetworkPolicies. It must not reach the
+    // node's private services or a cloud's metadata either.
+    let edge = format!("meta skuid {}", edge::USER_ID);
+    let private = if ip == "ip" { "{ 127.0.0.0/8, 169.254.0.0/16 }" } else { "{ ::1, fe80::/10 }" };
     let output = format!(
         r#"type filter hook output priority -1
+           ct state new {edge} {ip} daddr {private} goto refuse
+           oifname "{bridge}" {edge} ct direction original jump police
            oifname "{bridge}" ct direction reply jump police
            oifname "{bridge}" meta mark {INGRESS_MARK} jump police
            {RECORD_CONTACT}

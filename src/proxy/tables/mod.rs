@@ -27,7 +27,7 @@ use rpc::service_cost::ServiceCost;
 use crate::feed::network_state::{ChangedKeys, NetworkState, ServiceIndexKey};
 use crate::mesh::PodNetworkMode;
 use crate::reachability::{Suspects, passive};
-pub use base::{ADMITTED, CONTACTED, COUNTERS, INGRESS_MARK, RESPONDED};
+pub use base::{ADMITTED, CONTACTED, COUNTERS, RESPONDED};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
 use services::{HostConflicts, ServiceFrontend};

@@ -29,6 +29,38 @@ pub fn serves_with_the_newest_certificate(Fixture { lab, router, .. }: &Fixture)
     }
 }
 
+pub fn protects_or_closes_and_explains(Fixture { lab, .. }: &Fixture) {
+    let annotate = |annotation: &str| {
+        lab.sh("router", &format!("kubectl annotate ingress admin nginx.ingress.kubernetes.io/{annotation} 2>&1"))
+    };
+    let expect_status = |options: &str, expected: &str| {
+        let curl = "curl -s -m 9 --noproxy '*' -o /dev/null -w '%{http_code}' -H 'Host: trio.example' 192.0.2.5/admin";
+        eventually(expected, || match lab.sh("router", &format!("{curl} {options} || true")) {
+            status if status == expected => Ok(()),
+            status => Err(status),
+        });
+    };
+
+    lab.sh("router", "kubectl create secret generic users --from-literal auth=ann:$(openssl passwd -apr1 example)");
+    lab.kubectl.run("create ingress admin --rule trio.example/admin*=trio:80", &[]);
+    annotate("enable-access-log=true");
+    assert!(annotate("auth-type=basic").contains("Warning: the Ingress is not served"));
+    expect_status("", "503");
+    lab.kubectl.wait_for_output("events --for ingress/admin", "auth-secret: it must be the name of a Secret");
+
+    assert!(!annotate("auth-secret=users").contains("Warning"));
+    expect_status("-u ann:wrong", "401");
+    expect_status("-u ann:example", "200");
+
+    let series = r#"hactl_ingress_requests_total{namespace="default",ingress="admin",host="trio.example",path="/admin",status="401"}"#;
+    lab.kubectl.wait_for_output("get --raw /api/v1/nodes/w1/proxy/metrics", series);
+    eventually("the request is logged", || {
+        let log = std::fs::read_to_string(format!("{}/w1/data/proxy/access.log", lab.dir)).unwrap_or_default();
+        if log.contains(r#""status":401"#) { Ok(()) } else { Err(log) }
+    });
+    lab.kubectl.run("delete ingress admin", &[]);
+}
+
 pub fn a_rollout_loses_no_request_and_all_are_counted(Fixture { lab, router, .. }: &Fixture) {
     let kubectl = &lab.kubectl;
     let addresses = ["192.0.2.10:80", "192.0.2.11:80"];

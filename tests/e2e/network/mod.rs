@@ -65,6 +65,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     services::move_udp_flows_to_new_endpoints(fixture);
     services::resolve_by_dns(fixture);
     ingress::serves_with_the_newest_certificate(fixture);
+    ingress::protects_or_closes_and_explains(fixture);
     host_ports::udp_senders_reach_each_new_pod(fixture);
     host_ports::the_ingress_yields_its_ports_and_returns(fixture);
     policies::forged_sources_are_dropped(fixture);

@@ -147,6 +147,37 @@ fn only_dataplane(lab: &NetworkTestLab, machine: &str) -> Pid {
     })
 }
 
+/// Returns the pid of the edge process of a dataplane, once it has dropped its privileges.
+fn confined_edge(dataplane: Pid) -> Pid {
+    let parent = format!("PPid:\t{dataplane}\n");
+    let expected =
+        ["Name:\thactl-edge", &parent, "Uid:\t65529\t65529\t65529", "CapPrm:\t0000000000000000", "Seccomp:\t2"];
+    eventually("an edge runs without privileges", || {
+        let found = std::fs::read_dir("/proc").expect("/proc").flatten().find(|entry| {
+            let status = std::fs::read_to_string(entry.path().join("status")).unwrap_or_default();
+            expected.iter().all(|line| status.contains(line)) && !status.contains("State:\tZ")
+        });
+        found.and_then(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).ok_or("none")
+    })
+}
+
+/// Checks that a killed or hung edge is replaced, while DNS goes on and the Ingress's clients wait.
+fn the_edge_fails_alone(lab: &NetworkTestLab, lookup: impl Fn() -> io::Result<()> + Sync) {
+    let dataplane = only_dataplane(lab, "w2");
+    let killed = confined_edge(dataplane);
+    kill(killed, Signal::SIGKILL).expect("signalled");
+    await_exit(killed);
+    http_get(lab.machine("router").connect("192.0.2.6:80"), "web.example").expect("the next edge responds");
+
+    let hung = confined_edge(dataplane);
+    freeze(hung);
+    lab.machine("w2").within(&lookup).expect("DNS does not wait for the edge");
+    http_get(lab.machine("router").connect("192.0.2.6:80"), "web.example").expect("a hung edge is replaced");
+    await_exit(hung);
+    assert_eq!(only_dataplane(lab, "w2"), dataplane);
+    lab.kubectl.wait_for_output("describe node w2", "restarting the edge process");
+}
+
 /// Waits until the last thread has exited, and so the process's sockets are closed.
 fn await_exit(pid: Pid) {
     let is_zombie = |status: String| status.contains("State:\tZ") && status.contains("Threads:\t1\n");
@@ -272,6 +303,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     }
     drop(response);
     first.into_iter().for_each(await_exit);
+    the_edge_fails_alone(lab, || receive_response(send_query(dns, "web"), 20));
 
     // Traffic that arrives while no dataplane serves waits in the sockets that `hactl run` holds.
     let parent = hactl_pid(lab, "w1");
@@ -313,6 +345,8 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     assert!(down.contains("dns-down") && !down.contains("elements"), "the fallback has ended: {down}");
     pod.within(attempt).expect("the new dataplane responds");
 
+    let edge = confined_edge(only_dataplane(lab, "w2"));
     lab.sh("w2", &format!("{HACTL} cluster leave --force --data-dir {}/w2/data", lab.dir));
     assert_eq!(dataplanes(lab, "w2"), []);
+    await_exit(edge);
 }

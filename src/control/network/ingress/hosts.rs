@@ -1,23 +1,20 @@
-//! Gives each Ingress host to the namespace that claimed it first, and removes it from the others. This module does no
-//! I/O.
+//! Gives each Ingress host to the namespace that [claimed](super::claims) it first, and removes it from the others.
 //!
-//! `control::network::ingress_claims` defines the claims. Proxies receive only the remaining routes and know nothing
-//! about claims.
+//! Proxies receive only the remaining routes and know nothing about claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::network::ingress_claims::{
-    self, CERTIFICATE_PREFIX, DEFAULT_BACKEND, IngressClaims, SHARE_ANNOTATION, UNRECORDED,
-};
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::typed;
-use rpc::pb;
+use routing::{Listener, Route};
 use state::{Key, Revision};
+
+use super::claims::{self, CERTIFICATE_PREFIX, DEFAULT_BACKEND, IngressClaims, SHARE_ANNOTATION, UNRECORDED};
 
 /// A compiled Ingress with the hosts and paths that it claims and the namespaces that it shares them with.
 #[derive(PartialEq)]
 pub struct CompiledIngress {
-    item: pb::Ingress,
+    route: Route,
     created: Revision,
     claims: IngressClaims,
     shared_with: BTreeSet<String>,
@@ -28,7 +25,7 @@ pub struct ConflictResolvedIngress {
     /// The storage key of the Ingress.
     pub key: Key,
     /// The Ingress as it is sent to the proxies.
-    pub item: pb::Ingress,
+    pub route: Route,
     /// The message of a Warning Event, if the Ingress lost a route to another namespace.
     pub conflict: Option<String>,
 }
@@ -58,23 +55,25 @@ fn covering_names(name: &str) -> Vec<String> {
 }
 
 impl CompiledIngress {
-    /// Reads the claims of an Ingress. `item` is its compiled form, and `created` the revision of its creation.
-    pub fn new(ingress: &Ingress, item: pb::Ingress, created: Revision) -> Self {
+    /// Reads the claims of an Ingress. `route` is its compiled form, and `created` the revision of its creation.
+    pub fn new(ingress: &Ingress, route: Route, created: Revision) -> Self {
         let namespaces =
             typed::annotation(&ingress.metadata, SHARE_ANNOTATION).unwrap_or_default().split_terminator(',');
         let shared_with = namespaces.map(|namespace| namespace.trim().to_owned()).collect();
-        Self { item, created, claims: ingress_claims::claims(ingress), shared_with }
+        Self { route, created, claims: claims::claims(ingress), shared_with }
     }
 
-    fn without(&self, lost: &BTreeSet<String>) -> pb::Ingress {
-        let mut item = self.item.clone();
-        item.paths.retain(|path| !lost.contains(&ingress_claims::route_name(&path.host, &path.path)));
-        item.default_only_for_hosts = lost.contains(DEFAULT_BACKEND);
+    fn without(&self, lost: &BTreeSet<String>) -> Route {
+        let mut route = self.route.clone();
+        route.rules.retain(|rule| {
+            let name = claims::route_name(&rule.host, &rule.path);
+            self.claims.contains_key(&name) && !lost.contains(&name)
+        });
         // The Secrets of the wildcard and default certificates that were lost, by host.
         let mut shadowed = BTreeMap::new();
-        item.tls.retain_mut(|tls| {
+        route.listeners.retain_mut(|tls| {
             let mut is_kept = |host: &str| {
-                let name = ingress_claims::certificate_name(host);
+                let name = claims::certificate_name(host);
                 if lost.contains(&name) && name.starts_with(CERTIFICATE_PREFIX) {
                     shadowed.entry(host.to_owned()).or_insert_with(|| tls.secret.clone());
                 }
@@ -87,17 +86,17 @@ impl CompiledIngress {
             !tls.hosts.is_empty()
         });
         // These certificates still serve the hosts of this Ingress.
-        let hosts = BTreeSet::from_iter(item.paths.iter().map(|path| &path.host).filter(|host| !host.is_empty()));
+        let hosts = BTreeSet::from_iter(route.rules.iter().map(|rule| &rule.host).filter(|host| !host.is_empty()));
         for host in hosts {
             let secret = wildcard(host).and_then(|name| shadowed.get(&name)).or(shadowed.get(""));
-            item.tls.extend(secret.map(|secret| pb::IngressTls { hosts: vec![host.clone()], secret: secret.clone() }));
+            route.listeners.extend(secret.map(|secret| Listener { hosts: vec![host.clone()], secret: secret.clone() }));
         }
-        item
+        route
     }
 }
 
 impl HostClaims {
-    /// Replaces or removes an Ingress. [`Self::resolve`] returns its item.
+    /// Replaces or removes an Ingress. [`Self::resolve`] returns its route.
     pub fn set(&mut self, key: &Key, claimant: Option<CompiledIngress>) {
         if self.claimants.get(key) == claimant.as_ref() {
             return;
@@ -122,8 +121,8 @@ impl HostClaims {
         let nothing = BTreeSet::new();
         let resolution = |key: Key| {
             let lost = self.lost.get(&key).unwrap_or(&nothing);
-            let item = self.claimants.get(&key)?.without(lost);
-            let has_hosts = item.paths.iter().any(|path| !path.host.is_empty());
+            let route = self.claimants.get(&key)?.without(lost);
+            let has_hosts = route.rules.iter().any(|rule| !rule.host.is_empty());
             let is_noticeable =
                 |name: &&String| !(name.starts_with(CERTIFICATE_PREFIX) || (*name == DEFAULT_BACKEND && has_hosts));
             let conflict = lost.iter().find(is_noticeable).map(|name| {
@@ -132,7 +131,7 @@ impl HostClaims {
                      it with the annotation {SHARE_ANNOTATION}"
                 )
             });
-            Some(ConflictResolvedIngress { key, item, conflict })
+            Some(ConflictResolvedIngress { key, route, conflict })
         };
         changed.into_iter().filter_map(resolution).collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! The creation time of an Ingress cannot order claims, because an old Ingress can be edited to name a new host.
 //! Admission therefore records the revisions in the annotation [`CLAIMS_ANNOTATION`] and discards what a client writes
-//! there. `master::network` gives each name to the namespace with the earliest claim.
+//! there. [`super::hosts`] gives each name to the namespace with the earliest claim.
 //!
 //! **Invariant:** a claim without a recorded revision has the revision [`UNRECORDED`], which precedes all others. An
 //! upgrade therefore removes no routes, and an annotation forged before the upgrade cannot take a name from another
@@ -12,7 +12,11 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::typed::{self, items, text};
+use routing::PathMatch;
+use routing::path::{Reading, normalize};
 use state::Revision;
+
+use super::annotations::Annotations;
 
 /// Annotation with a JSON object that maps the names an Ingress claims to revisions. The key [`OTHER_NAMES`] stands for
 /// every name that is not listed.
@@ -36,11 +40,19 @@ const MAX_PATH_SEGMENTS: usize = 16;
 pub type IngressClaims = BTreeMap<String, Revision>;
 
 /// Returns the name that a path of a rule claims: the host, or without a host the path and everything below it.
-pub fn route_name(host: &str, path: &str) -> String {
+pub fn route_name(host: &str, path: &PathMatch) -> String {
     if !host.is_empty() {
         return host.to_owned();
     }
-    let segments = path.split('/').filter(|segment| !segment.is_empty()).take(MAX_PATH_SEGMENTS);
+    if *path == PathMatch::Default {
+        return DEFAULT_BACKEND.to_owned();
+    }
+
+    // Another spelling must not get around a claim.
+    let path = String::from_utf8_lossy(&normalize(&path.directory(), Reading::Lenient)).to_ascii_lowercase();
+    // A closed route takes a final `*` for a wildcard.
+    let segments =
+        path.trim_end_matches(['.', '*']).split('/').filter(|segment| !segment.is_empty()).take(MAX_PATH_SEGMENTS);
     format!("/{}", Vec::from_iter(segments).join("/"))
 }
 
@@ -58,11 +70,12 @@ pub fn recorded(ingress: &Ingress) -> IngressClaims {
 /// Returns all claims of an Ingress.
 pub fn claims(ingress: &Ingress) -> IngressClaims {
     let Some(spec) = &ingress.spec else { return IngressClaims::new() };
+    let has_patterns = super::has_patterns(&mut Annotations::new(&ingress.metadata));
     let mut names = Vec::new();
     for rule in items(&spec.rules) {
         let paths = rule.http.iter().flat_map(|http| &http.paths);
         match text(&rule.host) {
-            "" => names.extend(paths.map(|path| route_name("", text(&path.path)))),
+            "" => names.extend(paths.map(|path| route_name("", &super::path_match(path, has_patterns)))),
             host => names.push(host.to_owned()),
         }
     }

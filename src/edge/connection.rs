@@ -1,0 +1,125 @@
+//! Serves one client's connection: the PROXY protocol, TLS, and HTTP/1.1 or HTTP/2 with limited buffers.
+//!
+//! Errors of a client are not logged, because anybody can cause them.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use base::task;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::budget::{Account, Permit};
+use crate::handler::Handler;
+use crate::proxy_protocol;
+use crate::visit::Peer;
+use crate::watchdog::{Activity, Order};
+use crate::worker::{Shared, Worker};
+
+/// Maximum size of a request line and headers, and of a connection's buffer, in bytes. nginx allows 32 KiB.
+pub const MAX_HEAD_BYTES: usize = 64 << 10;
+/// Timeout for the PROXY protocol's header, and for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of unsent bytes in the kernel. It would otherwise keep megabytes for a client that does not read.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
+const MAX_STREAMS: u32 = 128;
+const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Serves `stream` until it closes. `permit` is charged to its peer.
+pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit: Permit, is_tls: bool) -> Option<()> {
+    let shared = &worker.shared;
+    let mut stream = TcpStream::from_std(stream).ok()?;
+    let mut address = stream.peer_addr().ok()?.ip();
+    base::tcp::set_options(&stream, KEEPALIVE_INTERVAL).ok()?;
+    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES).ok()?;
+
+    if shared.table.load().settings.expects_proxy_header(address) {
+        let source = timeout(HANDSHAKE_TIMEOUT, proxy_protocol::read(&mut stream)).await.ok()?;
+        if source.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+            let message = format!("{address} sent no PROXY protocol header, which ingress-proxy-protocol requires");
+            shared.telemetry.problem("", "ProxyHeaderMissing", message);
+        }
+        address = source.ok()?.unwrap_or(address);
+        permit = shared.admit_connection(address)?;
+    }
+
+    let client = permit.client.clone();
+    let handler = Handler { activity: worker.watchdog.watch(permit), peer: Peer::new(address, is_tls), worker };
+    if !is_tls {
+        return Box::pin(serve_http(stream, handler)).await;
+    }
+    let handshake = Box::pin(accept_tls(&handler.worker.shared, stream, client));
+    let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
+    Box::pin(serve_http(stream, handler)).await
+}
+
+async fn accept_tls(shared: &Shared, stream: TcpStream, client: Arc<Account>) -> Option<Box<TlsStream<TcpStream>>> {
+    let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
+    let site = shared.table.load().site(started.client_hello().server_name().unwrap_or_default())?.clone();
+
+    let handshake = async move {
+        let turn = client.handshakes.acquire().await.ok()?;
+        tokio::task::yield_now().await;
+        // This computes the signature.
+        let accepting = started.into_stream(site.config);
+        drop(turn);
+        accepting.await.ok().map(Box::new)
+    };
+    if site.is_slow {
+        return AbortOnDropHandle::new(shared.slow_handshakes.spawn(handshake)).await.ok()?;
+    }
+    handshake.await
+}
+
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, handler: Handler) -> Option<()> {
+    let activity = handler.activity.clone();
+    let handler = Arc::new(handler);
+    let service = hyper::service::service_fn(move |request| handler.clone().handle(request));
+
+    let mut builder = hyper_util::server::conn::auto::Builder::new(StreamExecutor(activity.clone()));
+    builder.http1().max_buf_size(MAX_HEAD_BYTES).header_read_timeout(None);
+    builder
+        .http2()
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+        .max_header_list_size(MAX_HEAD_BYTES as u32 / 2)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+
+    let mut is_finishing = false;
+    poll_fn(|cx| {
+        match activity.order(cx) {
+            Order::Close => return Poll::Ready(None),
+            Order::Finish if !is_finishing => {
+                is_finishing = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            Order::Finish | Order::Serve => {}
+        }
+        connection.as_mut().poll(cx).map(Result::ok)
+    })
+    .await
+}
+
+/// Runs the streams of an HTTP/2 connection so that each can be ended alone. hyper does not poll the body of a stream
+/// whose window is closed, so the body cannot end it.
+#[derive(Clone)]
+struct StreamExecutor(Arc<Activity>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        self.0.add_task(task::spawn("edge-stream", stream).abort_handle());
+    }
+}

@@ -1,0 +1,276 @@
+//! The path of one request: admit, validate, match, filter, forward.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+
+use crate::body::{Chunk, RequestBody};
+use crate::budget::{REQUEST_BYTES, TRANSFER_BYTES};
+use crate::exchange::{Direction, Exchange, Failure, Sender};
+use crate::filters::{self, ResponseHeaders, affinity};
+use crate::reply::LocalReply;
+use crate::table::{Endpoints, Rule};
+use crate::telemetry::AccessEntry;
+use crate::upstream::{Call, ResponseBody, Transport};
+use crate::visit::{Peer, Visit};
+use crate::watchdog::Activity;
+use crate::worker::Worker;
+use crate::{headers, tunnel};
+
+/// Maximum size of a body that is buffered so that its request can be repeated. Linkerd has the same limit.
+const MAX_BUFFERED_BYTES: u64 = 64 << 10;
+/// The memory of a header in addition to its name and value, in bytes.
+const HEADER_OVERHEAD_BYTES: usize = 128;
+
+/// Handles the requests of one connection.
+pub struct Handler {
+    /// The connection's thread.
+    pub worker: Arc<Worker>,
+    /// The other end of the connection.
+    pub peer: Peer,
+    /// The connection's entry in the watchdog.
+    pub activity: Arc<Activity>,
+}
+
+/// A request that has a rule.
+struct Routed {
+    head: Parts,
+    body: RequestBody,
+    visit: Visit,
+    rule: Arc<Rule>,
+    /// The protocol to which the client wants to switch, and its connection once it has.
+    upgrade: Option<(HeaderValue, OnUpgrade)>,
+}
+
+/// Counts a cancellation when it is dropped without having been emptied.
+struct CancelGuard<'a>(Option<&'a Activity>);
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(activity) = self.0 {
+            activity.count_cancellation();
+        }
+    }
+}
+
+impl Handler {
+    /// Responds to a request. It is admitted at once, so that a rejected one holds no memory while it waits to run.
+    pub fn handle(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> {
+        let client = self.peer.client(request.headers(), &self.worker.shared.table.load().settings);
+        let admitted = self.admit(&request, &client).map(|exchange| Box::pin(self.respond(request, client, exchange)));
+        async move {
+            let Some(responding) = admitted else {
+                let mut response = Response::default();
+                *response.status_mut() = Failure::Overloaded.reply().status;
+                return Ok(response);
+            };
+            Ok(responding.await)
+        }
+    }
+
+    fn admit(&self, request: &Request<Incoming>, client: &Peer) -> Option<Arc<Exchange>> {
+        let budget = &self.worker.shared.budget;
+        let account = match client.address == self.peer.address {
+            true => self.activity.permit.client.clone(),
+            false => budget.client(client.address),
+        };
+        let headers =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
+        let head_bytes =
+            headers.sum::<usize>() + request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        // An HTTP/2 client may fill its window before the body is read.
+        let window_bytes = match request.version() {
+            Version::HTTP_2 => request.body().size_hint().upper().unwrap_or(u64::MAX).min(TRANSFER_BYTES as u64),
+            _ => 0,
+        };
+
+        let Some(permit) = budget.acquire(account, REQUEST_BYTES + 2 * head_bytes + window_bytes as usize) else {
+            self.worker.shared.telemetry.overloaded(client.address);
+            self.worker.counter.add_rejected();
+            return None;
+        };
+        let exchange = Arc::new(Exchange::new(permit, self.worker.counter.clone()));
+        let is_first = self.activity.add(&exchange);
+        exchange.record().is_first = is_first;
+        Some(exchange)
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        client: Peer,
+        exchange: Arc<Exchange>,
+    ) -> Response<ResponseBody> {
+        let is_http1 = request.version() < Version::HTTP_2;
+        let mut guard = CancelGuard(Some(&self.activity));
+        let mut extra = ResponseHeaders::default();
+        let outcome = match self.route(request, client, &exchange) {
+            Ok(mut routed) => tokio::select! {
+                biased;
+                failure = exchange.failed() => Err(failure.reply()),
+                outcome = self.forward(&mut routed, &exchange, &mut extra) => outcome,
+            },
+            Err(reply) => Err(reply),
+        };
+        guard.0 = None;
+
+        let mut response = outcome.unwrap_or_else(|reply| local_response(reply, &exchange));
+        exchange.record().set_status(response.status().as_u16());
+        extra.apply(response.headers_mut());
+
+        // Closing a busy connection without notice would race with the client's next request.
+        let closes = self.worker.shared.is_draining.load(Ordering::Relaxed) || exchange.has_failed();
+        if closes && is_http1 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+
+    fn route(&self, request: Request<Incoming>, client: Peer, exchange: &Arc<Exchange>) -> Result<Routed, LocalReply> {
+        let table = self.worker.shared.table.load();
+        let (mut head, body) = request.into_parts();
+        let body = RequestBody::new(body, exchange, head.headers.contains_key(EXPECT));
+
+        let address = client.address;
+        let matched =
+            Visit::new(&head, client).and_then(|visit| Ok((table.find(&visit.host, visit.target.path())?, visit)));
+        let own_setting = matched.as_ref().ok().and_then(|(rule, _)| rule.route.model.access_log);
+        if own_setting.unwrap_or(table.settings.access_log) {
+            exchange.record().entry = Some(AccessEntry::new(&head, address));
+        }
+        let (rule, visit) = matched?;
+        exchange.set_rule(rule).map_err(Failure::reply)?;
+
+        let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));
+        headers::prepare_request(&mut head.headers, &visit, table.settings.trusts(self.peer.address));
+        head.uri = visit.target.clone().into();
+        Ok(Routed { head, body, visit, rule: rule.clone(), upgrade })
+    }
+
+    async fn forward(
+        &self,
+        request: &mut Routed,
+        exchange: &Arc<Exchange>,
+        extra: &mut ResponseHeaders,
+    ) -> Result<Response<ResponseBody>, LocalReply> {
+        let shared = &self.worker.shared;
+        if !request.rule.route.model.filters.is_empty() {
+            let context = filters::Context {
+                state: &shared.filters,
+                table: &shared.table,
+                upstream: &shared.upstream,
+                pool: &self.worker.pool,
+                visit: &request.visit,
+                rule: &request.rule,
+                exchange,
+            };
+            Box::pin(filters::apply(context, &mut request.head, &request.body, extra)).await?;
+        }
+
+        let endpoints = shared.table.load().backend(&request.rule)?.clone();
+        let has_length = request.body.size_hint().exact().is_some();
+        let transport = prepare(request, &endpoints, exchange).await.map_err(Failure::reply)?;
+        let Routed { head, body, visit, rule, upgrade } = request;
+        let cookie = rule.route.model.affinity.as_ref();
+        let preferred = cookie.and_then(|cookie| affinity::endpoint(cookie, &head.headers, &endpoints));
+
+        let call = Call {
+            pool: &self.worker.pool,
+            head,
+            body,
+            endpoints: &endpoints,
+            preferred,
+            transport,
+            connect_timeout_s: rule.route.model.timeouts.connect_s,
+            exchange: Some(exchange),
+        };
+        let (mut response, lease) = shared.upstream.send(&call).await?;
+
+        let switched = headers::upgrade(response.headers());
+        headers::prepare_response(response.headers_mut());
+        *response.version_mut() = Version::HTTP_11;
+        if let Some(cookie) = cookie
+            && preferred.is_none_or(|preferred| preferred.address != lease.endpoint.address)
+        {
+            extra.append(SET_COOKIE, affinity::set_cookie(cookie, rule, visit, &lease.endpoint));
+        }
+
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let (protocol, (_, client)) = switched.zip(upgrade.take()).ok_or_else(unexpected_upgrade)?;
+            let pod = hyper::upgrade::on(&mut response).await.map_err(|_| unexpected_upgrade())?;
+            headers::set_upgrade(response.headers_mut(), protocol);
+            tunnel::spawn(client, pod, exchange.clone(), self.activity.clone());
+            return Ok(response.map(|_| ResponseBody::Empty));
+        }
+        if !has_length {
+            exchange.allow_quiet_upload();
+        }
+        Ok(response.map(|body| ResponseBody::new(body, lease, exchange.clone())))
+    }
+}
+
+/// Chooses the protocol towards the pod, starts the timeouts, and buffers a body that may have to be repeated.
+async fn prepare(request: &mut Routed, endpoints: &Endpoints, exchange: &Arc<Exchange>) -> Result<Transport, Failure> {
+    let is_grpc = headers::is_grpc(&request.head.headers);
+    let mut protocol = request.rule.route.model.protocol.unwrap_or(endpoints.protocol);
+    protocol.http2 = (protocol.http2 || is_grpc) && request.upgrade.is_none();
+    if let Some((protocol, _)) = &request.upgrade {
+        headers::set_upgrade(&mut request.head.headers, protocol.clone());
+    }
+    if protocol.http2 {
+        exchange.reserve_buffers(Direction::Download)?;
+    }
+
+    // A gRPC stream has no response headers until its first message.
+    let pod = if is_grpc && protocol.http2 { Sender::Streaming } else { Sender::Sending };
+    let length = request.body.size_hint().exact();
+    exchange.expect(Direction::Download, pod);
+    match length {
+        Some(0) => {}
+        Some(_) => exchange.expect(Direction::Upload, Sender::Sending),
+        None => exchange.expect(Direction::Upload, pod),
+    }
+    if matches!(length, Some(1..=MAX_BUFFERED_BYTES)) && request.head.method.is_idempotent() {
+        request.body = request.body.clone().buffer(exchange).await?;
+    }
+
+    exchange.record().is_forwarded = true;
+    Ok(Transport { protocol, has_small_buffers: request.head.version == Version::HTTP_2, public_name: None })
+}
+
+fn unexpected_upgrade() -> LocalReply {
+    Failure::PodBody.reply().because("BackendFailed", "the pod switched to a protocol that was not requested")
+}
+
+fn local_response(reply: LocalReply, exchange: &Arc<Exchange>) -> Response<ResponseBody> {
+    let LocalReply { status, message, headers, cause } = reply;
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response.headers_mut().extend(headers);
+    exchange.expect(Direction::Download, Sender::Done);
+    if status.as_u16() < 400 {
+        return response;
+    }
+
+    let text = Chunk::new(format!("{status}: {message}\n").into(), Direction::Download, exchange);
+    *response.body_mut() = text.map_or(ResponseBody::Empty, ResponseBody::Local);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+
+    let mut record = exchange.record();
+    record.error = Some(message.into());
+    if let Some((reason, cause)) = cause {
+        record.reason = Some(reason);
+        record.error = Some(cause.into());
+    }
+    response
+}

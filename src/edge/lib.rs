@@ -1,0 +1,42 @@
+//! The edge proxy: the unprivileged process on each node that serves the [routing model](routing) to the internet.
+//! hyper speaks HTTP and rustls TLS. `docs/internals/edge.md` gives the reasons for the design.
+//!
+//! ```text
+//!   dataplane ── Update ─▶ process ─▶ table
+//!       ▲                     │ accepts
+//!       │                     ▼
+//!     Report        worker ─▶ connection ─▶ handler: normalize, match, filters ─▶ upstream ─▶ pod
+//!       │              │ sweeps                │
+//!   telemetry ◀──── exchange ◀─────────────── body
+//! ```
+//!
+//! It knows nothing of Ingresses or their annotations; `control::network::ingress` translates those.
+//!
+//! **Invariant:** everything that a client makes the edge hold is charged to that client, and ends when it stalls.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
+
+mod body;
+mod budget;
+mod connection;
+mod exchange;
+mod filters;
+mod handler;
+mod headers;
+mod process;
+pub mod protocol;
+mod proxy_protocol;
+mod reply;
+mod sandbox;
+mod table;
+mod telemetry;
+#[cfg(test)]
+mod tests;
+mod tunnel;
+mod upstream;
+mod visit;
+mod watchdog;
+mod worker;
+
+pub use process::run;
+pub use sandbox::USER_ID;

@@ -1,0 +1,179 @@
+//! The routing table: from host and path to a rule, from host to a certificate, and from a Service to its pods. It is
+//! immutable, and [`Builder`] makes the next one at a cost proportional to the change.
+//!
+//! **Invariant:** a request for a host that some route names never falls through to another tenant's wildcard, rule
+//! without a host, or default backend.
+
+mod builder;
+mod endpoints;
+mod host;
+mod secret;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::StatusCode;
+use imbl::HashMap;
+use ipnet::IpNet;
+use routing::Port;
+use routing::path::{self, Reading};
+use rpc::tls::Site;
+
+use crate::reply::LocalReply;
+pub use builder::Builder;
+pub use endpoints::{Endpoint, Endpoints};
+pub use host::Rule;
+use host::{Host, Search};
+pub use secret::{Secret, User};
+
+/// The namespace whose wildcard rules and default backend may serve the hosts of every other namespace.
+const SYSTEM_NAMESPACE: &str = "kube-system";
+
+/// The cluster's settings for the edge.
+#[derive(Clone, Default)]
+pub struct Settings {
+    trusted_proxies: Vec<IpNet>,
+    proxy_protocol: bool,
+    /// Whether requests are logged, unless their route says otherwise.
+    pub access_log: bool,
+}
+
+impl Settings {
+    /// Returns whether `address` may state the address of its client.
+    pub fn trusts(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|range| range.contains(&address))
+    }
+
+    /// Returns whether connections from `address` begin with a PROXY protocol header.
+    pub fn expects_proxy_header(&self, address: IpAddr) -> bool {
+        self.proxy_protocol && self.trusts(address)
+    }
+}
+
+/// One version of the routing table. Secrets and Services are named `NAMESPACE/NAME`.
+#[derive(Clone, Default)]
+pub struct Table {
+    /// The cluster's settings.
+    pub settings: Settings,
+    /// The rules by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
+    hosts: HashMap<String, Arc<Host>>,
+    secrets: HashMap<String, Arc<Secret>>,
+    services: HashMap<String, Arc<[Arc<Endpoints>]>>,
+    /// The addresses of the cluster's ranges, nodes and load balancers, by feed key.
+    addresses: HashMap<String, Vec<IpNet>>,
+}
+
+impl Table {
+    /// Returns the entries that apply to `host`, most specific first.
+    fn hosts<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a Host> {
+        let wildcard = host.find('.').map(|dot| &host[dot..]);
+        [Some(host), wildcard, Some("")].into_iter().filter_map(|name| Some(&**self.hosts.get(name?)?))
+    }
+
+    /// Returns whether a route names `host`, or a wildcard for it.
+    pub fn has_host(&self, host: &str) -> bool {
+        self.hosts(host).any(|entry| !entry.owners.is_empty())
+    }
+
+    /// Returns whether a route of `namespace` names exactly `host`.
+    pub fn is_owner(&self, host: &str, namespace: &str) -> bool {
+        self.hosts.get(host).is_some_and(|entry| entry.owners.contains(namespace))
+    }
+
+    /// Returns the rule for a request.
+    ///
+    /// # Errors
+    /// 404 without a rule. 400 if a backend could read the path as one that belongs to another rule.
+    pub fn find(&self, host: &str, path: &str) -> Result<&Arc<Rule>, LocalReply> {
+        if !path::is_valid(path) {
+            return Err(LocalReply::bad_request("the path has a .. segment or a malformed escape"));
+        }
+        let normal = path::normalize(path, Reading::Normal);
+        let rule = self.search(host, &normal)?;
+        let rule = rule.ok_or_else(|| LocalReply::new(StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
+
+        let readings: &[_] = if path::is_plain(path) { &[Reading::Normal] } else { &Reading::ALL };
+        for reading in readings {
+            let spelling = path::normalize(path, *reading);
+            let differs =
+                spelling != normal && self.search(host, &spelling)?.is_some_and(|other| !other.is_equivalent(rule));
+            if differs || self.is_protected_in_lowercase(host, &spelling, rule)? {
+                return Err(LocalReply::bad_request("the path can be read as that of another route"));
+            }
+        }
+        Ok(rule)
+    }
+
+    /// Returns whether capitals take `path` from a protected route to `rule`. Express and ASP.NET ignore them.
+    fn is_protected_in_lowercase(&self, host: &str, path: &[u8], rule: &Rule) -> Result<bool, LocalReply> {
+        if !path.iter().any(u8::is_ascii_uppercase) {
+            return Ok(false);
+        }
+        let Some(other) = self.search(host, &path.to_ascii_lowercase())? else { return Ok(false) };
+        Ok(other.protects_part_of(rule) && !Arc::ptr_eq(&other.route, &rule.route))
+    }
+
+    fn search(&self, host: &str, path: &[u8]) -> Result<Option<&Arc<Rule>>, LocalReply> {
+        let mut owners = None;
+        for entry in self.hosts(host) {
+            if !entry.owners.is_empty() {
+                owners.get_or_insert(&entry.owners);
+            }
+            let is_allowed = |namespace: &str| {
+                namespace == SYSTEM_NAMESPACE || owners.is_none_or(|owners| owners.contains(namespace))
+            };
+            if let Some(rule) = entry.find(&Search { path, is_allowed })? {
+                return Ok(Some(rule));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
+    pub fn site(&self, host: &str) -> Option<&Site> {
+        let owners = self.hosts(host).map(|entry| &entry.owners).find(|owners| !owners.is_empty());
+        let is_owner = |namespace: &str| owners.is_some_and(|owners| owners.contains(namespace));
+        let mut usable = self.hosts(host).flat_map(|entry| &entry.certificates).filter_map(|name| {
+            let site = self.secrets.get(name)?.site.as_ref().ok()?;
+            Some((name.split_once('/')?.0, site))
+        });
+
+        let (namespace, closest) = usable.next()?;
+        if namespace == SYSTEM_NAMESPACE || is_owner(namespace) {
+            return Some(closest);
+        }
+        Some(usable.find(|(namespace, _)| is_owner(namespace)).map_or(closest, |(_, site)| site))
+    }
+
+    /// Returns whether a route of `namespace`, or any route by name, asks for a certificate for `host`.
+    pub fn has_listener(&self, host: &str, namespace: &str) -> bool {
+        let mut secrets = self.hosts(host).flat_map(|entry| &entry.certificates);
+        self.hosts.get(host).is_some_and(|entry| !entry.certificates.is_empty())
+            || secrets.any(|name| name.split('/').next() == Some(namespace))
+    }
+
+    /// Returns a Secret that a route names.
+    pub fn secret(&self, name: &str) -> Option<&Arc<Secret>> {
+        self.secrets.get(name)
+    }
+
+    /// Returns the pods behind a TCP port of a Service.
+    pub fn endpoints(&self, service: &str, port: &Port) -> Result<&Arc<Endpoints>, LocalReply> {
+        let found = self.services.get(service).and_then(|ports| ports.iter().find(|one| one.has_port(port)));
+        found.ok_or_else(|| {
+            LocalReply::not_served(format!(
+                "the Service {service} is missing, is an ExternalName, or lacks that TCP port"
+            ))
+        })
+    }
+
+    /// Returns the pods of a rule's backend.
+    pub fn backend(&self, rule: &Rule) -> Result<&Arc<Endpoints>, LocalReply> {
+        self.endpoints(&rule.service, &rule.model.backend.port)
+    }
+
+    /// Returns whether `address` belongs to a pod, a Service or a node.
+    pub fn is_cluster_address(&self, address: IpAddr) -> bool {
+        self.addresses.values().flatten().any(|range| range.contains(&address))
+    }
+}
