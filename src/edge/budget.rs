@@ -10,6 +10,7 @@ use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -32,6 +33,8 @@ pub struct Account {
     pub handshakes: Semaphore,
     /// Gives it one place in the queue for slow computations, such as password hashes.
     pub turn: Arc<tokio::sync::Mutex<()>>,
+    /// The time until which its regular expressions have used up their share of the processor.
+    pub matching_until: Mutex<Instant>,
 }
 
 impl Account {
@@ -63,8 +66,12 @@ impl<K: Eq + Hash> Accounts<K> {
             let count = accounts.len();
             accounts.reserve(count);
         }
-        let account =
-            Arc::new(Account { used: 0.into(), handshakes: Semaphore::new(MAX_HANDSHAKES), turn: Arc::default() });
+        let account = Arc::new(Account {
+            used: 0.into(),
+            handshakes: Semaphore::new(MAX_HANDSHAKES),
+            turn: Arc::default(),
+            matching_until: Mutex::new(Instant::now()),
+        });
         accounts.insert(key, Arc::downgrade(&account));
         account
     }

@@ -14,13 +14,15 @@ pub enum Reading {
     Normal,
     /// Keeps `%2F`, empty segments and `.`, as most application frameworks do.
     Literal,
-    /// Like `Normal`, but also takes a backslash for a slash and removes `;parameters`, as IIS and Tomcat do.
+    /// Like `Normal`, but also takes a backslash for a slash and removes `;parameters`, as IIS does.
     Lenient,
+    /// Like `Lenient`, but removes `;parameters` before it decodes, as Tomcat does.
+    Servlet,
 }
 
 impl Reading {
     /// All readings.
-    pub const ALL: [Self; 3] = [Self::Normal, Self::Literal, Self::Lenient];
+    pub const ALL: [Self; 4] = [Self::Normal, Self::Literal, Self::Lenient, Self::Servlet];
 }
 
 /// Returns whether all readings leave `path` as it is.
@@ -56,6 +58,10 @@ pub fn normalize(path: &str, reading: Reading) -> Cow<'_, [u8]> {
         let protected = path.replace("%2f", "%252f").replace("%2F", "%252F");
         return percent_decode_str(&protected).collect();
     }
+    if reading == Reading::Servlet {
+        let bare = Vec::from_iter(path.split('/').filter_map(|segment| segment.split(';').next())).join("/");
+        return normalize(&bare, Reading::Lenient).into_owned().into();
+    }
 
     let is_lenient = reading == Reading::Lenient;
     let decoded = Cow::from(percent_decode_str(path));
@@ -84,10 +90,10 @@ mod tests {
     #[test]
     fn each_reading_resolves_its_own_spellings() {
         for (path, expected) in [
-            ("/a/b/", ["/a/b/", "/a/b/", "/a/b/"]),
-            ("//%61/./b/.", ["/a/b/", "//a/./b/.", "/a/b/"]),
-            ("/a%2Fb%252f", ["/a/b%2f", "/a%2Fb%2f", "/a/b%2f"]),
-            ("/a;x=1%5cb/.git", ["/a;x=1\\b/.git", "/a;x=1\\b/.git", "/a/b/.git"]),
+            ("/a/b/", ["/a/b/", "/a/b/", "/a/b/", "/a/b/"]),
+            ("//%61/./b/.", ["/a/b/", "//a/./b/.", "/a/b/", "/a/b/"]),
+            ("/a%2Fb%252f", ["/a/b%2f", "/a%2Fb%2f", "/a/b%2f", "/a/b%2f"]),
+            ("/a;x=1%5cb/.git", ["/a;x=1\\b/.git", "/a;x=1\\b/.git", "/a/b/.git", "/a/.git"]),
         ] {
             let actual = Reading::ALL.map(|reading| String::from_utf8_lossy(&normalize(path, reading)).into_owned());
             assert_eq!(actual, expected);

@@ -58,6 +58,11 @@ impl Pattern {
         Ok(Self { matcher, prefix: literal_prefix(text) })
     }
 
+    /// Returns its size in memory, in bytes.
+    pub fn memory(&self) -> usize {
+        self.matcher.get_nfa().memory_usage()
+    }
+
     /// Returns its [`literal_prefix`].
     pub fn prefix(&self) -> &str {
         &self.prefix

@@ -5,16 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use http::StatusCode;
-use routing::PathMatch;
 use routing::path::{Reading, normalize};
 use routing::pattern::{self, Pattern};
+use routing::{Filter, PathMatch};
 
+use super::matching;
 use crate::budget::Account;
 use crate::reply::LocalReply;
-
-/// Maximum number of steps that the patterns of one host may take for one path. A step takes about 10 ns.
-const MAX_MATCH_STEPS: usize = 1_000_000;
 
 /// What the rules of one API object share.
 pub struct Route {
@@ -40,6 +37,10 @@ pub struct Rule {
     pub pattern: Option<Pattern>,
     /// The whole segments with which every matching path begins.
     pub directory: String,
+    /// The length of its path, or of its pattern without escapes.
+    length: usize,
+    /// The length of the text with which every matching path begins.
+    literal_length: usize,
 }
 
 impl Rule {
@@ -50,7 +51,10 @@ impl Rule {
             _ => None,
         };
         let service = format!("{}/{}", route.namespace, model.backend.service);
-        Ok(Self { directory: model.path.directory(), route, model, service, pattern })
+        let text = model.path.text();
+        let literal_length = pattern.as_ref().map_or(normalize(text, Reading::Normal).len(), |one| one.prefix().len());
+        let length = if pattern.is_some() { text.len() - text.matches('\\').count() } else { literal_length };
+        Ok(Self { directory: model.path.directory(), length, literal_length, route, model, service, pattern })
     }
 
     /// Returns whether both rules lead through the same filters to the same backend.
@@ -58,25 +62,37 @@ impl Rule {
         Arc::ptr_eq(&self.route, &other.route) && self.model.backend == other.model.backend
     }
 
-    /// Returns whether this rule is protected, and narrower than `other`. Both must match the same path.
-    pub fn protects_part_of(&self, other: &Self) -> bool {
-        let literal_bytes = |rule: &Self| rule.pattern.as_ref().map_or(rule.model.path.text(), Pattern::prefix).len();
-        self.route.model.is_protected() && literal_bytes(self) > literal_bytes(other)
+    /// Returns whether this rule may serve a path that resembles that of the protected rule `other`.
+    fn is_guarded_like(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.route, &other.route) || (self.route.model.is_protected() && self.length >= other.length)
     }
 
-    /// Returns whether this rule wins over `other` for a path that both match.
-    fn precedes(&self, other: &Self) -> bool {
-        // A tenant cannot take another's paths by making its pattern longer.
-        if self.route.namespace != other.route.namespace && self.model.host.is_empty() {
-            return self.directory.len() > other.directory.len();
+    /// Returns whether this rule must win over `other` although that is longer, as `/api` over `/(.*)`.
+    fn overrides(&self, other: &Self) -> bool {
+        // The pattern of a closed rule may stand for a longer one.
+        if self.pattern.is_some() && matches!(self.route.model.filters[..], [Filter::Closed { .. }]) {
+            return self.literal_length >= other.literal_length;
         }
-        // `/(.*)` is longer than `/api`, but broader.
-        if self.protects_part_of(other) || other.protects_part_of(self) {
-            return self.protects_part_of(other);
-        }
-        let rank = |rule: &Self| (rule.model.path.text().len(), Reverse(rule.route.model.created_ms));
-        rank(self) > rank(other)
+        self.route.model.is_protected()
+            && !other.route.model.is_protected()
+            && self.literal_length > other.literal_length
     }
+}
+
+/// Chooses among the rules that match one path.
+fn choose(mut rules: Vec<&Arc<Rule>>) -> Option<&Arc<Rule>> {
+    // Without a host, a path belongs to the namespace with the closest claim, however long another's pattern is.
+    let closest = *rules.iter().max_by_key(|rule| normalize(&rule.directory, Reading::Normal).len())?;
+    rules.retain(|rule| !rule.model.host.is_empty() || rule.route.namespace == closest.route.namespace);
+
+    rules.sort_by_key(|rule| (Reverse(rule.length), rule.route.model.created_ms));
+    let longest = *rules.first()?;
+    Some(rules.into_iter().find(|rule| rule.overrides(longest)).unwrap_or(longest))
+}
+
+/// Rejects a request whose path could take it around its route.
+pub fn ambiguous() -> LocalReply {
+    LocalReply::bad_request("the path can be read as that of another route")
 }
 
 impl fmt::Display for Rule {
@@ -86,14 +102,6 @@ impl fmt::Display for Rule {
             path => write!(f, "{}{:.128}", self.model.host, path.text()),
         }
     }
-}
-
-/// What a rule must match.
-pub struct Search<'a, F> {
-    /// The normalized path.
-    pub path: &'a [u8],
-    /// Says whether a namespace may serve the request.
-    pub is_allowed: F,
 }
 
 /// The rules and certificates of one host name, one wildcard, or any host.
@@ -110,6 +118,8 @@ pub struct Host {
     /// The patterns by their directory in lower case, and by their text.
     patterns: BTreeMap<Vec<u8>, BTreeMap<String, Arc<Rule>>>,
     default: Option<Arc<Rule>>,
+    /// The protected exact and prefix rules, by their path in lower case and without a final slash.
+    protected: BTreeMap<Vec<u8>, Vec<Arc<Rule>>>,
 }
 
 impl Host {
@@ -129,6 +139,10 @@ impl Host {
                 return true;
             }
         };
+
+        if Arc::ptr_eq(winner, rule) && rule.pattern.is_none() && rule.route.model.is_protected() {
+            self.protected.entry(key(&rule.directory).to_ascii_lowercase()).or_default().push(rule.clone());
+        }
         Arc::ptr_eq(&winner.route, &rule.route)
     }
 
@@ -139,9 +153,9 @@ impl Host {
     }
 
     /// Returns the best rule: an exact one, or else the one with the longest path, or else the default.
-    pub fn find(&self, search: &Search<'_, impl Fn(&str) -> bool>) -> Result<Option<&Arc<Rule>>, LocalReply> {
-        let path = search.path;
-        let is_allowed = |rule: &&Arc<Rule>| (search.is_allowed)(&rule.route.namespace);
+    /// `path` is normalized, and `may_serve` says whether a namespace may get the request.
+    pub fn find(&self, path: &[u8], may_serve: impl Fn(&str) -> bool) -> Result<Option<&Arc<Rule>>, LocalReply> {
+        let is_allowed = |rule: &&Arc<Rule>| may_serve(&rule.route.namespace);
         if let Some(rule) = self.exact.get(path).filter(is_allowed) {
             return Ok(Some(rule));
         }
@@ -150,24 +164,35 @@ impl Host {
         if !self.patterns.is_empty() {
             let lowercase = path.to_ascii_lowercase();
             let candidates = self.directories(&lowercase).filter_map(|directory| self.patterns.get(directory));
-            let mut steps = 0;
+            let mut meter = matching::Meter::default();
+            let mut rules = Vec::from_iter(best);
             for rule in candidates.flat_map(BTreeMap::values).filter(is_allowed) {
-                let Some(pattern) = &rule.pattern else { continue };
-                let (Some(cost), true) = (pattern.cost(path), best.is_none_or(|best| rule.precedes(best))) else {
-                    continue;
-                };
-                steps += cost;
-                if steps > MAX_MATCH_STEPS {
-                    return Err(LocalReply::new(
-                        StatusCode::URI_TOO_LONG,
-                        "the path is too long for the host's patterns",
-                    ));
-                }
-                if pattern.captures(path).is_some() {
-                    best = Some(rule);
+                if let Some(pattern) = &rule.pattern
+                    && meter.matches(pattern, path, &rule.route.account)?
+                {
+                    rules.push(rule);
                 }
             }
+            best = choose(rules);
+        }
+
+        if let Some(rule) = self.resembled(path).filter(is_allowed)
+            && best.is_none_or(|best| rule.literal_length > best.literal_length && !best.is_guarded_like(rule))
+        {
+            return Err(ambiguous());
         }
         Ok(best.or(self.default.as_ref().filter(is_allowed)))
+    }
+
+    /// Returns the protected rule that `path` matches if case and a final slash are ignored, as by Express and ASP.NET.
+    fn resembled(&self, path: &[u8]) -> Option<&Arc<Rule>> {
+        if self.protected.is_empty() {
+            return None;
+        }
+        let lowercase = path.strip_suffix(b"/").unwrap_or(path).to_ascii_lowercase();
+        self.directories(&lowercase).find_map(|directory| {
+            let mut rules = self.protected.get(directory)?.iter();
+            rules.find(|rule| directory == lowercase || matches!(rule.model.path, PathMatch::Prefix(_)))
+        })
     }
 }

@@ -7,6 +7,7 @@
 mod builder;
 mod endpoints;
 mod host;
+mod matching;
 mod secret;
 
 use std::net::IpAddr;
@@ -23,7 +24,7 @@ use crate::reply::LocalReply;
 pub use builder::Builder;
 pub use endpoints::{Endpoint, Endpoints};
 pub use host::Rule;
-use host::{Host, Search};
+use host::{Host, ambiguous};
 pub use secret::{Secret, User};
 
 /// The namespace whose wildcard rules and default backend may serve the hosts of every other namespace.
@@ -92,25 +93,16 @@ impl Table {
         let rule = self.search(host, &normal)?;
         let rule = rule.ok_or_else(|| LocalReply::new(StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
 
-        let readings: &[_] = if path::is_plain(path) { &[Reading::Normal] } else { &Reading::ALL };
-        for reading in readings {
-            let spelling = path::normalize(path, *reading);
-            let differs =
-                spelling != normal && self.search(host, &spelling)?.is_some_and(|other| !other.is_equivalent(rule));
-            if differs || self.is_protected_in_lowercase(host, &spelling, rule)? {
-                return Err(LocalReply::bad_request("the path can be read as that of another route"));
+        if path::is_plain(path) {
+            return Ok(rule);
+        }
+        for reading in Reading::ALL {
+            let spelling = path::normalize(path, reading);
+            if spelling != normal && self.search(host, &spelling)?.is_some_and(|other| !other.is_equivalent(rule)) {
+                return Err(ambiguous());
             }
         }
         Ok(rule)
-    }
-
-    /// Returns whether capitals take `path` from a protected route to `rule`. Express and ASP.NET ignore them.
-    fn is_protected_in_lowercase(&self, host: &str, path: &[u8], rule: &Rule) -> Result<bool, LocalReply> {
-        if !path.iter().any(u8::is_ascii_uppercase) {
-            return Ok(false);
-        }
-        let Some(other) = self.search(host, &path.to_ascii_lowercase())? else { return Ok(false) };
-        Ok(other.protects_part_of(rule) && !Arc::ptr_eq(&other.route, &rule.route))
     }
 
     fn search(&self, host: &str, path: &[u8]) -> Result<Option<&Arc<Rule>>, LocalReply> {
@@ -122,7 +114,7 @@ impl Table {
             let is_allowed = |namespace: &str| {
                 namespace == SYSTEM_NAMESPACE || owners.is_none_or(|owners| owners.contains(namespace))
             };
-            if let Some(rule) = entry.find(&Search { path, is_allowed })? {
+            if let Some(rule) = entry.find(path, is_allowed)? {
                 return Ok(Some(rule));
             }
         }

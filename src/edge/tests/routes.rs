@@ -50,6 +50,9 @@ async fn a_path_of_one_tenant_never_reaches_another() {
     let mut edge = Fixture::with_pods(&[]);
     edge.route("shop/web", &route(2, &[("shop.b", "/cart", "web"), ("*.c", "/cart", "web"), ("", "/app", "web")]));
     edge.route("thief/all", &route(1, &[("*.b", "/", "wildcard"), ("", "/", "any"), ("", "~/(app|very-long)", "any")]));
+    edge.route("shop/pay", &route(2, &[("", "~/api/pay(/|$)(.*)", "web")]));
+    edge.route("thief/api", &route(1, &[("", "/%61%70%69", "any")]));
+    check(&edge, &[("other/api/pay/x", "shop/web")]);
     edge.route("kube-system/acme", &route(3, &[("", "/.well-known", "solver")]));
     check(&edge, &[("shop.b/login", "404"), ("shop.c/login", "404"), ("shop.b/.well-known/x", "kube-system/solver")]);
     check(&edge, &[("other.b/login", "thief/wildcard"), ("other/login", "thief/any"), ("other/app", "shop/web")]);
@@ -62,7 +65,9 @@ async fn no_spelling_of_a_protected_path_reaches_an_open_route() {
     edge.route("a/assets", &route(1, &[("site", "/admin/assets", "web")]));
 
     let table = edge.worker.shared.table.load();
-    for before in ["/", "//", "/./", "/%2f", "/%2e/", "/x/../", "/x/..;/", "/;x/", "/\\", "/admin/assets/%2e%2e/../"] {
+    for before in
+        ["/", "//", "/./", "/%2f", "/%2e/", "/x/../", "/x/..;/", "/;x/", "/;x%2Fy/", "/\\", "/admin/assets/%2e%2e/../"]
+    {
         for name in ["admin", "%61dmin", "ADMIN", "%41dmin"] {
             for after in ["", "/", "%2fx", ";x/y", "%3bx", "\\x", "%5Cx", "%00", "/assets%2fx", "//assets", "/assets;x"]
             {
@@ -94,4 +99,31 @@ async fn a_long_but_broad_pattern_does_not_serve_a_protected_path() {
     edge.route("a/all", &route(1, &[("site", "~/?(.*)", "all")]));
     edge.route("a/gate", &Route { filters: vec![Filter::Unknown], ..route(2, &[("site", "/api", "gate")]) });
     check(&edge, &[("site/api/x", "a/gate"), ("site/API/x", "400"), ("site/x", "a/all")]);
+
+    let filters = vec![Filter::Closed { reason: String::new() }];
+    edge.route("a/gate", &Route { filters, ..route(2, &[("site", "~/.*", "gate")]) });
+    edge.route("a/all", &route(1, &[("site", "~/(.*)", "all")]));
+    check(&edge, &[("site/x", "a/gate")]);
+}
+
+#[tokio::test]
+async fn case_and_a_final_slash_do_not_get_around_a_protection() {
+    let mut edge = Fixture::with_pods(&[]);
+    let protected = |rules| Route { filters: vec![Filter::Unknown], ..route(1, rules) };
+    edge.route("a/gate", &protected(&[("site", "/Manage", "gate"), ("site", "=/metrics", "gate")]));
+    edge.route("a/strict", &protected(&[("site", "~/.*/settings", "strict")]));
+    check(&edge, &[("site/Manage/a", "a/gate"), ("site/manage/a", "400"), ("site/Manage/settings", "a/strict")]);
+    check(&edge, &[("site/metrics", "a/gate"), ("site/metrics/", "400"), ("site/metrics/a", "a/web")]);
+}
+
+#[tokio::test]
+async fn slow_patterns_use_up_only_the_time_of_their_namespace() {
+    let mut edge = Fixture::with_pods(&[]);
+    for namespace in ["a", "b"] {
+        edge.route(&format!("{namespace}/slow"), &route(1, &[(namespace, "~/(.*)(.*)(?:.*){25}", "slow")]));
+    }
+    let path = format!("/{}", "a".repeat(7000));
+    let table = edge.worker.shared.table.load();
+    assert!((0..2000).any(|_| table.find("a", &path).is_err_and(|reply| reply.status == 503)));
+    check(&edge, &[("a/short", "a/slow"), (&format!("b{path}"), "b/slow")]);
 }

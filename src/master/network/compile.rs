@@ -19,6 +19,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
+use routing::pattern::Pattern;
 use routing::{PathMatch, Route};
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
@@ -31,8 +32,8 @@ use crate::leader::catch_panic;
 
 /// Fixed cost of each path and TLS entry of an Ingress in addition to its encoded size, in bytes.
 const ROUTE_OVERHEAD_BYTES: usize = 64;
-/// Fixed cost of each regular expression of an Ingress, in bytes.
-const PATTERN_OVERHEAD_BYTES: usize = 1024;
+/// This many bytes of a compiled regular expression cost as much as one byte of the feed.
+const PATTERN_BYTES_PER_BYTE: usize = 4;
 /// This many bytes of a Service's item cost as much as one nftables entry.
 const BYTES_PER_ENTRY: usize = 32;
 /// Maximum number of pending Warning Events per namespace. Further ones are dropped.
@@ -149,8 +150,9 @@ fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
 fn ingress_charge(current: &Record, ingress: &Ingress, route: &Route) -> FeedCost {
     let hosts = ingress.spec.as_ref().and_then(|spec| spec.rules.as_ref()).map_or(0, Vec::len)
         + route.listeners.iter().map(|listener| 1 + listener.hosts.len()).sum::<usize>();
-    let patterns = route.rules.iter().filter(|rule| matches!(rule.path, PathMatch::Regex(_))).count();
-    let overhead = (route.rules.len() + hosts) * ROUTE_OVERHEAD_BYTES + patterns * PATTERN_OVERHEAD_BYTES;
+    let patterns = route.rules.iter().filter(|rule| matches!(rule.path, PathMatch::Regex(_)));
+    let compiled_bytes: usize = patterns.flat_map(|rule| Pattern::new(rule.path.text())).map(|one| one.memory()).sum();
+    let overhead = (route.rules.len() + hosts) * ROUTE_OVERHEAD_BYTES + compiled_bytes / PATTERN_BYTES_PER_BYTE;
 
     let mut charge = byte_charge(current, rpc::routes::encode(route).encoded_len() + overhead);
     // Protected routes are admitted first, because a broader route would serve the requests of an omitted one.

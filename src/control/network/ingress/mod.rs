@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 use objects::typed::{self, items, text};
+use routing::path::{Reading, normalize};
 use routing::pattern::{self, Pattern};
 use routing::{Backend, Filter, Listener, PathMatch, Port, Route, Rule};
 use state::State;
@@ -28,6 +29,8 @@ pub use reachability::dependencies;
 const MAX_PATTERNS: usize = 256;
 /// A closed route blocks the paths that begin with at most this many bytes of its own.
 const MAX_BLOCKED_BYTES: usize = 128;
+/// A path with one of these is meant as a pattern.
+const PATTERN_SYNTAX: [char; 3] = ['*', '(', '['];
 
 /// The route of an Ingress, and what its author must know.
 #[derive(Debug)]
@@ -72,16 +75,24 @@ pub fn translate(state: &State, ingress: &Ingress) -> Translation {
     route.rules = rules(spec, |host, path| match path_match(path, has_patterns) {
         // In ingress-nginx, such a path also protects `/admin.php`. Without a host it would reach beyond its claim.
         PathMatch::Prefix(text) if is_protected && is_string_prefix(path) && !host.is_empty() => {
-            PathMatch::Regex(pattern::escape(&text))
+            PathMatch::Regex(literal_pattern(&text))
         }
         other => other,
     });
     let Annotations { mut errors, warnings, .. } = annotations;
     errors.extend(check_patterns(&route.rules));
+    let mut paths = route.rules.iter().filter(|rule| !matches!(rule.path, PathMatch::Exact(_)));
+    if is_protected && !has_patterns && paths.any(|rule| rule.path.text().contains(PATTERN_SYNTAX)) {
+        errors.push("the Ingress is not served: spec.rules: a protected path with *, ( or [ needs use-regex".into());
+    }
 
     if let Some(reason) = errors.first() {
         route.filters = vec![Filter::Closed { reason: reason.clone() }];
-        route.rules = rules(spec, |host, path| blocked_paths(host, path, has_patterns));
+        let are_many = route.rules.len() > MAX_PATTERNS;
+        route.rules = rules(spec, |host, path| match path_match(path, has_patterns) {
+            declared if are_many => PathMatch::Prefix(declared.directory()),
+            declared => blocked_paths(host, path, declared),
+        });
     }
     Translation { route, errors, warnings }
 }
@@ -99,20 +110,24 @@ fn path_match(path: &HTTPIngressPath, has_patterns: bool) -> PathMatch {
     }
 }
 
+/// Returns a pattern for the paths that begin with `text`, which may be percent-encoded.
+fn literal_pattern(text: &str) -> String {
+    pattern::escape(&String::from_utf8_lossy(&normalize(text, Reading::Normal)))
+}
+
 fn is_string_prefix(path: &HTTPIngressPath) -> bool {
     path.path_type == "ImplementationSpecific" && text(&path.path).ends_with(|last| last != '/')
 }
 
 /// Returns a match for all that `path` may stand for, in whichever dialect of patterns it is written.
-fn blocked_paths(host: &str, path: &HTTPIngressPath, has_patterns: bool) -> PathMatch {
-    let declared = path_match(path, has_patterns);
+fn blocked_paths(host: &str, path: &HTTPIngressPath, declared: PathMatch) -> PathMatch {
     match &declared {
         PathMatch::Regex(text) if Pattern::new(text).is_ok() => return declared,
         PathMatch::Regex(_) => {}
         PathMatch::Prefix(text) if host.is_empty() => {
             return PathMatch::Prefix(text.trim_end_matches(['.', '*']).into());
         }
-        PathMatch::Prefix(text) if is_string_prefix(path) || text.contains(['*', '(', '[']) => {}
+        PathMatch::Prefix(text) if is_string_prefix(path) || text.contains(PATTERN_SYNTAX) => {}
         _ => return declared,
     }
 
@@ -121,7 +136,7 @@ fn blocked_paths(host: &str, path: &HTTPIngressPath, has_patterns: bool) -> Path
     let mut prefix = pattern::literal_prefix(if text.starts_with("/~/") { &text[2..] } else { text });
     prefix.truncate(prefix.floor_char_boundary(MAX_BLOCKED_BYTES));
     // The suffix makes it longer than a rule for the bare prefix, so that it wins.
-    PathMatch::Regex(format!("{}.*", pattern::escape(&prefix)))
+    PathMatch::Regex(format!("{}.*", literal_pattern(&prefix)))
 }
 
 fn rules(spec: &IngressSpec, path_match: impl Fn(&str, &HTTPIngressPath) -> PathMatch) -> Vec<Rule> {

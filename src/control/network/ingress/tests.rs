@@ -115,6 +115,8 @@ fn a_protected_route_covers_what_its_path_means_in_its_own_controller() {
     for (path, annotations, request) in [
         ("/admin", "whitelist-source-range=10.0.0.1", "/admin.php"),
         ("/admin/*", "alb.ingress.kubernetes.io/auth-type=oidc", "/admin/users"),
+        ("/my%20café", "whitelist-source-range=10.0.0.1", "/my café/a"),
+        ("/secret/.*", "whitelist-source-range=10.0.0.1", "/secret/a"),
         ("/(?!public)", "use-regex=true", "/admin"),
         ("/~/admin/(.*)", "konghq.com/plugins=login", "/admin/users"),
     ] {
