@@ -10,6 +10,7 @@ use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use routing::Protocol;
 
 use crate::body::{Chunk, RequestBody};
 use crate::budget::{REQUEST_BYTES, TRANSFER_BYTES};
@@ -152,7 +153,7 @@ impl Handler {
         exchange.set_rule(rule).map_err(Failure::reply)?;
 
         let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));
-        headers::prepare_request(&mut head.headers, &visit, table.settings.trusts(self.peer.address));
+        headers::prepare_request(&mut head.headers, &visit);
         head.uri = visit.target.clone().into();
         Ok(Routed { head, body, visit, rule: rule.clone(), upgrade })
     }
@@ -222,8 +223,9 @@ impl Handler {
 /// Chooses the protocol towards the pod, starts the timeouts, and buffers a body that may have to be repeated.
 async fn prepare(request: &mut Routed, endpoints: &Endpoints, exchange: &Arc<Exchange>) -> Result<Transport, Failure> {
     let is_grpc = headers::is_grpc(&request.head.headers);
-    let mut protocol = request.rule.route.model.protocol.unwrap_or(endpoints.protocol);
-    protocol.http2 = (protocol.http2 || is_grpc) && request.upgrade.is_none();
+    let implied = Protocol { http2: endpoints.protocol.http2 || is_grpc, ..endpoints.protocol };
+    let mut protocol = request.rule.route.model.protocol.unwrap_or(implied);
+    protocol.http2 &= request.upgrade.is_none();
     if let Some((protocol, _)) = &request.upgrade {
         headers::set_upgrade(&mut request.head.headers, protocol.clone());
     }

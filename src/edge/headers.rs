@@ -1,7 +1,7 @@
 //! Removes the headers that must not pass a proxy, and sets those with which the edge describes the client.
 //!
-//! **Invariant:** no header that applications accept only from their proxy reaches a pod with an untrusted client's
-//! value, in any spelling.
+//! **Invariant:** no header that applications accept only from their proxy passes, in any spelling. That also holds
+//! behind a trusted load balancer, which forwards the headers that it does not know.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -55,13 +55,13 @@ fn remove_connection(headers: &mut HeaderMap) {
     }
 }
 
-/// Prepares the headers of a request for the pod. `is_trusted` says that they come from a trusted proxy.
-pub fn prepare_request(headers: &mut HeaderMap, visit: &Visit, is_trusted: bool) {
+/// Prepares the headers of a request for the pod.
+pub fn prepare_request(headers: &mut HeaderMap, visit: &Visit) {
     remove_connection(headers);
     remove_if(headers, |name| match alias(name) {
         Some(alias) => is_reserved(&alias) || is_hop_by_hop(&alias) || alias == "content-length",
         // CGI turns `Proxy` into the variable HTTP_PROXY (CVE-2016-5385). hyper has handled `Expect`.
-        None => is_hop_by_hop(name) || matches!(name, "proxy" | "expect") || (!is_trusted && is_reserved(name)),
+        None => is_hop_by_hop(name) || matches!(name, "proxy" | "expect") || is_reserved(name),
     });
 
     // HTTP/2 sends cookies as separate headers, but HTTP/1.1 servers read only one.

@@ -195,6 +195,9 @@ fn own_route(
     for filter in &rule.route.model.filters {
         match filter {
             Filter::Allow { .. } | Filter::Deny { .. } if is_own => {}
+            Filter::Limit { limit, .. } if !is_own => {
+                cx.state.limiter.admit(&rule.route.key, *limit, client.address)?;
+            }
             Filter::Rewrite { target } => visit.target = template::rewrite(target, &visit, rule)?,
             Filter::Redirect { from: None, .. } => return Err(failure("its route is a redirect")),
             _ if filter.is_protection() => {

@@ -1,6 +1,6 @@
 //! Expands the templates of rewrites, redirects and headers.
 //!
-//! **Invariant:** decoded parts of the path are encoded again, so a client cannot add a query, a header or a host.
+//! **Invariant:** decoded parts of the path are encoded again, so a client cannot add a query or a header.
 
 use http::uri::PathAndQuery;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
@@ -38,7 +38,13 @@ pub fn expand(Template(parts): &Template, visit: &Visit, rule: &Rule) -> String 
             Part::Group(index) => {
                 let groups = groups.get_or_insert_with(|| rule.pattern.as_ref()?.captures(&path));
                 let range = groups.as_ref().and_then(|groups| groups.get(*index).cloned());
-                text.extend(percent_encode(&path[range.unwrap_or_default()], encoded));
+                let group = &path[range.unwrap_or_default()];
+                let ends_in_host =
+                    text.split_once("://").is_some_and(|(_, rest)| !rest.is_empty() && !rest.contains(['/', '?']));
+                if ends_in_host && !group.starts_with(b"/") {
+                    text.push('/');
+                }
+                text.extend(percent_encode(group, encoded));
             }
         }
     }

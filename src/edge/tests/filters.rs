@@ -97,3 +97,11 @@ async fn a_cookie_keeps_its_pod_for_as_long_as_that_can_be_reached() {
     let moved = edge.visit(VISITOR, "GET /", &[&cookie]).await;
     assert!(moved.nodes != first.nodes && moved.headers["set-cookie"] != first.headers["set-cookie"]);
 }
+
+#[tokio::test]
+async fn a_group_cannot_extend_the_host_of_a_redirect() {
+    let mut edge = Fixture::with_pods(&[]);
+    let location = "https://new.test$1".parse().unwrap();
+    edge.route("a/site", &site("~/old(.*)", vec![Filter::Redirect { from: None, location, status: 302 }]));
+    assert_eq!(edge.visit(VISITOR, "GET /old@evil.test", &[]).await.headers["location"], "https://new.test/@evil.test");
+}

@@ -15,10 +15,12 @@ fn trust_visitor(edge: &mut Fixture, proxy_protocol: bool) {
 #[tokio::test]
 async fn no_header_of_a_client_poses_as_the_proxys() {
     let mut edge = Fixture::with_pods(&["a"]);
+    trust_visitor(&mut edge, false);
     let names = "x-forwarded-for x-forwarded-host x-forwarded-prefix x-forwarded-user x_forwarded_for x.real.ip x-real-ip \
         forwarded x-scheme proxy x-original-url ssl-client-verify content_length transfer_encoding host";
     for name in names.split_whitespace() {
         let headers = [&format!("{name}: forged"), "connection: x-real-ip, x-hop", "x-hop: forged", "api_key: kept"];
+        assert!(edge.visit(VISITOR, "GET /", &headers).await.forwarded.values().all(|value| value != "forged"));
         let forwarded = edge.visit(STRANGER, "GET /", &headers).await.forwarded;
         assert!(forwarded.values().all(|value| value != "forged"), "{name}");
         assert_eq!(
