@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::task;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -32,6 +32,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of unsent bytes in the kernel. It would otherwise keep megabytes for a client that does not read.
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
+/// The TLS alert for a host without a certificate (RFC 6066, section 3). rustls has no way to send it.
+const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 const MAX_STREAMS: u32 = 128;
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
@@ -65,8 +67,12 @@ pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit:
 }
 
 async fn accept_tls(shared: &Shared, stream: TcpStream, client: Arc<Account>) -> Option<Box<TlsStream<TcpStream>>> {
-    let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
-    let site = shared.table.load().site(started.client_hello().server_name().unwrap_or_default())?.clone();
+    let mut started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
+    let site = shared.table.load().site(started.client_hello().server_name().unwrap_or_default()).cloned();
+    let Some(site) = site else {
+        started.io.write_all(&UNRECOGNIZED_NAME).await.ok()?;
+        return None;
+    };
 
     let handshake = async move {
         let turn = client.handshakes.acquire().await.ok()?;

@@ -40,7 +40,9 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
     }
 
     let translation = network::ingress::translate(state, &ingress);
-    [translation.errors, translation.warnings].concat()
+    // kubectl prints equal warnings only once.
+    let name = format!("{}/{}", text(&ingress.metadata.namespace), text(&ingress.metadata.name));
+    translation.errors.iter().chain(&translation.warnings).map(|message| format!("{name}: {message}")).collect()
 }
 
 fn annotation(ingress: &Ingress, old: Option<&Ingress>, state: &State) -> Option<String> {

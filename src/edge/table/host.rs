@@ -99,7 +99,7 @@ impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.model.path {
             PathMatch::Default => f.write_str("the default backend"),
-            path => write!(f, "{}{:.128}", self.model.host, path.text()),
+            path => write!(f, "the rule {}{:.128}", self.model.host, path.text()),
         }
     }
 }

@@ -151,12 +151,11 @@ impl Table {
 
     /// Returns the pods behind a TCP port of a Service.
     pub fn endpoints(&self, service: &str, port: &Port) -> Result<&Arc<Endpoints>, LocalReply> {
-        let found = self.services.get(service).and_then(|ports| ports.iter().find(|one| one.has_port(port)));
-        found.ok_or_else(|| {
-            LocalReply::not_served(format!(
-                "the Service {service} is missing, is an ExternalName, or lacks that TCP port"
-            ))
-        })
+        let Some(ports) = self.services.get(service) else {
+            return Err(LocalReply::not_served(format!("the Service {service} is missing, or is an ExternalName")));
+        };
+        let found = ports.iter().find(|one| one.has_port(port));
+        found.ok_or_else(|| LocalReply::not_served(format!("the Service {service} has no TCP port {port}")))
     }
 
     /// Returns the pods of a rule's backend.

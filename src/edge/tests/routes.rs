@@ -39,7 +39,7 @@ async fn hosts_and_paths_match_as_kubernetes_documents() {
         &[("a.b/foo", "n/exact"), ("a.b/foo/", "n/prefix"), ("a.b/foo/bar", "n/prefix"), ("a.b/foobar", "n/root")],
     );
     check(&edge, &[("c.b/w", "n/wild"), ("d.c.b/w", "404"), ("b/w", "404"), ("c.b/any/x", "n/any")]);
-    assert_eq!(edge.problems(), "a.b/ is already used by an older Ingress");
+    assert_eq!(edge.problems(), "the rule a.b/ is already used by an older Ingress");
 
     edge.set("ingress/n/older", None);
     check(&edge, &[("a.b/foo", "a/newer"), ("c.b/w", "404")]);

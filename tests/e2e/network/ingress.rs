@@ -44,7 +44,7 @@ pub fn protects_or_closes_and_explains(Fixture { lab, .. }: &Fixture) {
     lab.sh("router", "kubectl create secret generic users --from-literal auth=ann:$(openssl passwd -apr1 example)");
     lab.kubectl.run("create ingress admin --rule trio.example/admin*=trio:80", &[]);
     annotate("enable-access-log=true");
-    assert!(annotate("auth-type=basic").contains("Warning: the Ingress is not served"));
+    assert!(annotate("auth-type=basic").contains("Warning: default/admin: the Ingress is not served"));
     expect_status("", "503");
     lab.kubectl.wait_for_output("events --for ingress/admin", "auth-secret: it must be the name of a Secret");
 

@@ -31,7 +31,9 @@ const MAX_POLICY_BYTES: usize = 128 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// It cannot be parsed.
-    #[error("it must be an http or https URL whose host is a full name, an IPv4 address or $host")]
+    #[error(
+        "it must be an http or https URL whose host is NAME.NAMESPACE.svc, $host, or a public name or IPv4 address"
+    )]
     Malformed,
     /// Its path or query cannot be parsed.
     #[error(transparent)]
