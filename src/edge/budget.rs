@@ -44,18 +44,29 @@ impl Account {
     }
 }
 
-/// The accounts that are in use.
-pub struct Accounts<K>(Mutex<HashMap<K, Weak<Account>>>);
+impl Default for Account {
+    fn default() -> Self {
+        Self {
+            used: 0.into(),
+            handshakes: Semaphore::new(MAX_HANDSHAKES),
+            turn: Arc::default(),
+            matching_until: Mutex::new(Instant::now()),
+        }
+    }
+}
 
-impl<K> Default for Accounts<K> {
+/// The accounts that are in use.
+pub struct Accounts<K, V = Account>(Mutex<HashMap<K, Weak<V>>>);
+
+impl<K, V> Default for Accounts<K, V> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Eq + Hash> Accounts<K> {
+impl<K: Eq + Hash, V: Default> Accounts<K, V> {
     /// Returns the account of `key`, and opens it if necessary.
-    pub fn get(&self, key: K) -> Arc<Account> {
+    pub fn get(&self, key: K) -> Arc<V> {
         let mut accounts = self.0.lock();
         if let Some(account) = accounts.get(&key).and_then(Weak::upgrade) {
             return account;
@@ -66,12 +77,7 @@ impl<K: Eq + Hash> Accounts<K> {
             let count = accounts.len();
             accounts.reserve(count);
         }
-        let account = Arc::new(Account {
-            used: 0.into(),
-            handshakes: Semaphore::new(MAX_HANDSHAKES),
-            turn: Arc::default(),
-            matching_until: Mutex::new(Instant::now()),
-        });
+        let account = Arc::default();
         accounts.insert(key, Arc::downgrade(&account));
         account
     }
@@ -191,7 +197,7 @@ mod tests {
     #[test]
     fn greedy_clients_leave_room_for_a_visitor_of_the_same_namespace() {
         let budget = Arc::new(Budget::new(1 << 30));
-        let namespace = Accounts::default().get("a");
+        let namespace = Arc::default();
         let mut held = Vec::new();
         for client in 0..16 {
             held.extend(std::iter::from_fn(|| request(&budget, client, &namespace)));
@@ -204,7 +210,7 @@ mod tests {
     #[test]
     fn a_hung_application_with_many_clients_leaves_room_for_other_namespaces() {
         let budget = Arc::new(Budget::new(64 << 20));
-        let [hung, other] = ["hung", "other"].map(|name| Accounts::default().get(name));
+        let [hung, other] = <[Arc<Account>; 2]>::default();
         let _held = Vec::from_iter((0..).map_while(|client| request(&budget, client, &hung)));
         assert!(request(&budget, 0, &other).is_some());
     }

@@ -18,9 +18,10 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::budget::{Account, Permit};
+use crate::budget::{Account, Permit, client_key};
 use crate::handler::Handler;
 use crate::proxy_protocol;
+use crate::time_slice::TimeSlice;
 use crate::visit::Peer;
 use crate::watchdog::{Activity, Order};
 use crate::worker::{Shared, Worker};
@@ -90,10 +91,12 @@ async fn accept_tls(shared: &Shared, stream: TcpStream, client: Arc<Account>) ->
 
 async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, handler: Handler) -> Option<()> {
     let activity = handler.activity.clone();
+    let slice = handler.worker.slices.get(client_key(handler.peer.address));
+    let executor = StreamExecutor { activity: activity.clone(), slice: slice.clone() };
     let handler = Arc::new(handler);
     let service = hyper::service::service_fn(move |request| handler.clone().handle(request));
 
-    let mut builder = hyper_util::server::conn::auto::Builder::new(StreamExecutor(activity.clone()));
+    let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder.http1().max_buf_size(MAX_HEAD_BYTES).header_read_timeout(None);
     builder
         .http2()
@@ -114,7 +117,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
             }
             Order::Finish | Order::Serve => {}
         }
-        connection.as_mut().poll(cx).map(Result::ok)
+        slice.poll(cx, |cx| connection.as_mut().poll(cx)).map(Result::ok)
     })
     .await
 }
@@ -122,10 +125,16 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
 /// Runs the streams of an HTTP/2 connection so that each can be ended alone. hyper does not poll the body of a stream
 /// whose window is closed, so the body cannot end it.
 #[derive(Clone)]
-struct StreamExecutor(Arc<Activity>);
+struct StreamExecutor {
+    activity: Arc<Activity>,
+    slice: Arc<TimeSlice>,
+}
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        self.0.add_task(task::spawn("edge-stream", stream).abort_handle());
+        let slice = self.slice.clone();
+        let mut stream = Box::pin(stream);
+        let task = task::spawn("edge-stream", poll_fn(move |cx| slice.poll(cx, |cx| stream.as_mut().poll(cx))));
+        self.activity.add_task(task.abort_handle());
     }
 }

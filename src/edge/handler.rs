@@ -114,6 +114,11 @@ impl Handler {
     ) -> Response<ResponseBody> {
         let is_http1 = request.version() < Version::HTTP_2;
         let mut guard = CancelGuard(Some(&self.activity));
+        // hyper checks for a reset only when this waits. Without that, each cancelled request would reach a pod.
+        if !is_http1 && self.activity.has_cancelled() {
+            tokio::task::yield_now().await;
+        }
+
         let mut extra = ResponseHeaders::default();
         let outcome = match self.route(request, client, &exchange) {
             Ok(mut routed) => tokio::select! {

@@ -32,6 +32,7 @@ mod table;
 mod telemetry;
 #[cfg(test)]
 mod tests;
+mod time_slice;
 mod tunnel;
 mod upstream;
 mod visit;

@@ -91,6 +91,11 @@ impl Activity {
         }
     }
 
+    /// Returns whether the client has recently cancelled a request.
+    pub fn has_cancelled(&self) -> bool {
+        self.state.lock().cancelled > 0
+    }
+
     /// Returns the current order. The connection's task, which must always be the same, is woken for the next one.
     pub fn order(&self, cx: &Context<'_>) -> Order {
         let mut state = self.state.lock();

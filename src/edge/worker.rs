@@ -9,10 +9,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::runtime::Handle;
 
-use crate::budget::{Budget, CONNECTION_BYTES, Permit, TRANSFER_BYTES};
+use crate::budget::{Accounts, Budget, CONNECTION_BYTES, Permit, TRANSFER_BYTES};
 use crate::filters;
 use crate::table::Table;
 use crate::telemetry::{Counter, Telemetry};
+use crate::time_slice::TimeSlice;
 use crate::upstream::{self, Pool};
 use crate::watchdog::Watchdog;
 
@@ -83,6 +84,8 @@ pub struct Worker {
     pub counter: Arc<Counter>,
     /// Its clients' connections.
     pub watchdog: Watchdog,
+    /// The time that each of its clients has used.
+    pub slices: Accounts<IpAddr, TimeSlice>,
     /// The number of workers.
     count: usize,
 }
@@ -92,7 +95,7 @@ impl Worker {
     pub fn new(shared: Arc<Shared>, runtime: Handle, count: usize) -> Self {
         let pool = Arc::new(Pool::new(shared.budget.capacity / 4 / TRANSFER_BYTES / count));
         let counter = Arc::new(Counter::new(shared.telemetry.clone()));
-        Self { shared, runtime, pool, counter, watchdog: Watchdog::default(), count }
+        Self { shared, runtime, pool, counter, watchdog: Watchdog::default(), slices: Accounts::default(), count }
     }
 
     /// Sweeps forever.
