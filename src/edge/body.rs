@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 
-use crate::exchange::{Direction, Exchange, Failure, Sender};
+use crate::exchange::{Direction, Exchange, Failure};
 
 /// How long the rest of an unwanted upload is discarded. Closing at once would reset the connection, and the client
 /// could lose the response. nginx calls this a lingering close.
@@ -103,8 +103,9 @@ impl RequestBody {
 
     /// Reads the whole body. The caller must have checked its declared length, which hyper enforces.
     pub async fn buffer(mut self, exchange: &Arc<Exchange>) -> Result<Self, Failure> {
-        exchange.reserve_buffers(Direction::Upload)?;
-        let mut data = Vec::new();
+        let length = self.size_hint().lower() as usize;
+        exchange.reserve(length)?;
+        let mut data = Vec::with_capacity(length);
         while let Some(frame) = self.frame().await {
             // It is copied, because even a tiny chunk keeps a whole read buffer allocated.
             if let Ok(chunk) = frame?.into_data() {
@@ -130,7 +131,7 @@ impl Upload {
 
         if data.is_none() || incoming.is_end_stream() || incoming.size_hint().exact() == Some(0) {
             self.incoming = None;
-            self.exchange.expect(Direction::Upload, Sender::Done);
+            self.exchange.finish_upload();
         }
         let Some(data) = data else { return Poll::Ready(None) };
         match self.remaining_limit.checked_sub(data.len() as u64) {

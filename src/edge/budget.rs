@@ -21,6 +21,8 @@ pub const CONNECTION_BYTES: usize = 48 << 10;
 pub const REQUEST_BYTES: usize = 32 << 10;
 /// The charge for a body that fills its buffers.
 pub const TRANSFER_BYTES: usize = 160 << 10;
+/// The further charge for an HTTP/2 connection to a pod, which may fill its window.
+pub const POD_WINDOW_BYTES: usize = 64 << 10;
 /// A client that holds more than this is heavy. It is enough for a browser that loads a page.
 const LIGHT_BYTES: usize = 4 << 20;
 /// Maximum number of TLS handshakes of one client that are signed before other tasks get their turn.
@@ -162,6 +164,14 @@ impl Permit {
         true
     }
 
+    /// Releases a part of the permit.
+    pub fn shrink(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        for total in self.totals() {
+            total.fetch_sub(bytes, Relaxed);
+        }
+    }
+
     /// Charges the permit to `namespace` too. Returns false if that has its share.
     pub fn assign(&mut self, namespace: &Arc<Account>) -> bool {
         if namespace.used.load(Relaxed) > 4 * self.budget.capacity.saturating_sub(self.budget.used()) {
@@ -179,9 +189,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        for total in self.totals() {
-            total.fetch_sub(self.bytes, Relaxed);
-        }
+        self.shrink(self.bytes);
     }
 }
 

@@ -101,6 +101,8 @@ pub struct Exchange {
 
 struct State {
     permit: Permit,
+    /// The part of the permit that is for the unread body of an HTTP/2 request.
+    window_bytes: usize,
     flows: [Flow; 2],
     record: Record,
     failure: Option<Failure>,
@@ -142,10 +144,17 @@ impl State {
 }
 
 impl Exchange {
-    /// Begins an exchange, which `counter` will count.
-    pub fn new(permit: Permit, counter: Arc<Counter>) -> Self {
-        let state =
-            State { permit, flows: Default::default(), record: Record::new(), failure: None, waker: None, task: None };
+    /// Begins an exchange, which `counter` will count. `window_bytes` of the permit are released after the upload.
+    pub fn new(permit: Permit, window_bytes: usize, counter: Arc<Counter>) -> Self {
+        let state = State {
+            permit,
+            window_bytes,
+            flows: Default::default(),
+            record: Record::new(),
+            failure: None,
+            waker: None,
+            task: None,
+        };
         Self { counter, state: Mutex::new(state) }
     }
 
@@ -197,9 +206,17 @@ impl Exchange {
         flow.sender == Sender::Done && flow.queued == 0
     }
 
-    /// Charges for full buffers in one direction.
-    pub fn reserve_buffers(&self, direction: Direction) -> Result<(), Failure> {
-        self.state.lock().reserve_buffers(direction)
+    /// Records that the client has sent its whole body.
+    pub fn finish_upload(&self) {
+        self.expect(Direction::Upload, Sender::Done);
+        let mut state = self.state.lock();
+        let bytes = std::mem::take(&mut state.window_bytes);
+        state.permit.shrink(bytes);
+    }
+
+    /// Charges for further memory.
+    pub fn reserve(&self, bytes: usize) -> Result<(), Failure> {
+        if self.state.lock().permit.grow(bytes) { Ok(()) } else { Err(Failure::Overloaded) }
     }
 
     /// Waits until the receiver has taken the previous chunk.

@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use routing::Protocol;
 
 use crate::body::{Chunk, RequestBody};
-use crate::budget::{REQUEST_BYTES, TRANSFER_BYTES};
+use crate::budget::{POD_WINDOW_BYTES, REQUEST_BYTES, TRANSFER_BYTES};
 use crate::exchange::{Direction, Exchange, Failure, Sender};
 use crate::filters::{self, ResponseHeaders, affinity};
 use crate::reply::LocalReply;
@@ -100,7 +100,7 @@ impl Handler {
             self.worker.counter.add_rejected();
             return None;
         };
-        let exchange = Arc::new(Exchange::new(permit, self.worker.counter.clone()));
+        let exchange = Arc::new(Exchange::new(permit, window_bytes as usize, self.worker.counter.clone()));
         let is_first = self.activity.add(&exchange);
         exchange.record().is_first = is_first;
         Some(exchange)
@@ -235,7 +235,7 @@ async fn prepare(request: &mut Routed, endpoints: &Endpoints, exchange: &Arc<Exc
         headers::set_upgrade(&mut request.head.headers, protocol.clone());
     }
     if protocol.http2 {
-        exchange.reserve_buffers(Direction::Download)?;
+        exchange.reserve(POD_WINDOW_BYTES)?;
     }
 
     // A gRPC stream has no response headers until its first message.

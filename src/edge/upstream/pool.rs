@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::AbortHandle;
 
 use crate::body::RequestBody;
+use crate::budget::POD_WINDOW_BYTES;
 use crate::table::Endpoint;
 
 /// Idle timeout of pooled connections. It is shorter than that of most servers, because a request sent on a closing
@@ -31,7 +32,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const BUFFER_BYTES: usize = 128 << 10;
 /// The same for [`Transport::has_small_buffers`]. It is also the limit of a response's headers.
 const SMALL_BUFFER_BYTES: usize = 32 << 10;
-const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The window of the only stream limits the data. h2 derives from this one how many small frames it will hold.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
@@ -90,7 +90,7 @@ impl Connection {
         let tasks = Tasks::default();
         let sender = if transport.protocol.http2 {
             let mut builder = http2::Builder::new(tasks.0.clone());
-            builder.initial_stream_window_size(STREAM_WINDOW_BYTES);
+            builder.initial_stream_window_size(POD_WINDOW_BYTES as u32);
             builder.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
             builder.max_header_list_size(SMALL_BUFFER_BYTES as u32);
             let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
