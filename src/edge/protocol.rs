@@ -9,6 +9,9 @@ use prost::Message;
 use rpc::pb;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+/// The reasons of the problems that the edge may report about its node.
+pub const NODE_REASONS: [&str; 4] = ["AccessLogFailed", "IngressFailed", "IngressOverloaded", "ProxyHeaderMissing"];
+
 /// The first message to the edge.
 #[derive(Message)]
 pub struct Setup {

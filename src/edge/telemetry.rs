@@ -52,6 +52,14 @@ impl Telemetry {
         }
     }
 
+    /// Reports a problem in a new version of a route. It is found only once, so an earlier one must not suppress it.
+    pub fn misconfigured(&self, route: String, message: String) {
+        let problems = &mut self.report.lock().problems;
+        if problems.len() < MAX_RECENT_PROBLEMS {
+            problems.push(pb::Problem { about: route, reason: "NotServed".into(), message });
+        }
+    }
+
     /// Reports that a connection or request of `client` was rejected for lack of memory.
     pub fn overloaded(&self, client: IpAddr) {
         let message = format!("rejecting requests of {client}, because it or all clients hold too many connections");

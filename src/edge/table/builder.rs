@@ -91,7 +91,7 @@ impl Builder {
             problems.extend(self.check_secrets(&key));
             problems.truncate(MAX_PROBLEMS);
             if !problems.is_empty() {
-                self.telemetry.problem(&key, "NotServed", problems.join("; "));
+                self.telemetry.misconfigured(key, problems.join("; "));
             }
         }
         Ok(self.table.clone())

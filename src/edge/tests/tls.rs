@@ -61,6 +61,7 @@ async fn a_site_is_served_with_any_key_and_a_wrong_one_is_named() {
         }
     }
 
+    edge.set("secret/a/tls", None);
     let key_pem = certificate(dir.path(), KEYS[3]).await.key_pem;
     edge.set("secret/a/tls", Item::Secret(pb::RouteSecret { key_pem, ..first }));
     assert!(edge.problems().contains("tls.key is not the key of the first certificate"));

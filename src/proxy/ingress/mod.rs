@@ -179,7 +179,8 @@ impl Supervisor {
 
         let view = view.borrow().clone();
         for pb::Problem { about, reason, message } in report.problems {
-            if responses::is_current(&view, &about) {
+            let is_expected = !about.is_empty() || protocol::NODE_REASONS.contains(&reason.as_str());
+            if is_expected && responses::is_current(&view, &about) {
                 let message =
                     String::from_iter(message.chars().filter(|one| !one.is_control()).take(MAX_MESSAGE_CHARS));
                 problems.report(&about, &format!("{reason:.64}"), message);
