@@ -1,4 +1,4 @@
-//! The dataplane's supervisor of the [edge](edge) process, which serves Ingresses. It starts one when the cluster has
+//! The dataplane's supervisor of the [edge] process, which serves Ingresses. It starts one when the cluster has
 //! an Ingress, sends it the network feed, and replaces it when it exits, hangs or exceeds its memory limit.
 //!
 //! **Invariant:** nothing else in the dataplane waits for the edge or trusts its reports. The listening sockets stay
