@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use objects::kinds::{amounts, pod_amounts};
+use objects::kinds::{amounts, exempted_pod_fields, pod_amounts};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -39,6 +39,22 @@ pub enum PodAdmitResult {
     Wait,
     /// The pod is rejected and fails with this reason and message.
     Reject(PodFailure),
+}
+
+/// Returns the failure of a pod that is meant for another operating system. Like a kubelet on Linux, this ignores
+/// `windowsOptions`.
+pub fn os_rejection(pod: &core::Pod) -> Option<PodFailure> {
+    let spec = pod.spec.as_ref()?;
+    if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
+        let message = "Failed to admit pod as the OS field doesn't match node OS";
+        return Some(PodFailure::rejected("PodOSNotSupported", message));
+    }
+    // The node may have been given the label of another operating system.
+    let errors = exempted_pod_fields(&json!(spec));
+    if errors.is_empty() {
+        return None;
+    }
+    Some(PodFailure::rejected("PodOSNotSupported", &objects::aggregate(&errors)))
 }
 
 /// Runs the admission checks for a new pod, and allocates its resources if it is admitted.

@@ -52,6 +52,8 @@ impl PodWorker {
         let mut rejection = None;
         if is_unstarted && let Err((reason, why)) = security::admit(pod, self.context.host.has_apparmor()) {
             rejection = Some(PodFailure::rejected(reason, &why));
+        } else if is_unstarted && let Some(failure) = admission::os_rejection(pod) {
+            rejection = Some(failure);
         } else if is_new && self.checkpoint.allocation.is_none() {
             match admission::admit(&self.context.store, &self.context.admissions, pod, fit) {
                 PodAdmitResult::Admit(allocation) => self.checkpoint.allocation = Some(allocation),

@@ -37,6 +37,13 @@ async fn a_pod_that_does_not_fit_fails_with_the_reason_of_a_kubelet() {
         |ip: &str, protocol: &str| json!({"containerPort": 1, "hostPort": 80, "hostIP": ip, "protocol": protocol});
     let mut windows = pod("windows", sample());
     windows["metadata"]["labels"] = json!({"kubernetes.io/os": "windows"});
+    let with_field = |uid: &str, field: &str, value: Value| {
+        let mut pod = pod(uid, sample());
+        pod["spec"][field] = value;
+        pod
+    };
+    let mut unsupported = with_field("k", "nodeSelector", json!({"kubernetes.io/os": "windows"}));
+    unsupported["spec"]["hostUsers"] = false.into();
     let fit = pb::NodeFit { extended_resources: [("a.example/gpu".to_owned(), 1)].into(), ..Default::default() };
     for (pod, expected) in [
         (with_port("a", port("127.0.0.1", "TCP")), "Running"),
@@ -50,6 +57,9 @@ async fn a_pod_that_does_not_fit_fails_with_the_reason_of_a_kubelet() {
         (requesting("i", json!({"a.example/unlisted": "1"})), "Running"),
         (requesting("j", json!({"memory": "2Gi"})), "OutOfmemory"),
         (windows, "PodOSSelectorNodeLabelDoesNotMatch"),
+        (unsupported, "PodOSNotSupported"),
+        (with_field("l", "os", json!({"name": "windows"})), "PodOSNotSupported"),
+        (with_field("m", "securityContext", json!({"windowsOptions": {"runAsUserName": "a"}})), "Running"),
     ] {
         node.assign_with_fit(&pod, &fit).await;
         assert_eq!(node.outcome(pod["metadata"]["uid"].as_str().expect("a uid")).await, expected, "{pod}");

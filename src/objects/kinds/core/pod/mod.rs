@@ -36,6 +36,7 @@ pub(crate) use scheduling::{copy_node_affinity, validate_node_selector};
 pub(crate) use spec::resources::{validate_container_resource_name, validate_overhead};
 pub(crate) use spec::volumes::{validate_csi_driver_name, validate_no_backsteps, validate_shared_volume_source};
 pub(crate) use spec::{validate_optional_enum, validate_tolerations};
+pub use unsupported::exempted_pod_fields;
 pub(crate) use warnings::{deprecated_node_label, name_warning, warnings as template_warnings};
 
 /// API verbs of streaming subresources. WebSocket clients use GET and SPDY clients use POST.

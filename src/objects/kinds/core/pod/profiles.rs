@@ -29,6 +29,9 @@ pub(super) fn app_armor_profile(annotation: &str) -> Option<Value> {
 
 /// Copies the AppArmor annotations of a new pod into its containers. Upstream: `applyAppArmorVersionSkew`.
 pub(super) fn prepare(pod: &mut Value) {
+    if spec::os::is_windows(&pod["spec"]) {
+        return;
+    }
     let Some(annotations) = meta::at(pod, &["metadata", "annotations"]).and_then(Value::as_object) else { return };
     let of_pod = meta::at(pod, &["spec", "securityContext", "appArmorProfile"]);
     let profiles = annotations.iter().filter_map(|(key, value)| {

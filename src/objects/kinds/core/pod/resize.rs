@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::qos_class;
+use super::spec::os::is_windows;
 use crate::{FieldErrors, FieldRef, meta};
 
 const LISTS: &[&str] = &["containers", "initContainers"];
@@ -40,6 +41,10 @@ fn name_of(container: &Value) -> &str {
 pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let before = old.field("spec");
+    if is_windows(before.value) {
+        // This is how Kubernetes prints an empty path.
+        return errors.push(FieldRef::new("[]", new.value).forbidden("windows pods cannot be resized"));
+    }
     if qos_class(spec.value) != qos_class(before.value) {
         let class = new.fields(&["status", "qosClass"]).value.clone();
         errors.push(spec.invalid_value(class, "Pod QOS Class may not change as a result of resizing"));

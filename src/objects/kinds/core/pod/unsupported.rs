@@ -1,9 +1,14 @@
 //! The list of pod fields that the kubelet does not support yet. A pod or template that sets one is rejected (HTTP
 //! 422), so that nothing is silently ignored. The list only shrinks, and a test checks it against the fields of the
 //! API.
+//!
+//! A spec that excludes Linux nodes may set them, because it runs nowhere. If it reaches a node anyway, the kubelet
+//! rejects it.
 
 use serde_json::Value;
 
+use super::scheduling::NODE_TERMS;
+use super::spec::os::is_windows;
 use crate::{FieldErrors, FieldRef, meta};
 
 /// The condition under which an unsupported pod field is rejected.
@@ -24,17 +29,18 @@ use RejectCondition::{Keys, Not, Present, Set};
 /// message.
 type UnsupportedPodField = (&'static str, RejectCondition, &'static str);
 
+/// The node labels that name the operating system.
+const OS_LABELS: [&str; 2] = ["kubernetes.io/os", "beta.kubernetes.io/os"];
+
 const OTHER_VOLUME: &str = "no node has a driver for it; use a persistentVolumeClaim or a CSI driver";
 const NO_HUGE_PAGES: &str = "Docker cannot limit huge pages";
 const NO_CLAIMS: &str = "dynamic resource allocation is not supported";
 
 static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
     ("hostUsers", Not(&["true"]), "Docker has user namespaces only per daemon (userns-remap)"),
-    ("os.name", Not(&["linux"]), "nodes run Linux"),
     ("resourceClaims", Set, NO_CLAIMS),
     ("resources", Set, "Docker limits single containers only; set them on its containers"),
     ("schedulingGroup", Set, "scheduling groups are not supported"),
-    ("securityContext.windowsOptions", Set, "nodes run Linux"),
     // Containers.
     ("containers[].env[].valueFrom.fileKeyRef", Present, "variables from files are not supported yet"),
     ("containers[].resources.claims", Set, NO_CLAIMS),
@@ -45,7 +51,6 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
         Not(&["Restart"]),
         "restarting all containers of a pod is not supported yet",
     ),
-    ("containers[].securityContext.windowsOptions", Set, "nodes run Linux"),
     ("containers[].volumeDevices", Set, "block devices are not supported yet"),
     // Volumes.
     ("volumes[].awsElasticBlockStore", Present, OTHER_VOLUME),
@@ -76,8 +81,41 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
     ("volumes[].vsphereVolume", Present, OTHER_VOLUME),
 ];
 
-/// Rejects the unsupported fields of a pod spec. Container entries also apply to init and ephemeral containers.
+/// Rejects the unsupported fields of a pod spec, unless it excludes Linux nodes.
 pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if !excludes_linux(spec.value) {
+        forbid_fields(spec, errors);
+    }
+}
+
+/// Returns an error for each unsupported field that validation accepts only because the pod spec excludes Linux nodes.
+pub fn exempted_pod_fields(spec: &Value) -> FieldErrors {
+    let mut errors = FieldErrors::default();
+    if excludes_linux(spec) {
+        forbid_fields(&FieldRef::new("spec", spec), &mut errors);
+    }
+    errors
+}
+
+/// Returns whether the `os`, node selector or required node affinity of a pod spec rules out every Linux node.
+fn excludes_linux(spec: &Value) -> bool {
+    let mut selected = OS_LABELS.iter().filter_map(|label| meta::at(spec, &["nodeSelector", label]));
+    if is_windows(spec) || selected.any(|os| os != "linux") {
+        return true;
+    }
+    let terms = meta::list(spec, &NODE_TERMS);
+    let excludes = |term| meta::list(term, &["matchExpressions"]).iter().any(requires_other_os);
+    !terms.is_empty() && terms.iter().all(excludes)
+}
+
+fn requires_other_os(requirement: &Value) -> bool {
+    let lists_linux = meta::list(requirement, &["values"]).iter().any(|os| os == "linux");
+    let operator = if lists_linux { "NotIn" } else { "In" };
+    OS_LABELS.contains(&meta::text(requirement, &["key"])) && meta::text(requirement, &["operator"]) == operator
+}
+
+/// Adds an error for each unsupported field. Container entries also apply to init and ephemeral containers.
+fn forbid_fields(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     for (path, when, reason) in UNSUPPORTED_FIELDS {
         let mut reject = |at: &FieldRef<'_>| {
             if applies(when, at) {
@@ -264,6 +302,7 @@ mod tests {
                 "runAsUser",
                 "seLinuxOptions",
                 "seccompProfile",
+                "windowsOptions",
             ],
         ),
         (
@@ -281,6 +320,7 @@ mod tests {
                 "supplementalGroups",
                 "supplementalGroupsPolicy",
                 "sysctls",
+                "windowsOptions",
             ],
         ),
         (
@@ -356,6 +396,14 @@ mod tests {
             container.as_object_mut().expect("object").extend(extra.as_object().expect("object").clone());
             json!({"containers": [container]})
         };
+        let requiring_os = |alternatives: &[(&str, &str)]| {
+            let terms = alternatives.iter().map(|(operator, os)| {
+                json!({"matchExpressions": [{"key": "kubernetes.io/os", "operator": operator, "values": [os]}]})
+            });
+            let mut spec = json!({"hostUsers": false});
+            meta::set(&mut spec, &NODE_TERMS, terms.collect());
+            spec
+        };
         for (spec, expected) in [
             (
                 json!({"initContainers": [{"volumeDevices": [{"name": "a"}]}]}),
@@ -370,11 +418,13 @@ mod tests {
             (json!({"hostUsers": true}), None),
             (json!({"hostUsers": false}), Some("spec.hostUsers")),
             (json!({"dnsPolicy": "Default", "priority": 5, "preemptionPolicy": "Never"}), None),
-            (json!({"securityContext": {"runAsUser": 0, "windowsOptions": {}}}), None),
-            (
-                json!({"securityContext": {"windowsOptions": {"hostProcess": true}}}),
-                Some("spec.securityContext.windowsOptions"),
-            ),
+            (json!({"securityContext": {"runAsUser": 0, "windowsOptions": {"runAsUserName": "a"}}}), None),
+            (json!({"os": {"name": "windows"}, "volumes": [{"flexVolume": {}}]}), None),
+            (json!({"hostUsers": false, "nodeSelector": {"kubernetes.io/os": "windows"}}), None),
+            (json!({"hostUsers": false, "nodeSelector": {"kubernetes.io/os": "linux"}}), Some("spec.hostUsers")),
+            (requiring_os(&[("In", "windows"), ("NotIn", "linux")]), None),
+            (requiring_os(&[("In", "windows"), ("In", "linux")]), Some("spec.hostUsers")),
+            (requiring_os(&[("NotIn", "windows")]), Some("spec.hostUsers")),
             (
                 json!({"volumes": [{"name": "v", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]}),
                 None,

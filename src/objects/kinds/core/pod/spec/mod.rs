@@ -6,6 +6,7 @@ mod env;
 pub(super) mod ephemeral;
 pub(super) mod lifecycle;
 mod mounts;
+pub(super) mod os;
 pub(super) mod resources;
 pub(super) mod security;
 pub(super) mod volumes;
@@ -76,7 +77,7 @@ fn validate_fields(spec: &FieldRef<'_>, pod_name: Option<&str>, errors: &mut Fie
         preemption.one_of(&["PreemptLowerPriority", "Never"], true, errors);
     }
     resources::validate_overhead(&spec.field("overhead"), errors);
-    security::validate_os(spec, errors);
+    os::validate(spec, errors);
     if pod_name.is_some() {
         validate_for_pod(spec, errors);
     }

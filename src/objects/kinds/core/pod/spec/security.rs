@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{containers, validate_optional_enum, volumes};
+use super::{validate_optional_enum, volumes};
 use crate::{FieldErrors, FieldRef};
 
 /// Maximum user ID and group ID.
@@ -91,22 +91,6 @@ fn validate_profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
             }
             _ => {}
         }
-    }
-}
-
-/// Validates `spec.os`, and that a Linux pod has no Windows options.
-pub(super) fn validate_os(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let os = spec.field("os");
-    match os.field("name").text() {
-        "" if os.is_set() => errors.push(os.field("name").required("")),
-        "" | "windows" => {}
-        "linux" => {
-            let owners = std::iter::once(spec.clone()).chain(containers(spec));
-            let options = owners.map(|owner| owner.fields(&["securityContext", "windowsOptions"]));
-            let why = "windows options cannot be set for a linux pod";
-            errors.extend(options.filter(FieldRef::is_set).map(|at| at.forbidden(why)));
-        }
-        other => errors.push(os.unsupported(&["linux", "windows"]).with_value(other.into())),
     }
 }
 
