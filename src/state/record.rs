@@ -189,6 +189,12 @@ impl Record {
         out.extend_from_slice(tail);
     }
 
+    /// Returns the JSON of the object with `resourceVersion`, but without `managedFields`.
+    pub fn json_without_managers(&self) -> Vec<u8> {
+        let (head, tail) = self.split_body();
+        [head, format!("\"{}\"", self.revision).as_bytes(), tail].concat()
+    }
+
     /// Returns the complete JSON of the object, including `resourceVersion` and `managedFields`.
     pub fn json(&self) -> Vec<u8> {
         let mut out = Vec::new();

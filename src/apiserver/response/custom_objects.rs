@@ -133,7 +133,7 @@ impl CustomObjectReader {
     /// Returns `None` if it is unreadable.
     fn parse(&self, record: &Record) -> Option<Value> {
         let _scope = quarantine::suspect(record).enter();
-        let mut object = record::parse(record).ok()?;
+        let mut object = record::parse_complete(record).ok()?;
         if let Some(stored) = self.resource.version_of(&object) {
             let hash = record.header.fields.get(SCHEMA_HASH_FIELD);
             if hash.is_none() || hash != self.resource.schema_hash(&stored.version) {

@@ -7,7 +7,7 @@
 use control::backend::Flow;
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion, definition_status};
 use futures::future::BoxFuture;
-use objects::{ServedKindSet, crd, meta};
+use objects::{ServedKindSet, apply, crd, meta};
 use replica::watch::WatchFilter;
 use serde_json::Value;
 use state::{CommandRejection, Key, Precondition, PutObjectOp, Record, Revision, State};
@@ -73,7 +73,12 @@ pub fn check_creatable(call: &RequestContext, name: &str, state: &State) -> Resu
 /// Sets the accepted names and the conditions if the admitted object is a CustomResourceDefinition.
 pub fn update_definition_status(call: &RequestContext, object: &mut Value, old: Option<&Value>, state: &State) {
     if call.kind.resource() == crd::RESOURCE {
-        definition_status::update(object, old, state, (call.server.config.now)());
+        let now = (call.server.config.now)();
+        let before = object.clone();
+        definition_status::update(object, old, state, now);
+
+        let write = apply::FieldManagerContext::new(&call.kind, control::admission::API_SERVER, "status", now);
+        apply::track_update(Some(&before), object, &write);
     }
 }
 

@@ -197,7 +197,7 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
 async fn read_object(call: &RequestContext, key: &Key, state: &state::State, record: &Arc<Record>) -> Result<Value> {
     quarantine::check(state, key).map_err(StatusError::internal)?;
     let served = custom_objects::read_record(call, record.clone()).await?;
-    control::object::record::parse(&*call.decrypt(&served)?).map_err(StatusError::internal)
+    control::object::record::parse_complete(&*call.decrypt(&served)?).map_err(StatusError::internal)
 }
 
 /// Tries to delete one version of an object. Returns `None` if a concurrent write changed it.
@@ -215,7 +215,7 @@ async fn try_delete(
     let old = match read_object(call, key, state, record).await {
         Ok(old) => old,
         // A failed conversion or decryption is no reason to skip finalizers and admission.
-        Err(error) if control::object::record::parse(record).is_ok() => return Err(error),
+        Err(error) if control::object::record::parse_complete(record).is_ok() => return Err(error),
         Err(error) => {
             if options.is_eviction {
                 return Err(error);
@@ -271,7 +271,8 @@ async fn try_delete(
     let mut ops = vec![op];
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
     if let Some(charged) = charged {
-        let admitted = admission::admit_intent(charged, WriteBatchAuthor::ControlPlane, state, &cx).await;
+        let admitted =
+            admission::admit_intent(charged, WriteBatchAuthor::ControlPlane(admission::API_SERVER), state, &cx).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, &key.name, rejection.error))?;
         preconditions.extend(command.preconditions);
         ops.extend(command.ops);

@@ -166,7 +166,7 @@ async fn try_update(
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
     let served = custom_objects::read_record(call, record.clone()).await?;
-    let mut old = control::object::record::parse(&*call.decrypt(&served)?).map_err(StatusError::internal)?;
+    let mut old = control::object::record::parse_complete(&*call.decrypt(&served)?).map_err(StatusError::internal)?;
     // An earlier version stored zero values as they were sent, which must not look like a change.
     call.kind.normalize(&mut old);
     let mut cx = call.server.context();

@@ -39,9 +39,9 @@ use crate::auth::authorizer::UserIdentity;
 pub(crate) use default_classes::default_storage_class;
 pub use dynamic::AdmissionStatus;
 pub use pipeline::{
-    AdmittedBatches, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor, WriteContext,
-    WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
-    controller_user, encode, poll_once,
+    API_SERVER, AdmittedBatches, AdmittedPlan, CONTROLLER_MANAGER, KUBELET, WriteAdmissionError,
+    WriteAdmissionRejection, WriteBatchAuthor, WriteContext, WriteOrigin, WriteUnderAdmission, admit, admit_all,
+    admit_intent, admit_now, admit_plan, check_quota, check_size, controller_user, encode, poll_once,
 };
 pub use resource_quota::quota_exceeded_message;
 

@@ -292,7 +292,7 @@ impl<'a> SingleHpaReconciler<'a> {
             let source = (COMPONENT, "SuccessfulRescale");
             let message = format!("New size: {desired}; reason: {why}");
             let recorded = event::record_normal_event(state, self.autoscaler.raw(), source, &message, self.cx);
-            let update = write::update_spec(&key, current, &mut scaled, self.cx);
+            let update = write::scale(&key, current, &mut scaled, self.cx);
             self.add_write(update);
             self.add_write(recorded);
         }

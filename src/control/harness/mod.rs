@@ -215,7 +215,7 @@ impl ControllerTestHarness {
     }
 
     pub fn object(&self, key: &Key) -> Value {
-        record::parse(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing"))).expect("readable")
+        record::parse_complete(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing"))).expect("readable")
     }
 
     pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<(Key, Value)> {

@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(put.header.labels.get("x"), Some("y"));
         let record = stored(put);
         let plaintext = decrypt_record(&record, Some(&FakeSecretEncryptor("k2"))).unwrap();
-        assert_eq!(record::parse(&plaintext).expect("readable"), secret());
+        assert_eq!(record::parse_complete(&plaintext).expect("readable"), secret());
         assert_eq!(key_id(&plaintext), None);
         assert!(decrypt_record(&record, None).is_err());
     }
@@ -289,7 +289,7 @@ mod tests {
         let fresh = reencrypt(&record, &FakeSecretEncryptor("k2")).unwrap().expect("re-encrypted");
         assert_eq!(fresh.header.fields.get(KEY_ID_FIELD), Some("k2"));
         assert_eq!(
-            record::parse(&decrypt_record(&stored(fresh), Some(&FakeSecretEncryptor("k2"))).unwrap())
+            record::parse_complete(&decrypt_record(&stored(fresh), Some(&FakeSecretEncryptor("k2"))).unwrap())
                 .expect("readable"),
             secret()
         );
@@ -298,19 +298,22 @@ mod tests {
     #[test]
     fn a_metadata_update_keeps_the_ciphertext() {
         let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
-        let mut object = record::parse(&stored(put)).expect("readable");
+        let mut object = record::parse_complete(&stored(put)).expect("readable");
         meta::set(&mut object, &["metadata", "finalizers"], json!(["f"]));
         let back = record::put(&SECRET, &object).unwrap();
         assert_eq!(back.header.fields.get(KEY_ID_FIELD), Some("k1"));
         let back = stored(back);
         let plaintext = decrypt_record(&back, Some(&FakeSecretEncryptor("k1"))).unwrap();
-        assert_eq!(meta::text(&record::parse(&plaintext).expect("readable"), &["data", "password"]), "aHVudGVyMg==");
+        assert_eq!(
+            meta::text(&record::parse_complete(&plaintext).expect("readable"), &["data", "password"]),
+            "aHVudGVyMg=="
+        );
     }
 
     #[test]
     fn moved_ciphertext_does_not_decrypt_and_no_key_means_plaintext() {
         let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
-        let mut object = record::parse(&stored(put)).expect("readable");
+        let mut object = record::parse_complete(&stored(put)).expect("readable");
         meta::set(&mut object, &["metadata", "name"], "other".into());
         let moved = stored(record::put(&SECRET, &object).unwrap());
         assert!(decrypt_record(&moved, Some(&FakeSecretEncryptor("k1"))).is_err());

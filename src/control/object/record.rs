@@ -10,9 +10,10 @@
 //! No other code builds headers or bodies. The `encryption` module encrypts Secrets between [`put`] and the store, and
 //! decrypts them between the store and [`parse`].
 //!
-//! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision,
-//! and for zero values, which are stored as Go encodes them.
+//! **Invariant:** `parse_complete(put(object))` equals the object, except for `resourceVersion`, which is the record's
+//! revision, and for zero values, which are stored as Go encodes them.
 
+use bytes::Bytes;
 use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
 use objects::size::MAX_STORED_DEPTH;
@@ -106,7 +107,7 @@ pub fn from_put(put: PutObjectOp, revision: u64) -> Record {
     Record { header, body, split, managed_fields, created: revision, revision }
 }
 
-/// Calls `parse` with a record's JSON, and attributes a crash meanwhile to the record.
+/// Calls `parse` with a record's JSON without `managedFields`, and attributes a crash meanwhile to the record.
 ///
 /// # Errors
 /// Fails if the record is quarantined.
@@ -118,25 +119,59 @@ pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> 
 
     let _scope = suspect.enter();
     planted::abort_if_marked(&record.body, planted::MASTER_MARKER);
-    Ok(parse(&record.json()))
+    Ok(parse(&record.json_without_managers()))
 }
 
 fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
     DecodeError { type_name: T::TYPE_NAME, reason: error.to_string() }
 }
 
-/// Parses a record into the complete JSON object, including its `resourceVersion`.
+/// Parses a record into its JSON object. Like the typed readers, it leaves out `managedFields`, which are a third of a
+/// pod and which the write path maintains.
 ///
 /// # Errors
 /// Fails if the record is damaged or quarantined. Its content is then unknown, so the caller must not allow or delete
 /// anything that the content might have prevented, and must go on with other objects.
 pub fn parse(record: &Record) -> Result<Value, DecodeError> {
-    let reason = match parse_with(record, |json| serde_json::from_slice(json)) {
-        Ok(Ok(object)) => return Ok(object),
-        Ok(Err(error)) => format!("{} is damaged: {error}", ObjectHeader::new(record).name()),
-        Err(quarantined) => quarantined.to_string(),
-    };
-    Err(DecodeError { type_name: "JSON", reason })
+    match parse_with(record, |json| serde_json::from_slice(json)) {
+        Ok(parsed) => parsed.map_err(|error| damaged(record, &error)),
+        Err(quarantined) => Err(DecodeError { type_name: "JSON", reason: quarantined.to_string() }),
+    }
+}
+
+/// Like [`parse`], with `managedFields`, for the API server and for webhooks.
+///
+/// # Errors
+/// Fails if the record is damaged or quarantined.
+pub fn parse_complete(record: &Record) -> Result<Value, DecodeError> {
+    let mut object = parse(record)?;
+    if !record.managed_fields.is_empty() {
+        let _scope = quarantine::suspect(record).enter();
+        let entries = serde_json::from_slice(&record.managed_fields).map_err(|error| damaged(record, &error))?;
+        meta::set(&mut object, &["metadata", "managedFields"], entries);
+    }
+    Ok(object)
+}
+
+fn damaged(record: &Record, error: &serde_json::Error) -> DecodeError {
+    DecodeError { type_name: "JSON", reason: format!("{} is damaged: {error}", ObjectHeader::new(record).name()) }
+}
+
+/// Returns whether a field manager owns a field or map key of this name, at any depth.
+pub(crate) fn has_owner(record: &Record, name: &str) -> bool {
+    std::str::from_utf8(&record.managed_fields).is_ok_and(|entries| entries.contains(&format!("\"f:{name}\":")))
+}
+
+/// Encodes a `managedFields` list for a record, or returns `None` if it is nested too deeply.
+pub(crate) fn encode_managed_fields(entries: &Value) -> Option<Bytes> {
+    if meta::is_empty(entries) {
+        return Some(Bytes::new());
+    }
+    // The object and its metadata are the first two levels.
+    if is_deeper(entries, MAX_STORED_DEPTH - 2) {
+        return None;
+    }
+    serde_json::to_vec(entries).ok().map(Bytes::from)
 }
 
 /// Reads a record as its `k8s-openapi` struct, for editing or for access to its raw JSON.
@@ -366,7 +401,7 @@ mod tests {
         object["metadata"]["resourceVersion"] = "42".into();
         object["spec"]["containers"][0]["resources"] = json!({});
         object["status"] = json!({});
-        assert_eq!(parse(&record), Ok(object));
+        assert_eq!(parse_complete(&record), Ok(object));
     }
 
     #[test]

@@ -61,6 +61,8 @@ pub(crate) enum ObjectWriteCategory {
     Update,
     /// The status has changed, and at most the metadata with it.
     Status,
+    /// Only the number of replicas has changed.
+    Scale,
     /// The pod is bound to a node.
     Binding,
     /// The object gets a deletion timestamp.
@@ -78,6 +80,7 @@ impl ObjectWriteCategory {
     pub fn subresource(&self) -> &'static str {
         match self {
             Self::Status => "status",
+            Self::Scale => "scale",
             Self::Binding => "binding",
             Self::NodeReport { subresource, .. } => subresource,
             Self::Update | Self::Deletion | Self::Bookkeeping | Self::Event => "",
@@ -211,12 +214,27 @@ pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> 
 
 /// Like [`update`], for a change of the spec: also increments `metadata.generation` if the kind has one.
 pub fn update_spec(key: &Key, current: &Record, object: &mut Value, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let intent = update(key, current, object, cx)?;
+    put_spec(key, current, object, ObjectWriteCategory::Update, cx)
+}
+
+/// Like [`update_spec`], for a change of the replicas, which field managers and webhooks see as a write of `/scale`.
+pub fn scale(key: &Key, current: &Record, object: &mut Value, cx: &ReconcileContext) -> Option<WriteBatch> {
+    put_spec(key, current, object, ObjectWriteCategory::Scale, cx)
+}
+
+fn put_spec(
+    key: &Key,
+    current: &Record,
+    object: &mut Value,
+    purpose: ObjectWriteCategory,
+    cx: &ReconcileContext,
+) -> Option<WriteBatch> {
+    let intent = put(key, current, object, purpose.clone(), cx)?;
     if !kind((&key.group, &key.resource), cx).is_ok_and(Kind::has_generation) {
         return Some(intent);
     }
     json::set(object, "metadata.generation", (meta::generation(object) + 1).into());
-    update(key, current, object, cx)
+    put(key, current, object, purpose, cx)
 }
 
 /// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
@@ -264,7 +282,7 @@ pub(super) fn put_if_changed(
     if current.is_some_and(quarantine::contains) {
         return None;
     }
-    let action = match encoded.map(|put| with_schema_hash_of(current, put)) {
+    let action = match encoded.map(|put| inherit(current, put)) {
         Ok(put) if current.is_some_and(|current| put.body == current.body && put.header == current.header) => {
             return None;
         }
@@ -278,10 +296,12 @@ pub(super) fn put_if_changed(
     })
 }
 
-/// Keeps the schema hash of a custom object. The control plane changes only its metadata and replica count, so it still
-/// conforms to the schema under which it was stored.
-fn with_schema_hash_of(current: Option<&Record>, mut put: PutObjectOp) -> PutObjectOp {
-    if let Some(hash) = current.and_then(|current| current.header.fields.get(SCHEMA_HASH_FIELD)) {
+/// Keeps the `managedFields` of an object, and the schema hash of a custom one. The control plane changes only its
+/// metadata and replica count, so it still conforms to the schema under which it was stored.
+fn inherit(current: Option<&Record>, mut put: PutObjectOp) -> PutObjectOp {
+    let Some(current) = current else { return put };
+    put.managed_fields = current.managed_fields.clone();
+    if let Some(hash) = current.header.fields.get(SCHEMA_HASH_FIELD) {
         put.header.fields.insert(SCHEMA_HASH_FIELD, hash);
     }
     put

@@ -431,7 +431,7 @@ pub async fn node_registration(
 ) -> Result<Command, Status> {
     let cx = sessions.context();
     let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
-    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx)
+    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::KUBELET), state, &cx)
         .await
         .map_err(|rejection| invalid_argument(sessions::WriteRejection::from(rejection.error).1))?;
     command.time_ms = Timestamp::now().as_millisecond();

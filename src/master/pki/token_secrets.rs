@@ -120,7 +120,9 @@ impl Controller {
             }
         };
         let Some(intent) = intent else { return Ok(false) };
-        let admitted = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx).await;
+        let admitted =
+            admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER), state, &cx)
+                .await;
         let mut command = admitted.map_err(|rejection| rejection.to_string())?;
         // A Secret that only gets a deletion timestamp is still ciphertext.
         for op in command.ops.iter_mut().filter(|_| has_new_token) {

@@ -250,8 +250,8 @@ impl AssignmentTracker {
                 (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
             Payload::Stored(record) => {
-                let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
-                (record, Record { managed_fields: Default::default(), ..decrypted }.json())
+                let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?;
+                (record, decrypted.json_without_managers())
             }
         };
         let _scope = quarantine::suspect(record).enter();

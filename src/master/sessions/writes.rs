@@ -331,7 +331,8 @@ impl SessionManager {
         let state = self.state();
         let mut cx = self.context();
         cx.settings = cx.settings.without_dynamic_admission().into();
-        let command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx).await?;
+        let command =
+            admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::KUBELET), &state, &cx).await?;
         drop(state);
         let system = quota == QuotaTier::Reserve;
         Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
@@ -392,7 +393,8 @@ async fn admit_request(
     let user = UserIdentity::node(node);
     // A node may not write PersistentVolumes, so the control plane does it.
     let is_volume = matches!(request, NodeWrite::VolumeGone(_) | NodeWrite::VolumeCreated(_));
-    let author = if is_volume { WriteBatchAuthor::ControlPlane } else { WriteBatchAuthor::User(&user) };
+    let author =
+        if is_volume { WriteBatchAuthor::ControlPlane(admission::KUBELET) } else { WriteBatchAuthor::User(&user) };
     match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {

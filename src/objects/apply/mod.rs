@@ -37,7 +37,8 @@ use crate::{Kind, meta};
 use compare::{FieldDiff, fields};
 pub use conflict::{ApplyError, FieldConflict};
 pub use error::{ItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
-use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
+pub use managers::ManagedFieldsOperation;
+use managers::{ManagedFields, ManagedFieldsEntry};
 pub use mutation::{ApplyMutationError, merge_mutation};
 pub use path::{FieldPathElement, JsonScalar};
 pub use schema::ApplySchemaType;
@@ -150,6 +151,20 @@ impl<'a> FieldManagerContext<'a> {
             time: Some(self.now),
             fields,
         }
+    }
+
+    /// Makes the writer the only owner of the fields that it has added or changed, and drops the removed ones.
+    fn take_ownership(&self, managers: &mut ManagedFields, changes: FieldDiff, operation: ManagedFieldsOperation) {
+        let FieldDiff { added: mut written, changed, removed } = changes;
+        written.extend(&changed);
+        managers.remove_fields(&written);
+        managers.remove_fields(&removed);
+
+        let own_entry = self.entry(operation, written);
+        if !own_entry.fields.is_empty() {
+            managers.add(own_entry);
+        }
+        managers.cap_update_managers();
     }
 
     fn compare(&self, old: Option<&Value>, new: &Value) -> FieldDiff {
@@ -282,16 +297,38 @@ pub fn track_update(live: Option<&Value>, new: &mut Value, write: &FieldManagerC
     if live.is_some() && managers.is_empty() {
         return;
     }
-    let FieldDiff { added: mut written, changed, removed } = write.compare(live, new);
-    written.extend(&changed);
-    managers.remove_fields(&written);
-    managers.remove_fields(&removed);
-    let own_entry = write.entry(ManagedFieldsOperation::Update, written);
-    if !own_entry.fields.is_empty() {
-        managers.add(own_entry);
-    }
-    managers.cap_update_managers();
+    write.take_ownership(&mut managers, write.compare(live, new), ManagedFieldsOperation::Update);
     set_managed_fields(new, &managers);
+}
+
+/// Returns the `managedFields` list after the control plane has changed `old` to `new`, or `None` if the stored
+/// `entries` are malformed or no field has changed. Members that are equal in both objects may be left out.
+///
+/// Unlike a client, a controller can change the spec and the status at once. It then gets the two entries that
+/// Kubernetes' two requests would give it.
+pub fn track_server_write(
+    entries: Option<&Value>,
+    old: Option<&Value>,
+    new: &Value,
+    write: &FieldManagerContext<'_>,
+    operation: ManagedFieldsOperation,
+) -> Option<Value> {
+    let changes = write.compare(old, new);
+    let mut status_changes = FieldDiff::default();
+    if old.is_some() && write.has_status && write.subresource.is_empty() {
+        status_changes = FieldDiff::between(write.schema, old, Some(new)).filter(|all| all.inside(&STATUS_FIELDS));
+    }
+    if changes == FieldDiff::default() && status_changes == FieldDiff::default() {
+        return None;
+    }
+
+    let mut managers = ManagedFields::from_json(entries).ok()?;
+    write.take_ownership(&mut managers, changes, operation);
+    if status_changes != FieldDiff::default() {
+        let status_write = FieldManagerContext { subresource: "status", ..write.clone() };
+        status_write.take_ownership(&mut managers, status_changes, operation);
+    }
+    Some(managers.to_json().unwrap_or(Value::Array(Vec::new())))
 }
 
 fn is_reset(sent: &Value) -> bool {

@@ -1,7 +1,8 @@
 //! Admits a [`WriteBatch`] and turns it into a command.
 //!
 //! An update arrives encoded, because its author had to find out whether it changes anything. It is parsed again only
-//! for a stage that applies to it or for a webhook, so status writes, bindings, Leases and Events cost nothing here.
+//! for a stage that applies to it, for a webhook or for its field manager. Bindings, the Leases of nodes and Events have
+//! no field manager, and cost nothing here.
 //!
 //! **Invariant:** no webhook or policy sees the control plane's Events or the Leases of nodes. An Event is part of the
 //! command that it reports, and the Leases of all nodes are renewed in one command, so they would delay other writes.
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use state::{Command, Key, PutObjectOp, Record, State, StoreTransactionOp};
 
 use super::driver::{admit, poll_once};
+use super::field_managers::{self, CONTROLLER_MANAGER, FieldManager, KUBELET};
 use super::stages::{self, WriteAdmissionError, WriteOrigin, WriteUnderAdmission};
 use crate::admission::dynamic::{
     AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
@@ -26,8 +28,9 @@ use crate::{ReconcileContext, WriteBatch};
 /// The author of a [`WriteBatch`], as whom it is admitted.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteBatchAuthor<'a> {
-    /// A controller, the scheduler or another part of a master. Its size limits are those of [`crate::budget`].
-    ControlPlane,
+    /// A controller, the scheduler or another part of a master, whose name selects the field manager. Its size limits
+    /// are those of [`crate::budget`].
+    ControlPlane(&'a str),
     /// A node or an API client, to whom the size limit of API requests applies.
     User(&'a UserIdentity),
 }
@@ -102,7 +105,7 @@ pub async fn admit_intent(
     cx: &ReconcileContext,
 ) -> Result<Command, WriteAdmissionRejection> {
     let user = match author {
-        WriteBatchAuthor::ControlPlane => controller_user(),
+        WriteBatchAuthor::ControlPlane(_) => controller_user(),
         WriteBatchAuthor::User(user) => user,
     };
 
@@ -149,7 +152,7 @@ pub async fn admit_intent(
 /// # Errors
 /// Fails if a write is rejected, or if a webhook does not respond at once.
 pub fn admit_now(intent: WriteBatch, state: &State, cx: &ReconcileContext) -> Result<Command, WriteAdmissionError> {
-    let admitted = poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
+    let admitted = poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane(CONTROLLER_MANAGER), state, cx));
     admitted.ok_or(WriteAdmissionError::WebhookPending)?.map_err(|rejection| rejection.error)
 }
 
@@ -168,15 +171,43 @@ impl SingleWriteAdmitter<'_> {
     async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutObjectOp>, WriteAdmissionError> {
         match action {
             ObjectWriteAction::Create { mut object, seed, .. } => {
+                let entries = self.field_manager().created(self.kind()?, &mut object, self.cx);
                 self.admit(WriteOrigin::Controller, "", (&mut object, None), seed).await?;
-                stages::encode(self.kind()?, &object).map(Some)
+
+                let mut put = stages::encode(self.kind()?, &object)?;
+                field_managers::set_initial(&mut put, entries);
+                Ok(Some(put))
             }
             ObjectWriteAction::Put(put, ObjectWriteCategory::Event) => Ok(Some(put)),
             ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping) if is_node_lease(self.key) => Ok(Some(put)),
             ObjectWriteAction::Put(put, ObjectWriteCategory::Binding) => self.admit_binding(put).await.map(Some),
-            ObjectWriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
+            ObjectWriteAction::Put(mut put, purpose) => {
+                self.record_field_manager(&mut put, &purpose);
+                self.admit_put(put, purpose).await.map(Some)
+            }
             ObjectWriteAction::Remove => self.admit_removal().await.map(|()| None),
             ObjectWriteAction::Failed(error) => Err(error),
+        }
+    }
+
+    fn field_manager(&self) -> FieldManager {
+        match self.author {
+            WriteBatchAuthor::ControlPlane(component) => FieldManager::of(component, self.key),
+            // Other users only bind pods in this way.
+            WriteBatchAuthor::User(_) => FieldManager::of(KUBELET, self.key),
+        }
+    }
+
+    fn record_field_manager(&self, put: &mut PutObjectOp, purpose: &ObjectWriteCategory) {
+        // Internal records are of no served kind.
+        let Some(kind) = self.cx.kinds.by_resource(&self.key.group, &self.key.resource) else { return };
+        match (self.state.get(self.key), purpose) {
+            (Some(stored), _) => self.field_manager().update(kind, purpose.subresource(), stored, put, self.cx),
+            (None, ObjectWriteCategory::NodeReport { excerpt, .. }) if kind.resource() == ("", "nodes") => {
+                let entries = FieldManager::of(KUBELET, self.key).created(kind, &mut excerpt.clone(), self.cx);
+                field_managers::set_initial(put, entries);
+            }
+            (None, _) => {}
         }
     }
 
@@ -238,7 +269,7 @@ impl SingleWriteAdmitter<'_> {
         if annotations.is_empty() {
             return Ok(put);
         }
-        let old = record::parse(&record::from_put(put, 0)).map_err(WriteAdmissionError::unreadable)?;
+        let old = record::parse_complete(&record::from_put(put, 0)).map_err(WriteAdmissionError::unreadable)?;
         let mut pod = old.clone();
         for (key, value) in annotations {
             meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
@@ -266,7 +297,9 @@ impl SingleWriteAdmitter<'_> {
             ObjectWriteCategory::NodeReport { .. } => (false, true),
             // A node can fill its own Node up to a limit of validation, which must not prevent its failover.
             ObjectWriteCategory::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
-            ObjectWriteCategory::Update => (stages::is_validated_for_controllers(self.kind()?), false),
+            ObjectWriteCategory::Update | ObjectWriteCategory::Scale => {
+                (stages::is_validated_for_controllers(self.kind()?), false)
+            }
             _ => (false, false),
         };
         if !may_change_content && !has_webhooks {
@@ -288,7 +321,7 @@ impl SingleWriteAdmitter<'_> {
         };
         self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
 
-        let admitted = stages::encode(self.kind()?, &object)?;
+        let admitted = PutObjectOp { managed_fields: put.managed_fields, ..stages::encode(self.kind()?, &object)? };
         match self.cx.settings.encryptor.as_deref() {
             Some(encryptor) if put.header.fields.contains_key(encryption::KEY_ID_FIELD) => {
                 encryption::encrypt_put(admitted, encryptor).map_err(encryption_error)
@@ -320,7 +353,7 @@ impl SingleWriteAdmitter<'_> {
     /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.
     fn parse(&self, stored: &Record) -> Result<Value, WriteAdmissionError> {
         let plaintext = encryption::decrypt_record(stored, self.cx.settings.encryptor.as_deref());
-        record::parse(&*plaintext.map_err(encryption_error)?).map_err(WriteAdmissionError::unreadable)
+        record::parse_complete(&*plaintext.map_err(encryption_error)?).map_err(WriteAdmissionError::unreadable)
     }
 
     /// Returns whether a webhook or policy may match. None sees hactl's internal records, which are of no served kind.

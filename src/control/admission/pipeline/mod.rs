@@ -11,6 +11,7 @@
 //! returns. The caller proposes the command, and starts again if a precondition fails.
 
 mod driver;
+mod field_managers;
 mod intent;
 mod plan;
 mod stages;
@@ -18,6 +19,7 @@ mod stages;
 mod tests;
 
 pub use driver::{admit, poll_once};
+pub use field_managers::{API_SERVER, CONTROLLER_MANAGER, KUBELET};
 pub use intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent, admit_now, controller_user};
 pub use plan::{AdmittedBatches, AdmittedPlan, admit_all, admit_plan};
 pub use stages::{

@@ -78,7 +78,7 @@ pub async fn admit_plan(
             break;
         }
 
-        let results = admit_batch(batch, &mut batch_size, state, cx).await;
+        let results = admit_batch(batch, controller, &mut batch_size, state, cx).await;
         for (admitted, created) in results.into_iter().zip(created_keys) {
             match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
                 Ok(command) if command.ops.is_empty() => {}
@@ -121,13 +121,14 @@ pub async fn admit_plan(
 /// call in turn.
 async fn admit_batch(
     batch: Vec<WriteBatch>,
+    component: &str,
     batch_size: &mut usize,
     state: &State,
     cx: &ReconcileContext,
 ) -> Vec<Result<Command, WriteAdmissionRejection>> {
     let mut admitting = Vec::with_capacity(batch.len());
     for intent in batch {
-        admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
+        admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane(component), state, cx));
     }
 
     let mut admitting = std::pin::pin!(join_all(admitting));
@@ -197,7 +198,7 @@ pub async fn admit_all(
     let mut batch_size = 1;
     while !intents.as_slice().is_empty() {
         let batch = Vec::from_iter(intents.by_ref().take(batch_size));
-        let results = admit_batch(batch, &mut batch_size, state, cx).await;
+        let results = admit_batch(batch, component, &mut batch_size, state, cx).await;
         for result in results {
             match result {
                 Ok(command) if command.ops.is_empty() => {}
@@ -223,5 +224,8 @@ async fn report(
 ) -> Option<Command> {
     let event = rejection.event(state, source, cx)?;
     // An intent that holds only an Event is never rejected: it becomes empty.
-    admit_intent(event, WriteBatchAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
+    admit_intent(event, WriteBatchAuthor::ControlPlane(source.0), state, cx)
+        .await
+        .ok()
+        .filter(|command| !command.ops.is_empty())
 }

@@ -132,9 +132,8 @@ impl<'a> DeadlinePolicy<'a> {
         let is_newly_admitted = other_ms == Some(self.default_ms);
 
         // A client owns only what it has sent, and this list holds no other length.
-        let managers = meta::list(&pod.object, &["metadata", "managedFields"]);
-        let is_owned = managers.iter().any(|manager| manager["fieldsV1"]["f:spec"]["f:tolerations"].is_object());
-        let is_from_client = is_owned && tolerations.len() == 2 && other_ms == Some(stored_ms);
+        let is_from_client =
+            tolerations.len() == 2 && other_ms == Some(stored_ms) && record::has_owner(pod.record, "tolerations");
 
         stored_ms == self.timeout_ms && is_named && !is_newly_admitted && !is_from_client
     }
