@@ -183,7 +183,9 @@ impl Handler {
             Box::pin(filters::apply(context, &mut request.head, &request.body, extra)).await?;
         }
 
-        let endpoints = shared.table.load().backend(&request.rule)?.clone();
+        let backend = shared.table.load().backend(&request.rule).cloned();
+        // A missing port belongs in the Service's error rate.
+        let endpoints = backend.inspect_err(|_| exchange.record().is_forwarded = true)?;
         let has_length = request.body.size_hint().exact().is_some();
         let transport = prepare(request, &endpoints, exchange).await.map_err(Failure::reply)?;
         let Routed { head, body, visit, rule, upgrade } = request;

@@ -279,6 +279,7 @@ impl Counter {
         flow.sent_bytes += record.bytes[1] - sent;
         if counted.is_none() {
             flow.requests += 1;
+            flow.errors += u64::from(status >= StatusCode::INTERNAL_SERVER_ERROR.as_u16());
             flow.connections += u64::from(record.is_first);
             flow.latency_us += latency.as_micros() as u64;
         }

@@ -35,8 +35,17 @@ const MAX_NAME_BYTES: usize = 253;
 
 /// The quantities that are counted for each Service and pod: the Prometheus name, and the divisor that converts a count
 /// to the exported unit. The first three are in the order of [`COUNTERS`].
-const METRICS: [(&str, f64); 5] =
-    [("connections", 1.0), ("received_bytes", 1.0), ("sent_bytes", 1.0), ("requests", 1.0), ("request_seconds", 1e6)];
+const METRICS: [(&str, f64); 6] = [
+    ("connections", 1.0),
+    ("received_bytes", 1.0),
+    ("sent_bytes", 1.0),
+    ("requests", 1.0),
+    ("request_seconds", 1e6),
+    ("errors", 1.0),
+];
+
+/// A value for each of [`METRICS`].
+type Counts = [u64; METRICS.len()];
 
 /// A map keyed by Service name and pod name.
 type EndpointMap<T> = BTreeMap<(String, String), T>;
@@ -44,7 +53,7 @@ type EndpointMap<T> = BTreeMap<(String, String), T>;
 /// The Ingress proxy's traffic counters, by Service and pod.
 #[derive(Default)]
 pub struct IngressTrafficCounters {
-    by_pod: Mutex<EndpointMap<[u64; 5]>>,
+    by_pod: Mutex<EndpointMap<Counts>>,
     /// The responses by rule and status.
     pub responses: Mutex<ResponseCounts>,
     /// Asks the supervisor to fetch the dataplane's counts.
@@ -60,7 +69,8 @@ impl IngressTrafficCounters {
             if by_pod.len() >= MAX_FLOWS || flow.pod.len() > MAX_NAME_BYTES {
                 continue;
             }
-            let counts = [flow.connections, flow.received_bytes, flow.sent_bytes, flow.requests, flow.latency_us];
+            let counts =
+                [flow.connections, flow.received_bytes, flow.sent_bytes, flow.requests, flow.latency_us, flow.errors];
             let totals = by_pod.entry((format!("{}/{}", flow.namespace, flow.service), flow.pod)).or_default();
             for (total, more) in totals.iter_mut().zip(counts) {
                 *total = total.wrapping_add(more);
@@ -79,7 +89,7 @@ impl IngressTrafficCounters {
     }
 
     /// Returns the counts since the previous call, and resets the counters.
-    pub fn take(&self) -> EndpointMap<[u64; 5]> {
+    pub fn take(&self) -> EndpointMap<Counts> {
         std::mem::take(&mut self.by_pod.lock())
     }
 }
@@ -88,7 +98,7 @@ impl IngressTrafficCounters {
 struct ServiceTrafficMeter {
     /// The kernel's counter values at the last reading.
     last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
-    totals: EndpointMap<[u64; 5]>,
+    totals: EndpointMap<Counts>,
     responses: ResponseCounts,
 }
 
@@ -150,8 +160,8 @@ pub async fn run(channels: Channels, network: NodeNetworkConfig) {
 }
 
 /// Converts the counts of one Service and pod to their wire form.
-pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Flow {
-    let [connections, received_bytes, sent_bytes, requests, latency_us] = counts;
+pub fn to_wire(((service, pod), counts): ((String, String), Counts)) -> pb::Flow {
+    let [connections, received_bytes, sent_bytes, requests, latency_us, errors] = counts;
     let (namespace, service) = service.split_once('/').unwrap_or_default();
     pb::Flow {
         namespace: namespace.into(),
@@ -162,6 +172,7 @@ pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Fl
         sent_bytes,
         requests,
         latency_us,
+        errors,
     }
 }
 
@@ -178,7 +189,7 @@ impl ServiceTrafficMeter {
         &mut self,
         network: &NodeNetworkConfig,
         view: &NetworkState,
-        flows: &mut EndpointMap<[u64; 5]>,
+        flows: &mut EndpointMap<Counts>,
     ) -> std::io::Result<()> {
         let mut now = BTreeMap::new();
         for (count, set) in COUNTERS.into_iter().enumerate() {
@@ -209,7 +220,7 @@ impl ServiceTrafficMeter {
 
     /// Adds `flows` to the totals and renders them in Prometheus text format. The process's metrics recorder is not
     /// used, because it would keep the series of deleted pods forever.
-    fn update_and_render(&mut self, view: &NetworkState, flows: &EndpointMap<[u64; 5]>) -> String {
+    fn update_and_render(&mut self, view: &NetworkState, flows: &EndpointMap<Counts>) -> String {
         for (flow, counts) in flows {
             self.totals
                 .entry(flow.clone())

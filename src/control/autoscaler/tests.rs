@@ -46,7 +46,7 @@ impl HpaFixture {
             namespace: "default".into(),
             service: "web".into(),
             pod,
-            rates: [each; 5],
+            rates: [each; 6],
         });
         let usage = ContainerResourceUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
         let samples = HpaMetricSamples {

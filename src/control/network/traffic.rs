@@ -14,9 +14,9 @@ pub struct PodTrafficRate {
     pub service: String,
     /// Name of the backend pod; empty if no pod responded.
     pub pod: String,
-    /// Traffic rates per second, in the order of [`METRICS`]. The last value is the summed duration of all requests, in
-    /// seconds.
-    pub rates: [f64; 5],
+    /// Traffic rates per second, in the order of [`METRICS`]. That of [`LATENCY`] is the summed duration of all
+    /// requests, in seconds.
+    pub rates: [f64; METRICS.len()],
 }
 
 /// The latest traffic reports of all nodes.
@@ -31,6 +31,8 @@ pub struct ClusterTrafficRates {
 
 /// Name of the metric for HTTP requests per second through an Ingress.
 pub const REQUESTS: &str = "requests_per_second";
+/// Name of the metric for those [`REQUESTS`] that get a status of 500 or above, from a pod or from the proxy.
+pub const ERRORS: &str = "errors_per_second";
 /// Name of the metric for new connections per second to a Service.
 pub const CONNECTIONS: &str = "connections_per_second";
 /// Name of the metric for the mean latency of HTTP requests, in seconds.
@@ -38,7 +40,8 @@ pub const LATENCY: &str = "latency_seconds";
 /// The end of the names of the metrics that count bytes. Proxies count those only while someone reads them.
 pub const BYTES_SUFFIX: &str = "_bytes_per_second";
 /// Names of all traffic metrics, in the order in which a flow stores its rates.
-pub const METRICS: [&str; 5] = [REQUESTS, CONNECTIONS, "received_bytes_per_second", "sent_bytes_per_second", LATENCY];
+pub const METRICS: [&str; 6] =
+    [REQUESTS, CONNECTIONS, "received_bytes_per_second", "sent_bytes_per_second", LATENCY, ERRORS];
 
 /// Aggregates a metric over the flows and returns it in thousandths, or `None` if the name is not in [`METRICS`].
 pub fn measure<'a>(metric: &str, flows: impl IntoIterator<Item = &'a PodTrafficRate>) -> Option<i64> {

@@ -171,6 +171,22 @@ async fn a_bad_gateway_is_counted_and_logged_and_explained_once() {
 }
 
 #[tokio::test]
+async fn the_edges_own_errors_count_against_the_service_unless_a_filter_causes_them() {
+    let mut without_port = Fixture::with_pods(&[]);
+    without_port.set("service/a/web", Item::Service(pb::Service::default()));
+    let closed = Fixture::with_filters(vec![Filter::Closed { reason: String::new() }]);
+
+    for (mut edge, errors) in
+        [(Fixture::with_pods(&[]), 1), (Fixture::with_pods(&["closed"]), 1), (without_port, 1), (closed, 0)]
+    {
+        assert!(edge.visit(VISITOR, "GET /", &[]).await.status >= 500);
+        let mut report = edge.worker.shared.telemetry.take();
+        edge.worker.counter.take().add_to(&mut report);
+        assert_eq!(report.flows.iter().map(|flow| flow.errors).sum::<u64>(), errors, "{report:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_draining_edge_finishes_its_requests_and_leaves_new_connections_to_the_next() {
     let mut edge = Fixture::with_pods(&[]);
     let pods = edge.pods.clone();

@@ -119,7 +119,8 @@ fn node_usage(cached: pb::HeldUsage, now: jiff::Timestamp) -> Option<NodeUsageSa
 fn flows(traffic: pb::Traffic) -> impl Iterator<Item = PodTrafficRate> {
     let seconds = f64::from(traffic.window_ms.max(1)) / 1e3;
     traffic.flows.into_iter().map(move |flow| {
-        let counts = [flow.requests, flow.connections, flow.received_bytes, flow.sent_bytes, flow.latency_us];
+        let counts =
+            [flow.requests, flow.connections, flow.received_bytes, flow.sent_bytes, flow.latency_us, flow.errors];
         let mut rates = counts.map(|count| count as f64 / seconds);
         rates[4] /= 1e6;
         PodTrafficRate { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }

@@ -39,6 +39,7 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
     let within = |count: u64, per_second: u64| count <= (per_second / 1000).saturating_mul(window_ms.max(1).into());
     within(flow.requests.max(flow.connections), MAX_REQUESTS_PER_SECOND)
         && within(flow.received_bytes.max(flow.sent_bytes), MAX_TRAFFIC_BYTES_PER_SECOND)
+        && flow.errors <= flow.requests
         && flow.latency_us <= MAX_LATENCY_US.saturating_mul(flow.requests.max(1))
 }
 
