@@ -47,6 +47,7 @@ pub fn cluster(settings: &control::Services) -> pb::ClusterNetwork {
         trusted_proxies: settings.network.trusted_proxies.0.iter().map(ToString::to_string).collect(),
         proxy_protocol: settings.network.proxy_protocol,
         access_log: settings.network.access_log,
+        dns_records: Vec::new(),
     }
 }
 
@@ -113,6 +114,7 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> p
         builtin: builtin.into(),
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
+        sharing_is_unchecked: false,
     }
 }
 
