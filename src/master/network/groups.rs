@@ -1,12 +1,13 @@
 //! Compiles the selectors of NetworkPolicies into groups of pods, so that no node needs the labels of the whole
 //! cluster. This module does no I/O.
 //!
-//! **Invariant:** a group's ID is derived from what it selects, so equal selectors share one ID on every master.
+//! **Invariant:** a group's ID is derived from what it selects, so equal selectors share one ID on every master. Nodes
+//! compute the IDs of named egress ports too, so the derivation is a part of the wire format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use control::network::{INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use control::network::{DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{items, text};
 use control::object::query;
 use control::object::record;
@@ -109,11 +110,11 @@ impl PeerGroup {
             && (!self.namespace.is_empty() || home.is_some_and(|home| query::is_selected(&self.namespaces, home)))
     }
 
-    /// Returns whether the group selects the Ingress proxies, which policies see as pods in `kube-system` with one
-    /// label.
-    fn selects_ingress_proxies(&self, state: &State) -> bool {
+    /// Returns whether the group selects a server of the dataplane, which policies see as pods in `kube-system` with
+    /// the one label `key=value`.
+    fn selects_builtin(&self, state: &State, key: &str, value: &str) -> bool {
         self.includes_namespace(state, SYSTEM_NAMESPACE)
-            && self.pods.matches_with(|label| (label == "app.kubernetes.io/name").then_some(INGRESS_SERVICE))
+            && self.pods.matches_with(|label| (label == key).then_some(value))
     }
 }
 
@@ -195,13 +196,16 @@ impl CompiledNetworkPolicy {
     }
 
     fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, PolicyLimitError> {
-        let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
+        let mut rule = pb::PolicyRule { anyone: peers.is_empty(), dns: Some(false), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
                 rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: strings(block, "except") });
             } else {
                 let group = PeerGroup::new(namespace, peer);
-                rule.ingress |= group.selects_ingress_proxies(state);
+                rule.ingress |= group.selects_builtin(state, "app.kubernetes.io/name", INGRESS_SERVICE);
+                if group.selects_builtin(state, "k8s-app", DNS_SERVICE) {
+                    rule.dns = Some(true);
+                }
                 rule.groups.push(self.add_group(group)?);
             }
         }

@@ -305,3 +305,32 @@ fn only_password_hashes_of_a_secret_reach_the_nodes() {
     let secret = items::secret(&json!({"data": {"ann": "e1NIQX14", "api-key": "dG9rZW4="}}));
     assert_eq!(secret.passwords, [pb::PasswordHash { user: "ann".into(), hash: "{SHA}x".into() }, Default::default()]);
 }
+
+#[test]
+fn egress_rules_see_dns_as_pods_of_kube_system() {
+    let dns = json!({"matchLabels": {"k8s-app": "kube-dns"}});
+    let expression = |operator| json!({"matchExpressions": [{"key": "k8s-app", "operator": operator}]});
+    let system = json!({"matchLabels": {"tier": "system"}});
+    for (namespace, peer, expected) in [
+        ("a", json!({"namespaceSelector": {}}), true),
+        ("a", json!({"namespaceSelector": system, "podSelector": dns}), true),
+        ("a", json!({"namespaceSelector": {"matchLabels": {"tier": "web"}}, "podSelector": dns}), false),
+        ("a", json!({"namespaceSelector": {}, "podSelector": expression("Exists")}), true),
+        ("a", json!({"namespaceSelector": {}, "podSelector": expression("DoesNotExist")}), false),
+        ("a", json!({"podSelector": dns}), false),
+        ("kube-system", json!({"podSelector": dns}), true),
+        ("kube-system", json!({"podSelector": {}}), true),
+    ] {
+        let mut cluster = Fixture::new();
+        let rule = json!({"to": [peer], "ports": [{"port": "dns", "protocol": "UDP"}]});
+        let policy = json!({"spec": {"policyTypes": ["Egress"], "egress": [rule]}});
+        cluster.store("", "namespaces", named("kube-system", json!({})));
+        cluster.store(GROUP, "networkpolicies", named(&format!("{namespace}/dns"), policy));
+        cluster.store("", "namespaces", named("kube-system", json!({"metadata": {"labels": {"tier": "system"}}})));
+
+        let Some(Item::Policy(policy)) = cluster.item(&format!("policy/{namespace}/dns")) else { panic!("no policy") };
+        let rule = &policy.egress.expect("it isolates").rules[0];
+        assert_eq!(rule.dns, Some(expected), "{peer} in {namespace}");
+        assert_eq!(rule.ports[0].group, Some(0xfafc_cc20_be3a_abbc), "nodes know the port by this ID");
+    }
+}

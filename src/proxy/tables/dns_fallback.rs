@@ -15,7 +15,7 @@ use rpc::pb::Builtin;
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway};
-use crate::feed::network_state::parse_valid;
+use crate::feed::network_state::{NetworkState, parse_valid};
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -55,6 +55,12 @@ fn peers(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs) -> Vec<IpAddr
         .collect()
 }
 
+/// Returns the ClusterIP of the DNS Service, or `None` unless the dataplane serves it.
+pub fn cluster_ip(network: &NodeNetworkConfig, view: &NetworkState) -> Option<IpAddr> {
+    let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign)?;
+    parse_valid(&service.cluster_ips).find(|ip| network.is_same_family(*ip))
+}
+
 /// Returns the rules for both roles: falling back to other nodes, and serving them. There are none when the DNS Service
 /// is backed by pods.
 pub fn fragment(
@@ -64,11 +70,7 @@ pub fn fragment(
     conntrack_zones: bool,
 ) -> NftablesFragment {
     let mut out = NftablesFragment::default();
-    let service =
-        inputs.view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign);
-    let cluster_ip =
-        service.and_then(|service| parse_valid::<IpAddr>(&service.cluster_ips).find(|ip| network.is_same_family(*ip)));
-    let Some(cluster_ip) = cluster_ip else { return out };
+    let Some(cluster_ip) = cluster_ip(network, &inputs.view) else { return out };
     let NodeNetworkConfig { bridge, prefix, subnet, pods, .. } = network;
     let (ip, address) = network.family_keywords();
     let server = gateway(*subnet);

@@ -8,6 +8,7 @@
 
 mod admission;
 mod base;
+mod builtin_peers;
 pub mod dns_fallback;
 mod policies;
 pub mod services;
@@ -224,7 +225,8 @@ impl NftablesRuleSet {
         if inputs.pods != old.pods {
             self.table.set_fragment("host-ports", base::host_ports(&self.network, &inputs.pods));
         }
-        self.update_policies(inputs, &old, &changes, changed.contains("default/kubernetes"));
+        let has_builtin_changed = changed.contains("default/kubernetes") || changed.contains(dns_fallback::DNS_SERVICE);
+        self.update_policies(inputs, &old, &changes, has_builtin_changed);
         for node in inputs.suspects.difference(&old.suspects).chain(old.suspects.difference(&inputs.suspects)) {
             changed.extend(view.lookup(ServiceIndexKey::for_node(node)).map(|(name, _)| name));
         }
@@ -297,11 +299,11 @@ impl NftablesRuleSet {
         inputs: &NftablesRuleInputs,
         old: &NftablesRuleInputs,
         changes: &ChangedKeys,
-        has_api_changed: bool,
+        has_builtin_changed: bool,
     ) {
         let mut namespaces = BTreeSet::from_iter(changes.with_prefix("policy/").map(namespace_of));
         for (these, those) in [(&inputs.pods, &old.pods), (&old.pods, &inputs.pods)] {
-            let changed = these.iter().filter(|(uid, pod)| has_api_changed || those.get(*uid) != Some(*pod));
+            let changed = these.iter().filter(|(uid, pod)| has_builtin_changed || those.get(*uid) != Some(*pod));
             namespaces.extend(changed.map(|(_, pod)| pod.namespace.as_str()));
         }
         let mut has_groups_changed = false;

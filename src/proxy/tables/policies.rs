@@ -5,15 +5,15 @@
 //! translation, is `ct reply saddr`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use objects::selector::LabelSelector;
 use rpc::pb::{self, Protocol};
 
-use super::dns_fallback::FALLBACK_MARK;
+use super::builtin_peers::{self, BuiltinPeer};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, gateway, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, protocol_name};
 use crate::feed::network_state::parse_valid;
 
 fn group_set(id: u64) -> String {
@@ -43,8 +43,8 @@ struct RuleMatch {
 
 /// One direction of a policy. Each pair of a port and a peer of one rule becomes a rule of the kernel.
 struct CompiledRules {
-    /// The rules for the ports that the dataplane serves: DNS, the API and Ingress.
-    dataplane: BTreeSet<String>,
+    /// The indexes of the built-in peers that it allows.
+    builtin: BTreeSet<usize>,
     /// The ports and the peers of each rule that has both.
     rules: Vec<(Vec<RuleMatch>, Vec<RuleMatch>)>,
 }
@@ -161,23 +161,27 @@ pub fn fragment(
     problems: &mut RuleProblems,
 ) -> (NftablesFragment, BTreeSet<u64>) {
     let (policies, isolated) = isolated_pods(network, inputs, namespace);
-    let mut api = inputs.view.masters();
-    api.push(SocketAddr::new(gateway(network.services), 443));
+    let builtin = builtin_peers::all(network, dataplane_ports, &inputs.view);
     let out = NftablesFragment::default();
     let groups = BTreeSet::new();
     let mut compiled = BTreeMap::new();
     let mut writer = ChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
     for ((direction, indexes), pods) in isolated {
+        let builtin = if direction == NetworkPolicyDirection::Egress { &builtin[..] } else { &[] };
         for index in &indexes {
             let rules = direction.rules(policies[*index].1).unwrap_or_default();
             compiled
                 .entry((direction, *index))
-                .or_insert_with(|| CompiledRules::new(network, dataplane_ports, &api, rules, direction));
+                .or_insert_with(|| CompiledRules::new(network, builtin, rules, direction));
         }
         let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
-        let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.dataplane));
-        let mut lines = String::from_iter(own_rules.iter().map(|rule| rule.as_str()));
-        let mut count = own_rules.len();
+
+        let mut lines = String::new();
+        for (index, peer) in builtin.iter().enumerate() {
+            lines += &peer.rules(all.iter().any(|allowed| allowed.builtin.contains(&index)));
+        }
+
+        let mut count = 0;
         for (index, allowed) in indexes.iter().zip(all) {
             if let Err(limit) = writer.allow(allowed, &mut lines, &mut count) {
                 let message = format!("spec.{} allows only a part of its traffic, because {limit}", direction.name());
@@ -193,15 +197,14 @@ pub fn fragment(
 impl CompiledRules {
     fn new(
         network: &NodeNetworkConfig,
-        dataplane_ports: DataplanePorts,
-        api: &[SocketAddr],
+        builtin: &[BuiltinPeer],
         rules: &[pb::PolicyRule],
         direction: NetworkPolicyDirection,
     ) -> Self {
-        let egress = rules.iter().filter(|_| direction == NetworkPolicyDirection::Egress);
+        let is_allowed = |index: &usize| rules.iter().any(|rule| builtin[*index].is_allowed_by(rule));
         let matches = rules.iter().map(|rule| (port_matches(network, rule), peer_matches(network, rule, direction)));
         Self {
-            dataplane: egress.flat_map(|rule| allow_dataplane(network, dataplane_ports, api, rule)).collect(),
+            builtin: (0..builtin.len()).filter(is_allowed).collect(),
             rules: matches
                 .filter(|(ports, peers)| !ports.is_empty() && !peers.is_empty())
                 .take(MAX_RULES_PER_POD + 1)
@@ -292,46 +295,6 @@ impl ChainWriter<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns the egress rules for the dataplane's own ports. The dataplane is not a pod, so policies written for
-/// Kubernetes are interpreted by intent: a rule that allows port 53 to any peer allows DNS, and one that allows a
-/// master or the `kubernetes` Service allows the API.
-fn allow_dataplane(
-    network: &NodeNetworkConfig,
-    dataplane_ports: DataplanePorts,
-    api: &[SocketAddr],
-    rule: &pb::PolicyRule,
-) -> Vec<String> {
-    let has_port = |protocol, number: u16| {
-        let covers = |port: &pb::PolicyPort| port.group.is_none() && (port.first..=port.last).contains(&number.into());
-        rule.ports.is_empty() || rule.ports.iter().any(|port| port.protocol() == protocol && covers(port))
-    };
-    let within = |ranges: &[String], address: IpAddr| parse_valid(ranges).any(|range: IpNet| range.contains(&address));
-    let has_address = |address| {
-        let holds =
-            |block: &pb::Block| within(std::slice::from_ref(&block.range), address) && !within(&block.except, address);
-        rule.anyone || rule.blocks.iter().any(holds)
-    };
-    let web = rule.ingress || has_address(gateway(network.subnet));
-    let allowed = [
-        ("udp", dataplane_ports.dns_udp, has_port(Protocol::Udp, 53)),
-        ("tcp", dataplane_ports.dns_tcp, has_port(Protocol::Tcp, 53)),
-        (
-            "tcp",
-            dataplane_ports.api,
-            api.iter().any(|api| has_address(api.ip()) && has_port(Protocol::Tcp, api.port())),
-        ),
-        ("tcp", dataplane_ports.http, web && has_port(Protocol::Tcp, 80)),
-        ("tcp", dataplane_ports.https, web && has_port(Protocol::Tcp, 443)),
-    ];
-    let server = format!("ct reply {} saddr {}", network.family_keywords().0, gateway(network.subnet));
-    let rules = allowed.into_iter().filter(|(.., allowed)| *allowed);
-    let dns = [Protocol::Udp, Protocol::Tcp].into_iter().filter(|protocol| has_port(*protocol, 53)).map(protocol_name);
-    rules
-        .map(|(protocol, port, _)| format!("meta l4proto {protocol} {server} ct reply proto-src {port} return\n"))
-        .chain(dns.map(|protocol| format!("meta l4proto {protocol} ct mark & {FALLBACK_MARK} != 0 return\n")))
-        .collect()
 }
 
 /// Returns the set elements that put one pod of the cluster into its peer groups. Only the groups in `groups` are

@@ -123,4 +123,15 @@ pub fn egress_rules_are_enforced(fixture @ Fixture { lab, b, c, shell, router, .
     shell.reach("10.96.0.1:443");
     shell.wait_until_blocked(&format!("{}:8080", c.1));
     fixture.wait_for_resolution("trio.default", "10.96.0.20");
+
+    // The second rule covers the ports on which the dataplane really listens.
+    let others = "{to: [{podSelector: {}}]},
+        {ports: [{port: 7000, endPort: 65535}, {port: 54, endPort: 65535, protocol: UDP}]}";
+    apply_policy(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{others}]"));
+    shell.wait_until_blocked("10.96.0.1:443");
+    assert_eq!(fixture.resolve("trio.default.svc.cluster.local."), "");
+
+    let by_name = rules.replace("port: 53", "port: dns");
+    apply_policy(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{by_name}]"));
+    fixture.wait_for_resolution("trio.default.svc.cluster.local.", "10.96.0.20");
 }
