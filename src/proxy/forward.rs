@@ -4,9 +4,11 @@
 //! A master that cannot serve is tried last, and its open connections are closed. The Service `kubernetes` says which
 //! one that is. A node probes the masters itself only while it lacks the feed, so that they have no work for each node.
 //! A master on a suspected node is tried after the other ready ones, but keeps its connections.
+//!
+//! A connection to the [`published_address`] of one master goes only to that master.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +27,8 @@ use crate::feed::network_state::NetworkState;
 use crate::reachability::{Hints, Suspects};
 use crate::sockets;
 
+/// The port of the Service `kubernetes`.
+pub(crate) const API_SERVICE_PORT: u16 = 443;
 const MAX_CONNECTIONS: usize = 8192;
 const FAILURE_PENALTY_PERIOD: Duration = Duration::from_secs(5);
 /// Keepalive interval of connections to a master. After about three without a response the connection fails, and the
@@ -94,6 +98,20 @@ pub(crate) async fn track_masters(
     }
 }
 
+/// Returns the address at which pods reach a master on loopback: its port at the ClusterIP of the Service `kubernetes`,
+/// as `control::network::api_endpoints` publishes it. Returns `None` for other masters, which pods reach directly.
+pub(crate) fn published_address(master: SocketAddr, cluster_ip: IpAddr) -> Option<SocketAddr> {
+    let is_forwarded = master.ip() == Ipv4Addr::LOCALHOST && master.port() != API_SERVICE_PORT;
+    is_forwarded.then(|| SocketAddr::new(cluster_ip, master.port()))
+}
+
+/// Returns the master to whose [`published_address`] `client` has connected, if any.
+fn requested_master(view: &NetworkState, client: &TcpStream) -> Option<SocketAddr> {
+    // This fails only for a connection that conntrack does not know, and so has not translated.
+    let destination = socket2::SockRef::from(client).original_dst_v4().ok()?.as_socket()?;
+    view.masters().into_iter().find(|master| published_address(*master, destination.ip()) == Some(destination))
+}
+
 /// What the forwarder of API connections reads and writes.
 #[derive(Clone)]
 pub(crate) struct Channels {
@@ -131,6 +149,14 @@ pub(crate) async fn serve_api(channels: Channels, connections: TaskTracker, list
         let channels = channels.clone();
         let recently_failed = recently_failed.clone();
         connections.track_future(async move {
+            let requested = requested_master(&channels.view.borrow(), &client);
+            if let Some(address) = requested {
+                if let Some((_, master)) = connect_any(&[address], |_| ATTEMPT_DELAY).await {
+                    relay_to_master(client, master, address, channels.avoided).await;
+                }
+                return;
+            }
+
             let deadline = Instant::now() + MASTER_TIMEOUT;
             while Instant::now() < deadline {
                 let (masters, healthy) = channels.masters(&recently_failed);

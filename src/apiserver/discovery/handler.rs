@@ -68,7 +68,8 @@ pub async fn serve(
     let bytes = if is_cheap { 0 } else { usize::MAX };
     let mut response = work.run(bytes, || catalog.discovery.serve(&path, headers, &remotes, &remote_versions)).await?;
     if path == "/api"
-        && let Some(addresses) = master_addresses::header_value(&server.config.replica.local_state())
+        && let Some(addresses) =
+            master_addresses::header_value(&server.config.replica.local_state(), &server.config.settings)
     {
         response.headers_mut().insert(MASTERS_HEADER, addresses);
     }

@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 
+use control::network::api_endpoints;
 use control::object::record;
 use http::HeaderValue;
 use state::{Key, State};
@@ -16,7 +17,7 @@ pub const MASTERS_HEADER: &str = "x-hactl-masters";
 const MAX_ENDPOINTS_BYTES: usize = 8 << 10;
 
 /// Returns the value of [`MASTERS_HEADER`], or `None` if the addresses are not recorded yet.
-pub(crate) fn header_value(state: &State) -> Option<HeaderValue> {
+pub(crate) fn header_value(state: &State, settings: &control::Services) -> Option<HeaderValue> {
     let stored = state.get(&Key::new("", "endpoints", "default", "kubernetes"));
     let endpoints = record::parse(stored.filter(|stored| stored.body.len() <= MAX_ENDPOINTS_BYTES)?).ok()?;
     let mut addresses = Vec::new();
@@ -24,7 +25,8 @@ pub(crate) fn header_value(state: &State) -> Option<HeaderValue> {
         let port = u16::try_from(subset["ports"][0]["port"].as_u64()?).ok()?;
         let lists = ["addresses", "notReadyAddresses"].into_iter().filter_map(|list| subset[list].as_array());
         for address in lists.flatten() {
-            addresses.push(SocketAddr::new(address["ip"].as_str()?.parse().ok()?, port).to_string());
+            let ip = api_endpoints::master_address(settings.service_cidr, address["ip"].as_str()?.parse().ok()?);
+            addresses.push(SocketAddr::new(ip, port).to_string());
         }
     }
     HeaderValue::from_str(&addresses.join(",")).ok()

@@ -351,7 +351,8 @@ impl FeedCompiler {
     fn compile_slice(&mut self, key: &Key, current: Option<&Record>) {
         let new = current.and_then(|current| {
             let name = current.header.labels.get("kubernetes.io/service-name")?;
-            Some((Key::new("", "services", &key.namespace, name), items::slice(&record::parse(current).ok()?)))
+            let item = items::slice(&record::parse(current).ok()?, &self.settings);
+            Some((Key::new("", "services", &key.namespace, name), item))
         });
         let charge = current.zip(new.as_ref()).map(|(current, (_, item))| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use control::controllers::network::load_balancer;
-use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints};
 use control::object::json::{entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
@@ -130,13 +130,14 @@ fn is_routable(address: IpAddr) -> bool {
 
 /// Converts an EndpointSlice to its feed item. Unset conditions have Kubernetes' defaults: ready, serving and not
 /// terminating.
-pub fn slice(slice: &Value) -> pb::Slice {
+pub fn slice(slice: &Value, settings: &control::Services) -> pb::Slice {
     // The masters of a cluster on one machine listen on loopback.
     let is_api = meta::namespace(slice) == "default"
         && entry(slice, "metadata.labels", "kubernetes.io/service-name") == Some("kubernetes");
     let endpoints = items(slice, "endpoints").iter().filter_map(|endpoint| {
         let conditions = &endpoint["conditions"];
         let address = endpoint["addresses"][0].as_str()?.parse().ok().filter(|ip| is_api || is_routable(*ip))?;
+        let address = if is_api { api_endpoints::master_address(settings.service_cidr, address) } else { address };
         // The API does not validate this name, and it becomes the label of a metric.
         let pod = Some(text(endpoint, "targetRef.name")).filter(|name| objects::names::subdomain(name).is_empty());
         Some(pb::Endpoint {

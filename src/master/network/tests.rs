@@ -233,8 +233,17 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
 fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
     let addresses = ["127.0.0.1", "::ffff:127.0.0.1", "::1", "169.254.169.254", "0.0.0.0", "10.0.0.1"];
     let endpoints = addresses.map(|address| json!({"addresses": [address], "targetRef": {"name": "a\"} 1\n"}}));
-    let slice = items::slice(&named("a/s", json!({"endpoints": endpoints})));
+    let slice = items::slice(&named("a/s", json!({"endpoints": endpoints})), &Services::default());
     assert_eq!(slice.endpoints, [pb::Endpoint { address: "10.0.0.1".into(), ready: true, ..Default::default() }]);
+}
+
+#[test]
+fn nodes_get_the_real_address_of_a_master_on_loopback() {
+    let metadata = json!({"labels": {"kubernetes.io/service-name": "kubernetes"}});
+    let slice = json!({"metadata": metadata, "endpoints": [{"addresses": ["10.96.0.1"]}]});
+    for (name, expected) in [("default/s", "127.0.0.1"), ("a/s", "10.96.0.1")] {
+        assert_eq!(items::slice(&named(name, slice.clone()), &Services::default()).endpoints[0].address, expected);
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::table::NftablesFragment;
 use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, protocol_name};
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
+use crate::forward::published_address;
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
@@ -159,6 +160,12 @@ pub fn frontends(
         all.extend(
             parse_valid(&service.cluster_ips).map(|ip| ServiceFrontend { address: Some(ip), ..internal.clone() }),
         );
+        if service.builtin() == Builtin::Api {
+            let cluster_ip = gateway(network.services);
+            for master in view.masters().into_iter().filter_map(|master| published_address(master, cluster_ip)) {
+                all.push(ServiceFrontend { address: Some(master.ip()), port: master.port(), ..internal.clone() });
+            }
+        }
         let external = by_policy(service.external_local, &|node| view.share_machine(node, &network.node));
         for side in [ServiceFrontend { outside: true, ..external }, anywhere] {
             for (addresses, restricted) in

@@ -60,6 +60,24 @@ impl InClusterCredentials {
         command.arg(format!("--certificate-authority={}", self.dir.path().join("ca.crt").display()));
         command.arg(format!("--token={}", self.token)).args(arguments).output().expect("run kubectl")
     }
+
+    /// Returns the number of endpoints of the Service `kubernetes` at which the pod reaches the API with a certificate
+    /// that is valid for their address.
+    fn reachable_endpoints(&self, local: &LocalTestCluster) -> usize {
+        let get = |object, path| local.kubectl(&["get", object, "-o", &format!("jsonpath={path}")]);
+        let container = get("pod/reader", "{.status.containerStatuses[0].containerID}");
+        let pid = run("docker", &["inspect", "-f", "{{.State.Pid}}", container.trim_start_matches("docker://")]);
+        let endpoints = get("endpoints/kubernetes", "{range .subsets[*]}{..ip}:{.ports[0].port} {end}");
+
+        let is_reachable = |endpoint: &&str| {
+            let mut command = Command::new("nsenter");
+            command.args(["-n", "-t", pid.trim()]).arg(kubectl_default()).env("NO_PROXY", "*");
+            command.env("KUBECONFIG", self.dir.path().join("none")).current_dir(self.dir.path());
+            command.args(["get", "--raw=/version", "--certificate-authority=ca.crt", "--token", &self.token]);
+            command.arg(format!("--server=https://{endpoint}")).output().expect("run kubectl").status.success()
+        };
+        endpoints.split_whitespace().filter(is_reachable).count()
+    }
 }
 
 #[test]
@@ -71,6 +89,10 @@ fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
     local.kubectl(&["wait", "--for=condition=Ready", "pod/reader", "--timeout=180s"]);
     let program = InClusterCredentials::in_pod(&local);
+    eventually("the pod reaches every master", || match program.reachable_endpoints(&local) {
+        3 => Ok(()),
+        count => Err(format!("only {count}")),
+    });
 
     for kubectl in kubectls() {
         for master in local.masters() {
@@ -98,6 +120,7 @@ fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
         let pods = program.run_kubectl(&kubectl, &address, &["get", "pods"]);
         if text(&pods.stdout).contains("reader") { Ok(()) } else { Err(text(&pods.stderr)) }
     });
+    assert_eq!(program.reachable_endpoints(&local), 2, "an endpoint leads only to its own master");
     local.ok(&["cluster", "secrets", "rotate-token-key"]);
     assert!(
         program.run_kubectl(&kubectl, &address, &["get", "pods"]).status.success(),

@@ -131,7 +131,7 @@ fn check_monitoring(kubectl: &KubectlRunner, other: TestMachine) {
 fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
     let program = install("prometheus=2.34.0").join("prometheus");
     run("sh", &["-c", BUILD_IMAGE, &program.display().to_string()]);
-    // Pods cannot reach the masters and nodes of a local cluster, which have the loopback address.
+    // Pods cannot reach the nodes of a local cluster, which have the loopback address.
     let lab = new_lab();
     let host = TestMachine::new(&lab, "host", 10);
     let other = TestMachine::new(&lab, "b", 2);

@@ -239,7 +239,8 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     let mut by_port = AddressesByPort::new();
     for master in &cx.settings.masters {
         let is_ready = !cx.settings.unready_masters.contains(master);
-        by_port.entry(master.port()).or_default().insert(master.ip().to_string(), is_ready);
+        let address = network::api_endpoints::published_address(state, cx.settings.service_cidr, master.ip());
+        by_port.entry(master.port()).or_default().insert(address.to_string(), is_ready);
     }
     if by_port.is_empty() {
         return Ok(());
@@ -355,7 +356,7 @@ mod tests {
         world.advance(Duration::from_secs(20));
 
         let endpoints = world.object(&Key::new("", "endpoints", "default", SERVICE));
-        assert_eq!(endpoints["subsets"][1]["notReadyAddresses"][0]["ip"], "127.0.0.1");
+        assert_eq!(endpoints["subsets"][1]["notReadyAddresses"][0]["ip"], "10.96.0.1");
         assert!(endpoints["subsets"][1]["addresses"].is_null());
         for (name, is_ready) in [(SERVICE, true), ("kubernetes-7443", false)] {
             let slice = world.object(&Key::new("discovery.k8s.io", "endpointslices", "default", name));

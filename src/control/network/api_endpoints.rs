@@ -1,0 +1,27 @@
+//! The addresses under which the Service `kubernetes` lists the masters.
+//!
+//! Pods cannot reach a master on loopback, as those of `hactl local up` are. Such a master is listed with its own port
+//! at the Service's ClusterIP, which the nodes forward to it. That address is in every master's certificate, does not
+//! depend on the machine's network, and is not reachable from other machines.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::Ipv4Net;
+use state::State;
+
+/// At these state versions, older masters may run, which would pass the ClusterIP on to nodes as a master's address.
+const LOOPBACK_STATE_VERSIONS: [u32; 2] = [8, 9];
+
+/// Returns the address that the endpoints list for a master at `address`.
+pub(crate) fn published_address(state: &State, service_cidr: Ipv4Net, address: IpAddr) -> IpAddr {
+    if address != Ipv4Addr::LOCALHOST || LOOPBACK_STATE_VERSIONS.contains(&state.version()) {
+        return address;
+    }
+    service_cidr.hosts().next().map_or(address, IpAddr::V4)
+}
+
+/// Returns the address of the master that the endpoints list as `published`.
+pub fn master_address(service_cidr: Ipv4Net, published: IpAddr) -> IpAddr {
+    let is_cluster_ip = service_cidr.hosts().next().is_some_and(|cluster_ip| published == cluster_ip);
+    if is_cluster_ip { Ipv4Addr::LOCALHOST.into() } else { published }
+}
