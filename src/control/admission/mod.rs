@@ -10,6 +10,7 @@
 mod certificates;
 mod default_classes;
 mod device_claims;
+mod dns_records;
 pub mod dynamic;
 mod ingresses;
 mod limit_ranger;
@@ -312,6 +313,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         resources: &[("", "services")],
         operations: &[Create, Update],
         handler: PluginFn::Validate(services::validate_external_ips),
+    },
+    AdmissionPlugin {
+        name: "dns records",
+        resources: &[("", "configmaps")],
+        operations: &[Create, Update],
+        handler: PluginFn::Validate(dns_records::validate),
     },
     AdmissionPlugin {
         name: "claim resize",

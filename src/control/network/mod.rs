@@ -4,6 +4,7 @@
 
 pub mod api_endpoints;
 pub(crate) mod backends;
+pub mod dns_records;
 pub mod ingress;
 pub mod traffic;
 

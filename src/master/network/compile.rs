@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use control::Services;
+use control::network::dns_records::{self, DnsRecords};
 use control::network::ingress::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
 use control::network::ingress::{self, Translation};
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
@@ -179,6 +180,7 @@ pub fn depends_on(event: &ChangeEvent) -> bool {
                 && query::changes(event, |pod| (addresses(pod), &pod.header.labels))
         }
         ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
+        ("", "configmaps") => dns_records::is_source(&event.key.namespace, &event.key.name),
         ("", "secrets") | (GROUP, "ingressclasses") => true,
         other => SOURCES.contains(&other),
     }
@@ -188,7 +190,7 @@ impl FeedCompiler {
     /// Compiles the whole network feed from the given state.
     pub fn new(state: &State, settings: Arc<Services>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
-        compiler.items.set("cluster", Some(Item::Cluster(items::cluster(&compiler.settings))));
+        compiler.compile(state, &Key::new("", "configmaps", SYSTEM_NAMESPACE, dns_records::CONFIG_MAP));
         for source in SOURCES {
             compiler.compile_all(state, source, None);
         }
@@ -292,6 +294,7 @@ impl FeedCompiler {
                 let node = current.and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
+            "configmaps" => self.compile_cluster(key, current),
             "services" => self.compile_service(key, current),
             "endpointslices" => self.compile_slice(key, current),
             "networkpolicies" => {
@@ -312,6 +315,16 @@ impl FeedCompiler {
             }
             _ => {}
         }
+    }
+
+    /// Compiles the cluster's item from the settings, and from the ConfigMap of DNS records if that exists.
+    fn compile_cluster(&mut self, key: &Key, current: Option<&Record>) {
+        let config_map = current.and_then(|current| record::parse(current).ok());
+        let records = config_map.as_ref().map(DnsRecords::parse).unwrap_or_default();
+        if !records.errors.is_empty() {
+            self.warn(key, "InvalidDNSRecords", objects::aggregate(&records.errors));
+        }
+        self.items.set("cluster", Some(Item::Cluster(items::cluster(&self.settings, records))));
     }
 
     fn compile_service(&mut self, key: &Key, current: Option<&Record>) {

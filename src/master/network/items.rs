@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use control::controllers::network::load_balancer;
+use control::network::dns_records::DnsRecords;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints};
 use control::object::json::{entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
@@ -33,8 +34,9 @@ pub fn protocol(port: &Value) -> pb::Protocol {
     }
 }
 
-/// Converts the cluster's network settings to their feed item.
-pub fn cluster(settings: &control::Services) -> pb::ClusterNetwork {
+/// Converts the cluster's network settings and the operator's DNS records to their feed item.
+pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::ClusterNetwork {
+    let record = |(name, targets)| pb::DnsRecord { name, targets: Vec::from_iter(targets) };
     let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
         servers: servers.iter().map(ToString::to_string).collect(),
@@ -47,7 +49,7 @@ pub fn cluster(settings: &control::Services) -> pb::ClusterNetwork {
         trusted_proxies: settings.network.trusted_proxies.0.iter().map(ToString::to_string).collect(),
         proxy_protocol: settings.network.proxy_protocol,
         access_log: settings.network.access_log,
-        dns_records: Vec::new(),
+        dns_records: records.targets.into_iter().map(record).collect(),
     }
 }
 

@@ -343,3 +343,21 @@ fn egress_rules_see_dns_as_pods_of_kube_system() {
         assert_eq!(rule.ports[0].group, Some(0xfafc_cc20_be3a_abbc), "nodes know the port by this ID");
     }
 }
+
+#[test]
+fn only_the_valid_dns_records_of_kube_system_are_served() {
+    let names = |cluster: &Fixture| {
+        let Some(Item::Cluster(item)) = cluster.item("cluster") else { panic!("the item is missing") };
+        Vec::from_iter(item.dns_records.into_iter().map(|record| record.name))
+    };
+    let mut cluster = Fixture::new();
+    cluster.store("", "namespaces", named("kube-system", json!({})));
+    for (name, hosts) in [("kube-system/hactl-dns", "wrong\n10.0.0.5 nas git"), ("a/hactl-dns", "10.0.0.6 bank")] {
+        cluster.store("", "configmaps", named(name, json!({"data": {"hosts": hosts}})));
+    }
+    assert_eq!(names(&cluster), ["git", "nas"]);
+    assert_eq!(cluster.warnings(), ["kube-system/hactl-dns InvalidDNSRecords"]);
+
+    cluster.apply(StoreTransactionOp::delete(Key::new("", "configmaps", "kube-system", "hactl-dns")));
+    assert!(names(&cluster).is_empty());
+}

@@ -1,4 +1,5 @@
-//! The records of the cluster's DNS zone, following the Kubernetes DNS specification 1.1.0 and CoreDNS. Pure.
+//! The records of the cluster's DNS zone, following the Kubernetes DNS specification 1.1.0 and CoreDNS, and those
+//! that the operator has added. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,15 +57,42 @@ pub fn find(view: &NetworkState, suspects: &Suspects, name: &Name, kind: RecordT
     let labels = Vec::from_iter(lower.iter().map(|label| std::str::from_utf8(label).unwrap_or_default()));
     let records = match &labels[..] {
         [below @ .., "cluster", "local"] => records(view, suspects, below, kind),
-        [.., "arpa"] => match lower.parse_arpa_name().ok().and_then(|network| ptr_records(view, network.addr())) {
-            Some(pointers) => non_empty(pointers),
+        [.., "in-addr" | "ip6", "arpa"] => {
+            match lower.parse_arpa_name().ok().and_then(|network| ptr_records(view, network.addr())) {
+                Some(pointers) => non_empty(pointers),
+                None => return LookupResult::OutsideZone,
+            }
+        }
+        _ => match custom_records(view, &labels, kind) {
+            Some(records) => Some(records),
             None => return LookupResult::OutsideZone,
         },
-        _ => return LookupResult::OutsideZone,
     };
     let Some(mut records) = records else { return LookupResult::NoSuchName };
     records.retain(|record| kind == RecordType::ANY || [kind, RecordType::CNAME].contains(&record.record_type()));
     LookupResult::Records(records)
+}
+
+/// Returns the operator's records for a name, or `None` if the query must be forwarded.
+///
+/// They replace only addresses, so that a domain keeps its public MX, TXT and SOA records. A wildcard stands for one
+/// label. Otherwise one for a search domain of the nodes would capture every name, as `github.com.corp.example`.
+fn custom_records(view: &NetworkState, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+    let all = &view.cluster()?.dns_records;
+    let (first, parent) = labels.split_first()?;
+    let is_address_query = matches!(kind, RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::ANY);
+    if !is_address_query || first.starts_with('_') {
+        return None;
+    }
+
+    let find = |name: String| all.binary_search_by(|record| record.name.cmp(&name)).ok();
+    let index = find(labels.join(".")).or_else(|| find(format!("*.{}", parent.join("."))))?;
+    let data = |target: &String| target.parse::<IpAddr>().ok().map(RData::from).or_else(|| alias(target));
+    Some(all[index].targets.iter().filter_map(data).collect())
+}
+
+fn alias(target: &str) -> Option<RData> {
+    Some(RData::CNAME(CNAME(Name::from_ascii(target).ok()?.append_domain(&Name::root()).ok()?)))
 }
 
 fn non_empty(records: Vec<RData>) -> Option<Vec<RData>> {
@@ -108,10 +136,7 @@ fn service_records(
         )
     };
     match below {
-        [] if !service.external_name.is_empty() => {
-            let target = Name::from_ascii(&service.external_name).ok()?.append_domain(&Name::root()).ok()?;
-            Some(vec![RData::CNAME(CNAME(target))])
-        }
+        [] if !service.external_name.is_empty() => Some(vec![alias(&service.external_name)?]),
         [] if kind == RecordType::SRV => Some(srv_records(view, suspects, name, service, &service.ports)),
         [] if service.cluster_ips.is_empty() => addresses(&|_| true),
         [] => Some(parse_valid::<IpAddr>(&service.cluster_ips).map(RData::from).collect()),

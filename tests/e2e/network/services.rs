@@ -105,7 +105,14 @@ pub fn move_udp_flows_to_new_endpoints(Fixture { lab, a, b, c, router, .. }: &Fi
 }
 
 pub fn resolve_by_dns(fixture: &Fixture) {
+    let create =
+        |hosts| fixture.lab.kubectl.try_run("create configmap hactl-dns -n kube-system --from-literal", &[hosts]);
+    assert!(create("hosts=\nnas.example 192.0.2.77").expect_err("rejected").contains("line 2"));
+    create("hosts=192.0.2.77 nas.example\ntrio.default.svc.cluster.local *.apps.example").expect("created");
+
     for (name, address) in [
+        ("nas.example.", "192.0.2.77"),
+        ("shop.apps.example.", "10.96.0.20"),
         ("trio.default", "10.96.0.20"),
         ("alias.default.svc", "10.96.0.20"),
         ("bob.each.default", &fixture.b.1),

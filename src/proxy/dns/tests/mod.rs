@@ -91,6 +91,44 @@ fn records_follow_the_kubernetes_dns_specification() {
 }
 
 #[test]
+fn custom_records_replace_only_the_addresses_of_their_names() {
+    use RecordType::*;
+    let records = [
+        ("*.corp", "web.a.svc.cluster.local"),
+        ("*.local", "192.0.2.9"),
+        ("loop.example", "loop.example"),
+        ("mail.corp", "192.0.2.1 192.0.2.2"),
+        ("nas.home.arpa", "192.0.2.3 fd00::3"),
+    ];
+    let record = |(name, targets): (&str, &str)| pb::DnsRecord {
+        name: name.into(),
+        targets: targets.split(' ').map(Into::into).collect(),
+    };
+    let cluster = pb::ClusterNetwork { dns_records: records.map(record).into(), ..Default::default() };
+    let mut view = view(Vec::new());
+    view.set("cluster", Some(Item::Cluster(cluster)));
+    let restored = NetworkState::default().updated(view.to_update()).expect("a checkpoint");
+
+    for (name, kind, expected) in [
+        ("Mail.Corp.", A, Some("192.0.2.1, 192.0.2.2")),
+        ("mail.corp.", AAAA, Some("")),
+        ("nas.home.arpa.", AAAA, Some("fd00::3")),
+        ("shop.corp.", A, Some("10.96.0.5, web~")),
+        ("outer~", A, Some("192.0.2.1, 192.0.2.2, mail.corp.")),
+        ("cluster.local.", A, Some("")),
+        ("loop.example.", A, Some("ServFail")),
+        ("mail.corp.", MX, None),
+        ("corp.", A, None),
+        ("github.com.corp.", A, None),
+        ("_acme-challenge.corp.", CNAME, None),
+    ] {
+        let response = respond(&restored, &encode_query(name, kind)).expect("a response");
+        let local = response.unresolved.is_none().then(|| summarize_response(&response.into_datagram()));
+        assert_eq!(local.as_deref(), expected, "{name} {kind}");
+    }
+}
+
+#[test]
 fn a_headless_service_hides_suspects_unless_it_publishes_all_addresses() {
     let mut pods = slice((2..4).map(|last| format!("10.244.0.{last}")));
     pods.endpoints[0].node = "far".into();
