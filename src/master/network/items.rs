@@ -95,8 +95,8 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> p
         let older = meta::annotation(service, "service.beta.kubernetes.io/load-balancer-source-ranges");
         source_ranges.extend(older.split_terminator(',').map(|range| range.trim().to_owned()));
     }
-    let is_from_pool = !balanced_ips.is_empty()
-        && Service::from_json(service).is_ok_and(|service| load_balancer::is_from_pool(&service));
+    let typed = if balanced_ips.is_empty() { None } else { Service::from_json(service).ok() };
+    let is_from_pool = typed.as_ref().is_some_and(load_balancer::is_from_pool);
     pb::Service {
         cluster_ips: strings(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
         external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
@@ -116,7 +116,7 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> p
         builtin: builtin.into(),
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
-        sharing_is_unchecked: false,
+        sharing_is_unchecked: typed.as_ref().is_some_and(load_balancer::is_sharing_unchecked),
     }
 }
 

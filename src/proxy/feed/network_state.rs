@@ -71,9 +71,10 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
 fn item_digest(key: &str, item: &Item) -> u64 {
     let mut bytes = key.as_bytes().to_vec();
     match item {
-        // Nodes compare digests during an upgrade, and older versions drop this field.
-        Item::Service(service) if service.hides_unreachable => {
-            Item::Service(pb::Service { hides_unreachable: false, ..service.clone() }).encode(&mut bytes);
+        // Nodes compare digests during an upgrade, and older versions drop these fields.
+        Item::Service(service) if service.hides_unreachable || service.sharing_is_unchecked => {
+            let known = pb::Service { hides_unreachable: false, sharing_is_unchecked: false, ..service.clone() };
+            Item::Service(known).encode(&mut bytes);
         }
         _ => item.encode(&mut bytes),
     }
@@ -143,6 +144,16 @@ impl NetworkState {
     pub fn lookup(&self, index_key: ServiceIndexKey) -> impl Iterator<Item = (&str, &Item)> {
         let keys = self.index.range((index_key, Arc::from(""))..).take_while(move |(known, _)| *known == index_key);
         keys.filter_map(|(_, key)| Some((service_of(key)?, &**self.items.get(key)?)))
+    }
+
+    /// Returns the Services that have the floating address of the Service `name`, including itself.
+    pub fn sharers<'a>(&'a self, name: &str) -> impl Iterator<Item = (&'a str, &'a pb::Service)> + use<'a> {
+        let floating = self.service(name).map_or(&[][..], |service| &service.floating_ips);
+        let items = parse_valid(floating).flat_map(|address| self.lookup(ServiceIndexKey::Address(address)));
+        items.filter_map(move |(name, item)| match item {
+            Item::Service(service) if service.floating_ips == floating => Some((name, service)),
+            _ => None,
+        })
     }
 
     /// Returns the endpoints that have this IP address, each with the name of its Service.

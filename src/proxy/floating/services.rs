@@ -1,8 +1,11 @@
-//! Decides for which floating addresses of LoadBalancer Services this node is a candidate.
+//! Decides for which floating addresses of LoadBalancer Services this node is a candidate. Services that share an
+//! address have one election.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use rpc::pb::Builtin;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -56,7 +59,7 @@ impl DigestCache {
     fn get(&mut self, view: &NetworkState, service: &str) -> u64 {
         let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
         let own = digest_of(service);
-        if view.service(service).is_none_or(|service| service.builtin() != rpc::pb::Builtin::Ingress) {
+        if view.service(service).is_none_or(|service| service.builtin() != Builtin::Ingress) {
             return own;
         }
         let (routes, backends) = self.ingresses.get_or_insert_with(|| {
@@ -82,34 +85,83 @@ fn are_unreachable<'a>(view: &NetworkState, suspects: &Suspects, services: impl 
     serving.peek().is_some() && serving.all(|endpoint| suspects.contains(&endpoint.node))
 }
 
-/// Returns this node's candidacy for the address of the Service `name`, or `None` if the node could not deliver its
-/// traffic.
+/// How well a node can serve a Service, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Backends {
+    Missing,
+    Draining,
+    Stable,
+}
+
+/// Returns how well `node` can serve the Service `name`, and how well the best node can.
+fn backends(view: &NetworkState, node: &str, name: &str) -> (Backends, Backends) {
+    if !view.service(name).is_some_and(|service| service.external_local && service.builtin() == Builtin::None) {
+        return (Backends::Stable, Backends::Stable);
+    }
+
+    let mut own = Backends::Missing;
+    let mut best = Backends::Missing;
+    for endpoint in view.endpoints(name).filter(|endpoint| endpoint.ready || endpoint.draining) {
+        let state = if endpoint.ready { Backends::Stable } else { Backends::Draining };
+        best = best.max(state);
+        if view.share_machine(&endpoint.node, node) {
+            own = own.max(state);
+        }
+    }
+    (own, best)
+}
+
+/// Groups Services by their address. An edited one does not move an address that it may be about to lose.
+fn by_address<'a>(view: &NetworkState, services: &'a BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv4Addr, Vec<&'a str>> {
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for (name, address) in services {
+        groups.entry(*address).or_default().push(name);
+    }
+
+    let is_checked = |name: &&str| view.service(name).is_some_and(|service| !service.sharing_is_unchecked);
+    for names in groups.values_mut().filter(|names| names.iter().any(is_checked)) {
+        names.retain(is_checked);
+    }
+    groups
+}
+
+/// Returns this node's candidacy for the address of the Services `names`, or `None` if the node could deliver the
+/// traffic of none of them.
 fn candidacy(
     view: &NetworkState,
     node: &str,
-    name: &str,
+    names: &[&str],
     feed_is_current: bool,
     suspects: &Suspects,
     digests: &mut DigestCache,
 ) -> Option<Candidate> {
     let own = view.node(node).filter(|own| !own.excluded)?;
-    let local = view.endpoints(name).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
-    let service = view.service(name)?;
-    let has_stable_backends =
-        !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
+    // A Service that no node can serve does not count against any.
+    let servable = names.iter().map(|name| backends(view, node, name)).filter(|(_, best)| *best != Backends::Missing);
+    let states = BTreeSet::from_iter(servable.map(|(own, _)| own));
+    let worst = *states.first()?;
+    if worst == Backends::Missing {
+        return (states.len() > 1).then_some(Candidate::LAST_RESORT);
+    }
+
+    let has_stable_backends = worst == Backends::Stable;
+    // A sum, because the digest of the Ingress can contain that of another Service.
+    let digest = names.iter().map(|name| digests.get(view, name)).fold(0, u64::wrapping_add);
     let candidate = Candidate {
         priority: 1 + u8::from(has_stable_backends) + u8::from(own.ready) + 3 * u8::from(feed_is_current),
         // A node whose last local endpoint terminates must lose the address although its view is current.
-        backends_digest: if has_stable_backends { digests.get(view, name) } else { 0 },
+        backends_digest: if has_stable_backends { digest } else { 0 },
     };
 
-    let is_cut_off = match (service.builtin(), &digests.ingresses) {
-        (rpc::pb::Builtin::None, _) => are_unreachable(view, suspects, std::iter::once(name)),
-        (rpc::pb::Builtin::Ingress, Some((_, backends))) => {
-            are_unreachable(view, suspects, backends.iter().map(String::as_str))
+    let mut targets = Vec::new();
+    for name in names {
+        match (view.service(name)?.builtin(), &digests.ingresses) {
+            (Builtin::None, _) => targets.push(*name),
+            (Builtin::Ingress, Some((_, backends))) => targets.extend(backends.iter().map(String::as_str)),
+            _ => {}
         }
-        _ => false,
-    };
+    }
+    let is_cut_off = are_unreachable(view, suspects, targets.into_iter());
     Some(if is_cut_off { Candidate::LAST_RESORT } else { candidate })
 }
 
@@ -179,10 +231,11 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             let edge_fails = matches!(*edge.borrow_and_update(), ingress::Status::Failing(_));
             let current = suspects.borrow_and_update().clone();
             let (lasting, due) = timers.update(&current, Instant::now());
-            let all = services.iter().filter_map(|(name, address)| {
+            let groups = by_address(&view, &services);
+            let all = groups.iter().filter_map(|(address, names)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
-                let candidate = candidacy(&view, &node, name, is_informed, unreachable, &mut digests)?;
-                let can_serve = can_serve && !(edge_fails && name == INGRESS_SERVICE);
+                let candidate = candidacy(&view, &node, names, is_informed, unreachable, &mut digests)?;
+                let can_serve = can_serve && !(edge_fails && names.contains(&INGRESS_SERVICE));
                 Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
@@ -254,9 +307,37 @@ mod tests {
             view.set("slice/a/web/1", Some(Item::Slice(pods)));
 
             for name in ["a/web", "system/ingress"] {
-                let candidate = candidacy(&view, "here", name, true, &suspects, &mut DigestCache::default()).unwrap();
+                let candidate =
+                    candidacy(&view, "here", &[name], true, &suspects, &mut DigestCache::default()).unwrap();
                 assert_eq!(candidate == Candidate::LAST_RESORT, expected, "{name} with pods on {nodes:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_shared_address_prefers_a_node_that_can_serve_all_of_its_services() {
+        // The node of the endpoint of each of two Services with the policy `Local`, and this node's priority.
+        for (nodes, expected) in [
+            (["here", "here"], Some(5)),
+            (["here", ""], Some(5)),
+            (["here", "there"], Some(1)),
+            (["there", "here"], Some(1)),
+            (["there", "there"], None),
+            (["", ""], None),
+        ] {
+            let names = ["a/tcp", "a/udp"];
+            let mut view = NetworkState::default();
+            view.set("node/here", Some(Item::Node(pb::NodeNetwork::default())));
+            for (name, node) in names.into_iter().zip(nodes) {
+                let local = pb::Service { external_local: true, ..service("10.96.0.5") };
+                let mut pods = slice(["10.244.0.2".to_owned()].into_iter());
+                pods.endpoints[0].node = node.into();
+                view.set(&format!("service/{name}"), Some(Item::Service(local)));
+                view.set(&format!("slice/{name}/1"), (!node.is_empty()).then_some(Item::Slice(pods)));
+            }
+
+            let candidate = candidacy(&view, "here", &names, true, &Suspects::default(), &mut DigestCache::default());
+            assert_eq!(candidate.map(|candidate| candidate.priority), expected, "{nodes:?}");
         }
     }
 

@@ -205,6 +205,10 @@ impl NftablesRuleSet {
         let view = &inputs.view;
         let changes = inputs.view.changes_since(&old.view);
         let mut changed = changes.services();
+        for name in changes.with_prefix("service/") {
+            let sharers = view.sharers(name).chain(old.view.sharers(name));
+            changed.extend(sharers.filter(|(_, service)| service.sharing_is_unchecked).map(|(name, _)| name));
+        }
         if changes.any("node/") || self.dead_siblings.is_none() {
             self.update_nodes(view, changes.with_prefix("node/"));
         }

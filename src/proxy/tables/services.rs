@@ -189,7 +189,20 @@ pub fn frontends(
         }
     }
     all.retain(|frontend| frontend.address.is_none_or(|address| network.is_same_family(address)));
+    if service.sharing_is_unchecked {
+        yield_shared_ports(view, name, service, &mut all);
+    }
     all
+}
+
+/// Removes the frontends that an edit would take from other Services on the same floating address.
+fn yield_shared_ports(view: &NetworkState, name: &str, service: &pb::Service, frontends: &mut Vec<ServiceFrontend>) {
+    let others = view.sharers(name).filter(|(_, other)| !other.sharing_is_unchecked);
+    let taken =
+        BTreeSet::from_iter(others.flat_map(|(_, other)| &other.ports).map(|port| (port.protocol(), port.port)));
+    for address in parse_valid(&service.floating_ips) {
+        frontends.retain(|one| one.address != Some(address) || !taken.contains(&(one.protocol, one.port.into())));
+    }
 }
 
 /// Returns whether a backend of `before` was on a suspect then, or is on one `now`.

@@ -63,6 +63,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     services::preserve_the_source_address_where_possible(fixture);
     services::yield_ports_and_addresses_in_use(fixture, taken);
     services::move_udp_flows_to_new_endpoints(fixture);
+    services::share_an_address(fixture);
     services::resolve_by_dns(fixture);
     ingress::serves_with_the_newest_certificate(fixture);
     ingress::protects_or_closes_and_explains(fixture);

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 
+use serde_json::json;
+
 use super::Fixture;
 use super::lab::{DROP_TIMEOUT, NetworkNamespace, http_get};
 use crate::support::eventually;
@@ -102,6 +104,33 @@ pub fn move_udp_flows_to_new_endpoints(Fixture { lab, a, b, c, router, .. }: &Fi
             });
         }
     }
+}
+
+pub fn share_an_address(Fixture { lab, b, router, .. }: &Fixture) {
+    let service = |protocol: &str| {
+        let annotations = json!({"metallb.io/allow-shared-ip": "dns", "metallb.io/loadBalancerIPs": "192.0.2.17"});
+        let ports = json!([{"port": 53, "protocol": protocol}]);
+        json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": protocol.to_lowercase(), "annotations": annotations},
+            "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"name": "b"},
+                "ports": ports}})
+    };
+    lab.kubectl.create(&["TCP", "UDP"].map(service));
+
+    let shared = "192.0.2.17:53";
+    let listener = b.listen(53);
+    let server = b.within(|| UdpSocket::bind("0.0.0.0:53")).expect("bound");
+    let client = router.within(|| UdpSocket::bind("0.0.0.0:0")).expect("bound");
+    server.set_read_timeout(Some(DROP_TIMEOUT)).expect("set");
+    assert_eq!(router.observed_source(shared, &listener), "192.0.2.1");
+    eventually("a datagram arrives", || client.send_to(b"?", shared).and_then(|_| server.recv(&mut [0])));
+
+    lab.kubectl.run("delete service udp", &[]);
+    eventually("its rules are gone", || lab.on("w2").sh("! nft list ruleset | grep -F '192.0.2.17 . udp'"));
+    lab.sh("router", "ip neighbour flush to 192.0.2.17");
+    router.observed_source(shared, &listener);
+    assert_eq!(lab.holder("192.0.2.17"), "w2");
+    lab.kubectl.run("delete service tcp", &[]);
 }
 
 pub fn resolve_by_dns(fixture: &Fixture) {

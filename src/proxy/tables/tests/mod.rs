@@ -218,6 +218,27 @@ fn replacing_the_table_keeps_session_affinity() {
 }
 
 #[test]
+fn an_edited_service_gets_a_port_of_a_shared_address_only_when_it_is_free() {
+    let mut inputs = NftablesRuleInputs::default();
+    for (name, last, sharing_is_unchecked) in [("edited", 5, true), ("owner", 6, false)] {
+        let mut web = pb::Service { sharing_is_unchecked, ..service(&format!("10.96.0.{last}")) };
+        web.balanced_ips = vec!["192.0.2.10".into()];
+        web.floating_ips = web.balanced_ips.clone();
+        let pods = slice([format!("10.244.1.{last}")].into_iter());
+        inputs.view.set(&format!("service/a/{name}"), Some(Item::Service(web)));
+        inputs.view.set(&format!("slice/a/{name}/1"), Some(Item::Slice(pods)));
+    }
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+    rules.update(&inputs);
+    assert!(rules.transaction().contains("192.0.2.10 . tcp . 80 . 0 : 10.244.1.6"));
+
+    inputs.view.set("service/a/owner", None);
+    rules.update(&inputs);
+    let script = rules.transaction();
+    assert!(script.contains("192.0.2.10 . tcp . 80 . 0 : 10.244.1.5") && !script.contains("floating"), "{script}");
+}
+
+#[test]
 fn a_suspect_keeps_its_idle_sticky_clients() {
     let mut endpoints = slice(["10.244.0.2", "10.244.1.2"].map(String::from).into_iter());
     endpoints.endpoints[0].node = "here".into();
