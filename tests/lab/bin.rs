@@ -1,8 +1,9 @@
 //! `lab DIR NUMBER...` boots systemd machines without hactl, for scripts and for use by hand. Machine N is `mN` at
 //! 192.0.2.N, and sees the contents of `DIR/files` at `/`.
 //!
-//! It prints one line of JSON: for each machine and for `router`, the words that run a command there. When its input
-//! ends, it powers the machines off and leaves their disks and journals in `DIR`.
+//! It prints one line of JSON: for each machine and for `router`, the words that run a command there. The input line
+//! `wipe NAME` boots a machine with a new disk, and prints the JSON again. When its input ends, it powers the machines
+//! off and leaves their disks and journals in `DIR`.
 
 use std::path::Path;
 
@@ -26,14 +27,28 @@ fn main() -> Result<()> {
 }
 
 fn serve(lab: &Lab, specs: &[Spec]) -> Result<()> {
+    lab.add_all(specs)?;
+    print_commands(lab, specs)?;
+
+    for line in std::io::stdin().lines() {
+        let line = line?;
+        match line.strip_prefix("wipe ") {
+            Some(name) => lab.machine(name)?.wipe()?,
+            None => eprintln!("lab: expected `wipe NAME`, not {line:?}"),
+        }
+        print_commands(lab, specs)?;
+    }
+    Ok(())
+}
+
+fn print_commands(lab: &Lab, specs: &[Spec]) -> Result<()> {
     let mut commands = json!({"router": ["nsenter", format!("--net={}/router/net", lab.dir().display())]});
-    for machine in lab.add_all(specs)? {
+    for spec in specs {
+        let machine = lab.machine(&spec.name)?;
         let command = machine.command("env")?;
         let words = std::iter::once(command.get_program()).chain(command.get_args());
         commands[machine.name()] = words.map(|word| word.to_string_lossy()).collect();
     }
     println!("{commands}");
-
-    std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     Ok(())
 }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::command::run_within;
 use crate::network::on_host;
-use crate::{Lab, Machine, run, wait_for};
+use crate::{Backend, Disk, Lab, Machine, run, wait_for};
 
 pub(crate) const PROGRAM: &str = "/usr/local/bin/hactl";
 pub(crate) const DATA_DIR: &str = "/var/lib/hactl";
@@ -77,6 +77,21 @@ impl Machine {
             std::fs::write(drop_in, format!("[Service]\nEnvironment=LD_PRELOAD={SHIM}\n"))?;
         }
         Ok(())
+    }
+
+    /// Cuts the power of a systemd machine, and boots it with a new disk under the same name and address.
+    ///
+    /// # Errors
+    /// When it is no systemd machine with [`Disk::Host`], or does not boot.
+    pub fn wipe(&self) -> Result<()> {
+        let is_supported = self.host.backend == Backend::Systemd && self.spec.disk == Disk::Host;
+        ensure!(is_supported, "only a systemd machine on the host's disk can be wiped");
+        self.power_off()?;
+
+        let layers = ["image", "upper", "work", "var"];
+        run(Command::new("rm").args(["-r", "--one-file-system"]).args(layers).current_dir(self.dir()))?;
+        self.create_root()?;
+        self.power_on()
     }
 
     pub(crate) fn boot_systemd(&self) -> Result<()> {
