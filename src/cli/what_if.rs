@@ -21,7 +21,7 @@ const OUTCOME_COLUMN: usize = 3;
 /// Predict what would happen if a machine or a zone failed; changes nothing
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  # Show whether quorum holds, which pods move where, and which Services lose all endpoints
+  # Show whether quorum holds, which pods move where, and which Services and volume data are lost
   hactl what-if node/worker-1
 
   # The same for all machines whose label topology.kubernetes.io/zone is eu-west-1a
@@ -36,7 +36,7 @@ pub struct WhatIfArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
-    /// Exit with 1 if quorum is lost, a pod does not move or is preempted, or a Service does not recover
+    /// Exit with 1 if quorum is lost, a pod does not move or is preempted, a Service does not recover, or data is lost
     #[arg(long)]
     strict: bool,
     #[command(flatten)]
@@ -109,7 +109,7 @@ async fn fetch(access: &KubeconfigFlags, target: &FailureTarget) -> Result<Value
     Err(first_error.unwrap_or_else(|| anyhow!("the kubeconfig names no server")))
 }
 
-/// Formats a report: the quorum, the pods, the Services, the notes, and a verdict.
+/// Formats a report: the quorum, the pods, the Services, the claims, the notes, and a verdict.
 fn render(report: &WhatIfReport) -> String {
     let (named, others) = report.failed_nodes.split_at(report.failed_nodes.len().min(MAX_NAMED_NODES));
     let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -122,6 +122,10 @@ fn render(report: &WhatIfReport) -> String {
         printable(&nodes),
         if counts.is_empty() { "none is affected".to_owned() } else { counts.join(", ") },
     );
+    if report.lost_claims() > 0 {
+        let claims = pluralize(report.lost_claims(), "claim");
+        text.push_str(&format!("  Data:   {claims} would be lost with the disks; see docs/volume-backup.md\n"));
+    }
     text.push_str(&render_pods(report));
     if !report.services.is_empty() {
         let mut rows = vec![["SERVICE", "ENDPOINTS NOW", "AFTER THE FAILURE"].map(str::to_owned).to_vec()];
@@ -132,6 +136,7 @@ fn render(report: &WhatIfReport) -> String {
         }
         text.push_str(&format!("\n{}", table(&rows)));
     }
+    text.push_str(&render_claims(report));
     if !report.notes.is_empty() {
         text.push_str("\nNotes:\n");
         text.extend(report.notes.iter().map(|note| format!("- {}\n", printable(note))));
@@ -193,6 +198,24 @@ fn render_pods(report: &WhatIfReport) -> String {
     text
 }
 
+fn render_claims(report: &WhatIfReport) -> String {
+    if report.claims.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["LOST CLAIM", "NODE", "CAPACITY", "VOLUME"].map(str::to_owned).to_vec()];
+    for claim in &report.claims {
+        let name = format!("{}/{}", claim.namespace, claim.name);
+        let capacity = claim.capacity.as_deref().unwrap_or("-");
+        rows.push(vec![name, claim.node.clone(), capacity.to_owned(), claim.volume.clone()]);
+    }
+
+    let mut text = format!("\n{}", table(&rows));
+    if report.omitted_claims > 0 {
+        text.push_str(&format!("... and {}\n", pluralize(report.omitted_claims, "more claim")));
+    }
+    text
+}
+
 fn paint(column: usize, cell: &str) -> String {
     match (column, cell) {
         (OUTCOME_COLUMN, "Moves") => success(cell),
@@ -221,6 +244,8 @@ mod tests {
                     "afterSeconds": 10, "reason": "Replaced."},
             ],
             "services": [{"namespace": "n", "name": "web", "endpoints": 1, "recovers": true}],
+            "claims": [{"namespace": "n", "name": "data", "volume": "v", "node": "a", "capacity": "1Gi"}],
+            "omittedClaims": 2,
             "notes": ["A\u{7}note."],
         });
         let text = render(&serde_json::from_value(report).expect("a report"));
@@ -235,6 +260,9 @@ mod tests {
             "... and 1 more pod with no worse outcome",
             "[1] No room.",
             "n/web 1 none until a pod has moved",
+            "Data: 3 claims would be lost with the disks; see docs/volume-backup.md",
+            "n/data a 1Gi v",
+            "... and 2 more claims",
             "- A note.",
             "The cluster would not fully recover by itself.",
         ] {

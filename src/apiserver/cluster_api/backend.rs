@@ -1,7 +1,7 @@
 //! The trait through which a master provides the documents of the cluster API.
 
 use bytes::Bytes;
-use control::what_if::FailureTarget;
+use control::what_if::{FailureTarget, WhatIfReport};
 use futures::stream::BoxStream;
 
 /// Successive versions of a JSON document. Each is one line and ends with a line feed.
@@ -36,5 +36,5 @@ pub trait ClusterApiBackend: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the target does not exist, or too many predictions are in progress.
-    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError>;
+    async fn what_if(&self, target: FailureTarget) -> Result<WhatIfReport, WhatIfError>;
 }

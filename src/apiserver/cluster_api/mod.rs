@@ -60,7 +60,14 @@ pub(crate) async fn serve(
         ("nodes", true) => stream_body(server, backend.watch_nodes()).await?,
         (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),
         ("history", false) => backend.history().into(),
-        (_, false) => backend.what_if(failure_target(query)?).await.map_err(status_error)?.into(),
+        (_, false) => {
+            let mut report = backend.what_if(failure_target(query)?).await.map_err(status_error)?;
+            if server.check_permission(user, &list_permission(control::storage::CLAIMS)).is_err() {
+                report.redact_claims();
+            }
+            let document = serde_json::to_string(&report).map_err(StatusError::internal)?;
+            format!("{document}\n").into()
+        }
     };
     Ok(([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], body).into_response())
 }
@@ -76,12 +83,11 @@ pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes
         Some("what-if") => &["nodes", "pods", "services"],
         _ => return Err(StatusError::no_such_path()),
     };
-    let list = |resource: &&str| AuthorizationAttributes {
-        verb: "list".into(),
-        resource: (*resource).into(),
-        ..Default::default()
-    };
-    Ok(revealed.iter().map(list).collect())
+    Ok(revealed.iter().copied().map(list_permission).collect())
+}
+
+fn list_permission(resource: &str) -> AuthorizationAttributes {
+    AuthorizationAttributes { verb: "list".into(), resource: resource.into(), ..Default::default() }
 }
 
 fn failure_target(query: &QueryParams) -> Result<FailureTarget> {

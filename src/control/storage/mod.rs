@@ -44,7 +44,8 @@ pub(crate) const MAX_DISKS_LABEL: &str = "hactl.io/disks-max";
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// The name of the resource in which the sizes of claims and volumes are given.
 pub(crate) const STORAGE: &str = "storage";
-const HOSTNAME: &str = "kubernetes.io/hostname";
+/// The well-known Node label for the host name.
+pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Returns the storage key of a PersistentVolumeClaim.
 pub fn claim_key(namespace: &str, name: &str) -> Key {

@@ -6,10 +6,12 @@
 //!                                                  └─▶ `outcomes`: why a pod did not move ─▶ `services` ─▶ report
 //! ```
 //!
-//! Pods beyond the limits of the simulation get an estimate from the scheduler's filters and scores alone.
+//! Pods beyond the limits of the simulation get an estimate from the scheduler's filters and scores alone. `claims` finds
+//! the data that is lost, which needs no simulation.
 //!
 //! **Invariant:** the report is a function of the arguments. Nothing is written, and no webhook is called.
 
+mod claims;
 mod outcomes;
 mod report;
 mod services;
@@ -29,10 +31,10 @@ use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
 use outcomes::OutcomeClassifier;
-pub use report::{PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, WhatIfReport};
+pub use report::{LostClaim, PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, WhatIfReport};
 use simulation::FailureSimulation;
 
-/// Maximum number of pods, and of Services, that a report lists.
+/// Maximum number of pods, of Services, and of claims that a report lists.
 const MAX_LISTED: usize = 1000;
 
 /// The machines that fail.
@@ -156,6 +158,10 @@ pub fn simulate(
     pods.sort_unstable_by(|a, b| (a.outcome, &a.namespace, &a.name).cmp(&(b.outcome, &b.namespace, &b.name)));
     let omitted_pods = pods.len().saturating_sub(MAX_LISTED);
     pods.truncate(MAX_LISTED);
+
+    let mut claims = claims::lost(state, &failed, &mut notes);
+    let omitted_claims = claims.len().saturating_sub(MAX_LISTED);
+    claims.truncate(MAX_LISTED);
     Ok(WhatIfReport {
         target: target.to_string(),
         revision: state.revision(),
@@ -165,6 +171,8 @@ pub fn simulate(
         counts,
         omitted_pods,
         services,
+        claims,
+        omitted_claims,
         notes,
     })
 }

@@ -24,18 +24,53 @@ pub struct WhatIfReport {
     pub omitted_pods: usize,
     /// The Services that have ready endpoints now and none after the failure, with those that do not recover first.
     pub services: Vec<ServicePrediction>,
+    /// The claims whose data is lost unless the machines' disks return, by namespace and name. The length is limited.
+    pub claims: Vec<LostClaim>,
+    /// The number of such claims that `claims` does not list, because of its limit or of the user's permissions.
+    pub omitted_claims: usize,
     /// Sentences about what else matters, and about the limits of this prediction.
     pub notes: Vec<String>,
 }
 
 impl WhatIfReport {
     /// Returns whether the cluster recovers without an operator: quorum holds, every affected pod moves or belongs to
-    /// its node, and every Service gets an endpoint back.
+    /// its node, every Service gets an endpoint back, and no claim loses data.
     pub fn recovers(&self) -> bool {
         self.quorum.holds
             && self.counts.keys().all(|outcome| matches!(outcome, PodOutcome::Moves | PodOutcome::NodeBound))
             && self.services.iter().all(|service| service.recovers)
+            && self.lost_claims() == 0
     }
+
+    /// Returns the number of claims that lose data, listed or not.
+    pub fn lost_claims(&self) -> usize {
+        self.claims.len().saturating_add(self.omitted_claims)
+    }
+
+    /// Removes the claims for a user who may not list them. Their number stays, so the verdict does not change.
+    pub fn redact_claims(&mut self) {
+        self.omitted_claims = self.lost_claims();
+        self.claims.clear();
+        if self.omitted_claims > 0 {
+            let note = "The claims are not named, because you may not list persistentvolumeclaims in all namespaces.";
+            self.notes.push(note.to_owned());
+        }
+    }
+}
+
+/// A PersistentVolumeClaim whose data is on the disk of a failed machine.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LostClaim {
+    /// The claim's namespace.
+    pub namespace: String,
+    /// The claim's name.
+    pub name: String,
+    /// The name of its PersistentVolume.
+    pub volume: String,
+    /// The failed node that has the data; the first, if there are several.
+    pub node: String,
+    /// The nominal size of the volume, such as `10Gi`. It is not the amount of data.
+    pub capacity: Option<String>,
 }
 
 /// The effect of a failure on the Raft quorum of the masters.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use objects::kinds::DOCKER_DRIVER;
 use objects::kinds::annotations::AT_MOST_ONCE;
 use serde_json::{Value, json};
 use state::Key;
@@ -15,7 +16,7 @@ use crate::node::fencing_lease::LeaseExpiryTracker;
 use crate::node::placement::ZONE;
 use crate::node::taints::UNREACHABLE;
 use crate::object::json;
-use crate::storage::{CLAIMS, VOLUMES};
+use crate::storage::{CLAIMS, HOSTNAME, VOLUMES, volume_of};
 
 fn master(name: &str, node: Option<&str>) -> MasterPlacement {
     MasterPlacement { name: name.into(), node: node.map(Into::into), voter: true, reachable: true, leader: false }
@@ -282,5 +283,77 @@ fn a_webhook_blocks_a_failover_if_it_loses_all_endpoints_and_must_admit_its_own_
         assert_eq!(report.counts, [(expected, 2)].into(), "{report:#?}");
         assert_eq!(report.pods[0].reason.contains("policy.example.com"), expected == DoesNotFit);
         assert_eq!(report.notes.iter().any(|note| note.contains("Service default/hook")), expected == DoesNotFit);
+    }
+}
+
+#[test]
+fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
+    const NODE_LABEL: &str = "topology.example.com/node";
+    let mut world = ControllerTestHarness::with_nodes(0);
+    for (name, zone) in [("a", "east"), ("b", "east"), ("c", "west")] {
+        let labels = json!({ZONE: zone, NODE_LABEL: name, HOSTNAME: name});
+        world.create("", "nodes", with(node(name), "metadata.labels", labels));
+    }
+    let on = |label: &str, values: &[&str], source: &Value| {
+        let term = json!({"matchExpressions": [{"key": label, "operator": "In", "values": values}]});
+        with(source.clone(), "nodeAffinity.required.nodeSelectorTerms", json!([term]))
+    };
+    let csi =
+        |driver: &str, options| json!({"csi": {"driver": driver, "volumeHandle": "v", "volumeAttributes": options}});
+    let local = json!({"local": {"path": "/data"}});
+    let host_path = json!({"hostPath": {"path": "/data"}});
+    let driver = csi("example.com", json!({}));
+    let volumes = [
+        ("local", on(HOSTNAME, &["a"], &local)),
+        ("local-elsewhere", on(HOSTNAME, &["c"], &local)),
+        ("host-path-used", host_path.clone()),
+        ("host-path-used-elsewhere", host_path.clone()),
+        ("host-path-unused", host_path),
+        ("docker", on(HOSTNAME, &["a"], &csi(DOCKER_DRIVER, json!({"driver": "local"})))),
+        ("docker-nfs", on(HOSTNAME, &["a"], &csi(DOCKER_DRIVER, json!({"type": "nfs"})))),
+        ("docker-shared", csi(DOCKER_DRIVER, json!({"driver": "plugin"}))),
+        ("csi-local", on(NODE_LABEL, &["a"], &driver)),
+        ("csi-mirrored", on(NODE_LABEL, &["a", "b"], &driver)),
+        ("csi-zonal", on(ZONE, &["east"], &driver)),
+        ("nfs", on(HOSTNAME, &["a"], &json!({"nfs": {"server": "192.0.2.9", "path": "/"}}))),
+    ];
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    for (name, mut spec) in volumes {
+        spec["accessModes"] = claim["accessModes"].clone();
+        spec["capacity"] = json!({"storage": "1Gi"});
+        world.create("", VOLUMES, json!({"metadata": {"name": name}, "spec": spec}));
+        let classless = with(claim.clone(), "storageClassName", "".into());
+        world.create("", CLAIMS, named(name, with(classless, "volumeName", name.into())));
+    }
+    let dynamic = with(claim, "storageClassName", "local-path".into());
+    for name in ["provisioned", "pending"] {
+        world.create("", CLAIMS, named(name, dynamic.clone()));
+    }
+    for (name, node) in [("provisioned", "a"), ("host-path-used", "a"), ("host-path-used-elsewhere", "c")] {
+        let volumes = json!([
+            {"name": "data", "persistentVolumeClaim": {"claimName": name}},
+            {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": dynamic}}},
+        ]);
+        world.create("", "pods", pod(name, json!({"volumes": volumes, "nodeSelector": {HOSTNAME: node}})));
+    }
+    world.settle();
+    world.delete(&Key::new("", "pods", "default", "provisioned"));
+    world.settle();
+    let unbound = world.state.list("", CLAIMS, None).filter(|(_, claim)| volume_of(claim).is_none());
+    assert_eq!(Vec::from_iter(unbound.map(|(key, _)| key.name.as_str())), ["pending"]);
+
+    for (target, expected) in [
+        (FailureTarget::Node("a".into()), "csi-local docker host-path-used local provisioned"),
+        (FailureTarget::Node("b".into()), ""),
+        (FailureTarget::Zone("east".into()), "csi-local csi-mirrored docker host-path-used local provisioned"),
+    ] {
+        let report = predict(&world, target);
+        assert_eq!(Vec::from_iter(report.claims.iter().map(|claim| claim.name.as_str())).join(" "), expected);
+        assert!(report.claims.iter().all(|claim| claim.node == "a"));
+        assert!(report.notes.iter().any(|note| note.ends_with("which node has it: 1.")), "{:?}", report.notes);
+
+        let mut without_pods = WhatIfReport { counts: BTreeMap::new(), ..report };
+        without_pods.redact_claims();
+        assert_eq!(without_pods.recovers(), expected.is_empty());
     }
 }

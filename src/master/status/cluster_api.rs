@@ -259,7 +259,7 @@ impl ClusterApiBackend for MasterClusterApi {
         documents.filter_map(std::future::ready).boxed()
     }
 
-    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError> {
+    async fn what_if(&self, target: FailureTarget) -> Result<what_if::WhatIfReport, WhatIfError> {
         let mut status = self.collected_status().await.status.clone();
         let Ok(Ok(permit)) = timeout(SIMULATION_QUEUE_TIMEOUT, self.simulations.clone().acquire_owned()).await else {
             return Err(WhatIfError::Busy);
@@ -283,9 +283,8 @@ impl ClusterApiBackend for MasterClusterApi {
                 })
             };
             let masters = Vec::from_iter(status.members.iter().filter_map(place));
-            let report = what_if::simulate(&state, &target, &masters, &settings)
-                .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))?;
-            serde_json::to_string(&report).map(line).map_err(|error| WhatIfError::Internal(error.to_string()))
+            what_if::simulate(&state, &target, &masters, &settings)
+                .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))
         };
         task::catch_panic("status", "what-if", task::blocking(simulate))
             .await

@@ -78,6 +78,8 @@ scenario("what-if predicts what happens when a node dies", async (t, open) => {
     const predictedPods = byName(report.pods, (pod) => [pod.outcome, pod.to]);
     const predictedRecovery = byName(report.services, (service) => service.recovers);
     assert.deepEqual([predictedPods, predictedRecovery], [expectedPods, expectedRecovery]);
+    const lostClaims = byName(report.claims, (claim) => claim.node);
+    assert.deepEqual(lostClaims, { data: VICTIM });
     assert.deepEqual([report.failedNodes, report.quorum.holds, report.quorum.lostMasters], [[VICTIM], true, []]);
   });
 
@@ -107,6 +109,7 @@ scenario("what-if predicts what happens when a node dies", async (t, open) => {
   for (const [name, recovers] of Object.entries(expectedRecovery)) {
     await shows(page.locator(`[data-service="${namespace}/${name}"]`), recovers ? "Recovers" : "Stays down");
   }
+  await shows(page.locator(`[data-claim="${namespace}/data"]`), VICTIM);
   await assertAccessible(page);
   await navigate(page, "#/what-if/zone/east");
   await page.locator(`[data-pod="${namespace}/${pods.small.metadata.name}"][data-outcome=DoesNotFit]`).waitFor();

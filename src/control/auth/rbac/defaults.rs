@@ -377,7 +377,7 @@ static ROLES: &[DefaultClusterRole] = &[
         name: "hactl:cluster-viewer",
         rules: &[
             get(&["/hactl/v1/*"]),
-            on("", &["events", "nodes", "pods", "services"], READ),
+            on("", &["events", "nodes", "persistentvolumeclaims", "pods", "services"], READ),
             on("metrics.k8s.io", &["nodes", "pods"], READ),
         ],
         ..DefaultClusterRole::BASE

@@ -3,7 +3,7 @@
 use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
-use control::what_if::FailureTarget;
+use control::what_if::{FailureTarget, LostClaim, WhatIfReport};
 use futures::{StreamExt, stream};
 use http::StatusCode;
 use serde_json::json;
@@ -32,9 +32,9 @@ impl ClusterApiBackend for FakeDependencies {
         self.watch_status()
     }
 
-    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError> {
+    async fn what_if(&self, target: FailureTarget) -> Result<WhatIfReport, WhatIfError> {
         match target {
-            FailureTarget::Node(_) => Ok(self.history()),
+            FailureTarget::Node(_) => Ok(WhatIfReport { claims: vec![LostClaim::default()], ..Default::default() }),
             FailureTarget::Zone(zone) => Err(WhatIfError::UnknownTarget(zone)),
         }
     }
@@ -58,7 +58,9 @@ async fn the_cluster_api_is_authorized_and_served_without_a_leader() {
     let (_, viewer) = defaults.iter().find(|(key, _)| key.name == "hactl:cluster-viewer").expect("a default role");
     let paths = json!({"nonResourceURLs": ["/hactl/v1/*"], "verbs": ["get"]});
     let lists = json!({"apiGroups": [""], "resources": ["nodes", "pods"], "verbs": ["list"]});
+    let services = json!({"apiGroups": [""], "resources": ["services"], "verbs": ["list"]});
     for (user, role) in [
+        ("no-claims", json!({"metadata": {"name": "no-claims"}, "rules": [paths, lists, services]})),
         ("viewer", viewer.clone()),
         ("paths", json!({"metadata": {"name": "paths"}, "rules": [paths]})),
         ("lists", json!({"metadata": {"name": "lists"}, "rules": [lists]})),
@@ -94,6 +96,12 @@ async fn the_cluster_api_is_authorized_and_served_without_a_leader() {
             let response = api.raw("GET", &format!("/hactl/v1/{path}"), &[], Vec::new()).await;
             assert_eq!(response.status().as_u16(), code, "{user:?} {path}");
         }
+    }
+    for (user, listed) in [("viewer", 1), ("no-claims", 0)] {
+        api.user = Some(UserIdentity::authenticated(user, Vec::new()));
+        let report = api.get("/hactl/v1/what-if?node=n").await.body;
+        assert_eq!(report["claims"].as_array().map(Vec::len), Some(listed), "{user}");
+        assert_eq!(report["omittedClaims"], 1 - listed, "{user}");
     }
 }
 

@@ -1,13 +1,13 @@
-// Shows a `WhatIfReport`: the verdict, quorum, Services without endpoints, notes, and the pods by outcome.
+// Shows a `WhatIfReport`: the verdict, quorum, Services without endpoints, lost claims, notes, and the pods by outcome.
 
 import { Badge, Card, Icon, Table } from "../../components.js";
 import { NONE, clock, duration, number, plural, printable, sentence } from "../../format.js";
 import { href } from "../../router.js";
 import { html, useMemo } from "../../view.js";
 import { PodLink } from "../nodes/pod-link.js";
-import { describeQuorum, outcomesOf, verdictOf } from "./verdict.js";
+import { describeQuorum, lostClaims, outcomesOf, verdictOf } from "./verdict.js";
 
-const SERVICES_PER_PAGE = 10;
+const ROWS_PER_PAGE = 10;
 
 /** Shows the response of `/hactl/v1/what-if`, which has just arrived. */
 export function Report({ report }) {
@@ -29,6 +29,7 @@ export function Report({ report }) {
       <${Quorum} quorum=${report.quorum} />
       <${Services} services=${report.services} />
     </div>
+    ${lostClaims(report) > 0 && html`<${Claims} claims=${report.claims} count=${lostClaims(report)} />`}
     ${
       report.notes.length > 0 &&
       html`<${Card} title="Notes">
@@ -82,7 +83,7 @@ function Services({ services }) {
         rowKey=${qualifiedName}
         rowProps=${(service) => ({ "data-testid": "what-if-service", "data-service": qualifiedName(service) })}
         filterText=${qualifiedName}
-        pageSize=${SERVICES_PER_PAGE}
+        pageSize=${ROWS_PER_PAGE}
         empty="No Service would lose all of its endpoints."
       />
     <//>
@@ -91,6 +92,32 @@ function Services({ services }) {
 
 function nodeLink(name) {
   return html`<a href=${href("nodes", name)}>${name}</a>`;
+}
+
+const CLAIM_COLUMNS = [
+  { ...SERVICE_COLUMNS[0], title: "Claim" },
+  { title: "Node", class: "wrap", cell: (claim) => nodeLink(claim.node) },
+  { title: "Capacity", class: "numeric optional", cell: (claim) => claim.capacity ?? NONE },
+  { title: "Volume", class: "wrap optional", cell: (claim) => claim.volume },
+];
+
+function Claims({ claims, count }) {
+  const listed = claims.length < count && html`<span class="muted">${number(claims.length)} listed of</span>`;
+  const badge = html`${listed}<${Badge} tone="bad">${plural(count, "claim")}<//>`;
+  return html`
+    <${Card} title="Claims whose data would be lost" actions=${badge} flush>
+      <${Table}
+        label="claims whose data would be lost"
+        columns=${CLAIM_COLUMNS}
+        rows=${claims}
+        rowKey=${qualifiedName}
+        rowProps=${(claim) => ({ "data-claim": qualifiedName(claim) })}
+        filterText=${qualifiedName}
+        pageSize=${ROWS_PER_PAGE}
+        empty="You may not list the claims of all namespaces."
+      />
+    <//>
+  `;
 }
 
 function prediction({ outcome, to, afterSeconds, reason }) {

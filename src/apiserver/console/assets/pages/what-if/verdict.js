@@ -40,6 +40,11 @@ export function outcomesOf({ counts }) {
     .map(([id, count]) => ({ id, count, tone: "warn", title: id, summary: `would be ${id}`, ...OUTCOMES[id] }));
 }
 
+/** Returns the number of claims that lose data, listed or not. The report of an older master has neither field. */
+export function lostClaims({ claims = [], omittedClaims = 0 }) {
+  return claims.length + omittedClaims;
+}
+
 /**
  * Returns the answer to "would the cluster survive?". Its tone is `ok` only if nobody would have to act and no Service
  * would be interrupted.
@@ -51,7 +56,9 @@ export function verdictOf(report) {
   const down = report.services.filter((service) => !service.recovers).length;
   const interrupted = report.services.length - down;
   const harmful = outcomes.filter((outcome) => !outcome.harmless);
+  const lost = lostClaims(report);
   const details = [
+    lost > 0 && `The data of ${plural(lost, "claim")} would be lost with the disks.`,
     down > 0 && `${plural(down, "Service")} would stay without endpoints.`,
     interrupted > 0 && `${plural(interrupted, "Service")} would have no endpoints until pods have moved.`,
     ...outcomes.filter(({ id }) => id !== "NodeBound").map((outcome) => describeOutcome(outcome, report)),
@@ -63,6 +70,7 @@ export function verdictOf(report) {
   if (down > 0 || harmful.some(({ tone }) => tone === "bad")) {
     return verdict("bad", "The cluster would survive, but some workloads would not recover");
   }
+  if (lost > 0) return verdict("bad", "The cluster would survive, but data would be lost");
   if (harmful.length > 0) return verdict("warn", "The cluster would survive, but some pods would be disrupted");
   if (interrupted > 0) return verdict("warn", "The cluster would recover by itself, after an interruption");
   return verdict("ok", "The cluster would recover by itself");
