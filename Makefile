@@ -21,6 +21,7 @@
 # make setup     only install what the other targets need (Debian, Ubuntu; as root or with sudo)
 # make release   the release files in dist/; takes HACTL_RELEASE_URL, and BINARY to package a static binary (docs/installation.md)
 # make test-install   run the commands of docs/quick-start.md and docs/installation.md on new machines, with the files in dist/
+# make test-backup   run the commands of docs/volume-backup.md and docs/postgresql.md, and wipe the machine of the database
 # make image     the image `hactl` for docker-compose.yml, of the program built here
 # make clean     stop the cluster, remove its data and pods
 
@@ -42,7 +43,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-LONG_TESTS = test-install test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
+LONG_TESTS = test-install test-backup test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
 .PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
@@ -161,6 +162,9 @@ release: $(if $(BINARY),setup,rocksdb)
 test-install: setup
 	cargo build --locked --package lab
 	$(ROOT) python3 tests/documented-install dist docs/quick-start.md docs/installation.md
+
+test-backup: test-programs
+	$(ROOT) python3 tests/documented-install --cluster $(or $(BINARY),$(STRIPPED)) docs/volume-backup.md docs/postgresql.md
 
 image: build
 	sh deploy/image $(HACTL) | $(ROOT) docker import --change 'ENTRYPOINT ["hactl"]' - hactl
