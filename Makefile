@@ -14,6 +14,7 @@
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
 # make test-peers   run Prometheus and kube-scheduler against a cluster (docs/internals/testing.md)
+# make test-applications   run Argo CD, CoreDNS, OpenTofu, Patroni and Vault while masters are killed and frozen; FILTER names one
 # make test-wireguard   send pod traffic through WireGuard, which the kernel must have
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
@@ -43,7 +44,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-LONG_TESTS = test-install test-backup test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
+LONG_TESTS = test-install test-backup test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-applications test-wireguard test-simulation
 .PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
@@ -133,6 +134,9 @@ test-operators: rocksdb
 
 test-peers: rocksdb
 	$(LONG_E2E) peers::
+
+test-applications: rocksdb
+	$(LONG_E2E) applications::$(FILTER)
 
 test-wireguard: rocksdb
 	$(LONG_E2E) network::wireguard_

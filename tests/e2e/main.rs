@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
 
+mod applications;
 mod apps;
 mod cluster;
 mod fixtures;
