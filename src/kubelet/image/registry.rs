@@ -9,19 +9,22 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use k8s_openapi::api::core::v1 as core;
-use serde::Deserialize;
+use serde::de::{IgnoredAny, MapAccess};
 
 use crate::runtime::RegistryCredentials;
+use crate::util::go_json::{GoJson, GoStruct};
 use crate::util::redact::Redactor;
 
 const DEFAULT_HOST: &str = "docker.io";
 /// The key for Docker Hub in Docker configuration files.
 const DEFAULT_HOST_KEY: &str = "index.docker.io";
 
-/// Some tools write base64 without its padding.
+/// Some tools write base64 without its padding, and Go ignores the unused bits of the last character.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+    GeneralPurposeConfig::new()
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+        .with_decode_allow_trailing_bits(true),
 );
 
 /// Returns an image's fully qualified repository, without tag and digest. For `nginx:1` it is
@@ -47,21 +50,48 @@ pub fn repository(image: &str) -> String {
 #[error("the imagePullSecret {0:?} holds no valid Docker configuration")]
 pub struct InvalidPullSecret(String);
 
-#[derive(Deserialize)]
+/// The credentials of a Secret, by server.
+type DockerConfig = BTreeMap<String, GoJson<DockerConfigEntry>>;
+
+#[derive(Default)]
 struct DockerConfigJson {
-    #[serde(default)]
-    auths: BTreeMap<String, DockerConfigEntry>,
+    auths: DockerConfig,
 }
 
-#[derive(Deserialize)]
+impl GoStruct for DockerConfigJson {
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        if name != "AUTHS" {
+            return map.next_value::<IgnoredAny>().map(drop);
+        }
+        match map.next_value::<Option<DockerConfig>>()? {
+            Some(auths) => self.auths.extend(auths),
+            None => self.auths.clear(),
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
 struct DockerConfigEntry {
-    #[serde(default)]
     username: String,
-    #[serde(default)]
     password: String,
     /// `username:password` in base64. It takes precedence over the two separate fields.
-    #[serde(default)]
     auth: String,
+}
+
+impl GoStruct for DockerConfigEntry {
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        let field = match name {
+            "USERNAME" => &mut self.username,
+            "PASSWORD" => &mut self.password,
+            "AUTH" => &mut self.auth,
+            _ => return map.next_value::<IgnoredAny>().map(drop),
+        };
+        if let Some(value) = map.next_value()? {
+            *field = value;
+        }
+        Ok(())
+    }
 }
 
 impl DockerConfigEntry {
@@ -69,7 +99,8 @@ impl DockerConfigEntry {
         let (username, password) = if self.auth.is_empty() {
             (self.username, self.password)
         } else {
-            let both = String::from_utf8(BASE64.decode(self.auth.trim()).ok()?).ok()?;
+            let both = BASE64.decode(self.auth.trim().replace(['\r', '\n'], "")).ok()?;
+            let both = String::from_utf8_lossy(&both);
             let (username, password) = both.split_once(':')?;
             (username.to_owned(), password.to_owned())
         };
@@ -80,13 +111,13 @@ impl DockerConfigEntry {
 /// Returns the credentials in `secrets` that match the image's registry, the most specific first.
 ///
 /// # Errors
-/// Fails if a Secret cannot be parsed. Pulling without it would only hide the mistake.
+/// Fails if a Secret cannot be parsed, as a kubelet does. Pulling without it would only hide the mistake.
 pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<RegistryCredentials>, InvalidPullSecret> {
     let mut entries = Vec::new();
     for secret in secrets {
         let name = secret.metadata.name.as_deref().unwrap_or_default();
         let unreadable = || InvalidPullSecret(name.to_owned());
-        for (server, entry) in read(secret).ok_or_else(unreadable)? {
+        for (server, GoJson(entry)) in read(secret).ok_or_else(unreadable)? {
             let place = normalize_server(&server);
             entries.push((place, entry.credentials(&server).ok_or_else(unreadable)?));
         }
@@ -111,21 +142,27 @@ pub fn redactor(credentials: &[RegistryCredentials]) -> Redactor {
 }
 
 /// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.
-fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigEntry>> {
-    let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
+fn read(secret: &core::Secret) -> Option<DockerConfig> {
+    let text = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0));
     match secret.type_.as_deref() {
         Some("kubernetes.io/dockerconfigjson") => {
-            serde_json::from_slice::<DockerConfigJson>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
+            let GoJson(DockerConfigJson { auths }) = serde_json::from_str(&text(".dockerconfigjson")?).ok()?;
+            Some(auths)
         }
-        Some("kubernetes.io/dockercfg") => serde_json::from_slice(data(".dockercfg")?).ok(),
+        Some("kubernetes.io/dockercfg") => {
+            let auths: Option<DockerConfig> = serde_json::from_str(&text(".dockercfg")?).ok()?;
+            Some(auths.unwrap_or_default())
+        }
         _ => Some(BTreeMap::new()),
     }
 }
 
-/// Strips the scheme and the registry API version from a server key: `https://host/v1/path/` becomes `host/path/`.
+/// Reduces a server key to its host and its path below the API version: `https://host/v1/path/` becomes `host/path/`.
 fn normalize_server(server: &str) -> String {
     let plain = server.strip_prefix("https://").or_else(|| server.strip_prefix("http://")).unwrap_or(server);
     let (host, path) = plain.split_once('/').unwrap_or((plain, ""));
+    let host = host.rsplit_once('@').map_or(host, |(_user, host)| host);
+    let path = path.split_once(['?', '#']).map_or(path, |(path, _)| path);
     let path = path.strip_prefix("v1/").or_else(|| path.strip_prefix("v2/")).unwrap_or(path);
     if path.is_empty() { host.to_owned() } else { format!("{host}/{path}") }
 }
@@ -252,6 +289,34 @@ mod tests {
             assert_eq!(found.iter().map(|one| one.username.as_str()).collect::<Vec<_>>(), expected, "{image}");
         }
         assert_eq!(credentials(&secrets, "nginx").expect("readable")[0].password, "p:w");
+    }
+
+    /// Returns `username:password` for each entry of the Secret that matches `r.io/app`.
+    fn logins(kind: &str, text: &[u8]) -> String {
+        let data = json!({format!(".{kind}"): BASE64.encode(text)});
+        let secret = json!({"type": format!("kubernetes.io/{kind}"), "data": data});
+        let found = credentials(&[serde_json::from_value(secret).expect("a Secret")], "r.io/app").expect("readable");
+        Vec::from_iter(found.iter().map(|one| format!("{}:{}", one.username, one.password))).join(" ")
+    }
+
+    #[test]
+    fn secrets_are_decoded_as_in_go() {
+        for (auths, expected) in [
+            (&br#"{"r.io": {"UserName": "u", "PASSWORD": "p", "auth": null}}"#[..], "u:p"),
+            (br#"{"r.io": {"username": "a", "Username": "u", "password": "p", "password": null}}"#, "u:p"),
+            (br#"{"r.io": {"username": null, "Auth": "dT\r\npwdw=\n=\n"}}"#, "u:pw"),
+            (br#"{"r.io": {"auth": "dTpwdx"}}"#, "u:pw"),
+            (br#"{"r.io": {"auth": "dTpw"}, "r.io": {"username": "last"}}"#, "last:"),
+            (br#"{"r.io": {"auth": "dTpw", "other": [1e999, "\ud800"]}, "a": null, "b": {"auth": "dTr/"}}"#, "u:p"),
+            (b"{\"r.io\": {\"auth\": \"dTpw\", \"email\": \"\xe9\"}}", "u:p"),
+            (br#"{"https://u@r.io/v2/?a": {"auth": "dTpw"}}"#, "u:p"),
+            (b"null", ""),
+        ] {
+            let config = [br#"{"credsStore": "a", "auths": {}, "Auths": "#, auths, br#", "auths": {}}"#].concat();
+            assert_eq!(logins("dockerconfigjson", &config), expected, "{}", auths.escape_ascii());
+            assert_eq!(logins("dockercfg", auths), expected, "{}", auths.escape_ascii());
+        }
+        assert_eq!(logins("dockerconfigjson", b"null"), "");
     }
 
     #[test]

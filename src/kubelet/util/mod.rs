@@ -1,6 +1,7 @@
 //! Helpers shared by the kubelet's tasks: blocking calls, messages, concurrency limits and safe directory walks.
 
 pub(crate) mod blocking;
+pub(crate) mod go_json;
 pub(crate) mod json_text;
 pub(crate) mod limiter;
 pub(crate) mod message;

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::configmap::{MAX_DATA_BYTES, decoded_length, validate_immutable_data};
@@ -114,8 +115,10 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
 }
 
 fn validate_docker_config(at: &FieldRef<'_>, errors: &mut FieldErrors) {
-    let json = STANDARD.decode(at.text()).ok().and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-    if at.is_set() && !json.is_some_and(|json| json.is_object() || json.is_null()) {
+    // Skipping a value accepts invalid UTF-8 and unpaired surrogates in strings, as Go does.
+    let json = STANDARD.decode(at.text()).ok().filter(|json| serde_json::from_slice::<IgnoredAny>(json).is_ok());
+    let is_object_or_null = json.is_some_and(|json| matches!(json.trim_ascii(), [b'{', ..] | b"null"));
+    if at.is_set() && !is_object_or_null {
         // The parser's message could quote the contents.
         errors.push(at.invalid_value("<secret contents redacted>", "must be a JSON object"));
     }
