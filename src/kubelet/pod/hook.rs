@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::time::Instant;
 
 use crate::pod::probe::http_get::{self, HttpProbeRequest};
 use crate::pod::probe::{ProbeError, resolve_port};
@@ -98,20 +99,9 @@ pub async fn run(
         return Err(LifecycleHookError::Exec { command: words, subject, reason, output });
     }
     if let Some(get) = hook.http_get {
-        let result = match resolve_port(&core::Container::default(), &get.port) {
-            Ok(port) => {
-                tokio::time::timeout(
-                    timeout,
-                    HttpProbeRequest::from_action(&get, port, pod_ip).send(http_get::HOOK_USER_AGENT),
-                )
-                .await
-            }
-            Err(reason) => Ok(Err(reason)),
-        };
-        // Any HTTP response counts as success, whatever its status code.
-        let answered = result.unwrap_or(Err(ProbeError::DeadlineExceeded)).map(drop);
+        let result = run_http(&get, pod_ip, timeout).await;
         let path = get.path.unwrap_or_default();
-        return answered.map_err(|cause| LifecycleHookError::Http { path, subject, cause: Box::new(cause) });
+        return result.map_err(|cause| LifecycleHookError::Http { path, subject, cause: Box::new(cause) });
     }
     if let Some(sleep) = hook.sleep {
         let desired = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
@@ -121,16 +111,60 @@ pub async fn run(
     Err(LifecycleHookError::TcpSocket)
 }
 
+/// Sends the request of a hook. Any response is a success, whatever its status code. Upstream: `runHTTPHandler`.
+async fn run_http(action: &core::HTTPGetAction, pod_ip: &str, timeout: Duration) -> Result<(), ProbeError> {
+    let started = Instant::now();
+    let port = resolve_port(&core::Container::default(), &action.port)?;
+    let request = HttpProbeRequest::from_action(action, port, pod_ip);
+    let send = async {
+        match request.send(http_get::HOOK_USER_AGENT).await {
+            // Kubernetes once ignored the scheme of hooks, and still allows for manifests that rely on it.
+            Err(ProbeError::Get { cause, .. }) if matches!(*cause, ProbeError::SchemeMismatch) => {
+                request.without_tls().send(http_get::HOOK_USER_AGENT).await
+            }
+            result => result,
+        }
+    };
+    let response = tokio::time::timeout(timeout, send).await.map_err(|_| ProbeError::DeadlineExceeded)??;
+
+    // A handler may still work while it sends the body, but an incomplete body does not fail the hook.
+    let _ = tokio::time::timeout(timeout.saturating_sub(started.elapsed()), response.body).await;
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use serde_json::json;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
     use crate::image::builtin;
     use crate::runtime::ContainerConfig;
     use crate::runtime::hollow::HollowRuntime;
+
+    #[tokio::test]
+    async fn an_https_hook_falls_back_to_http_without_its_credentials() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let server = tokio::spawn(async move {
+            let mut request = Vec::with_capacity(4096);
+            for _ in 0..2 {
+                let (mut client, _) = listener.accept().await.expect("a client");
+                request.clear();
+                client.read_buf(&mut request).await.expect("a request");
+                client.write_all(b"HTTP/1.1 400 No\nContent-Length: 9\n\n").await.expect("a response");
+            }
+            String::from_utf8(request).expect("plain text")
+        });
+        let headers = json!([{"name": "authorization", "value": "hidden"}]);
+        let action = json!({"scheme": "HTTPS", "port": port, "httpHeaders": headers});
+        let action = serde_json::from_value(action).expect("an action");
+        run_http(&action, "127.0.0.1", Duration::from_secs(60)).await.expect("a response");
+        let request = server.await.expect("a request");
+        assert!(request.starts_with("GET / ") && !request.contains("hidden"), "{request}");
+    }
 
     #[tokio::test]
     async fn each_handler_type_runs_and_reports_failures() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rpc::node_problems::NodeProblemRegistry;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::error::ProbeError;
 use super::grpc;
@@ -15,6 +15,8 @@ use crate::runtime::{Error, RuntimeService};
 
 /// An exec probe that fails this long after its timeout has waited for the container runtime, and is repeated once.
 const MAX_EXEC_OVERRUN: Duration = Duration::from_secs(2);
+/// Delay before a gRPC probe connects again, like the first back-off of grpc-go.
+const GRPC_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// The action that a probe performs, with its port and variables resolved.
 #[derive(Debug, Clone, PartialEq)]
@@ -96,12 +98,12 @@ impl ProbeAction {
             ProbeAction::Tcp { host, port } => match tokio::time::timeout(timeout, http_get::dial(host, *port)).await {
                 Ok(dialled) => dialled.map(drop),
                 Err(_) => Err(ProbeError::Dial {
-                    address: format!("{host}:{port}"),
+                    address: http_get::join_host_port(host, *port),
                     cause: std::io::ErrorKind::TimedOut.into(),
                 }),
             },
             ProbeAction::Http(get) => return run_http_probe(get, timeout).await,
-            ProbeAction::Grpc { host, port, service } => grpc::check(host, *port, service, timeout).await,
+            ProbeAction::Grpc { host, port, service } => run_grpc_probe(host, *port, service, timeout).await,
             ProbeAction::Invalid(reason) => return ProbeOutcome::Error(reason.clone()),
         };
         result.map_or_else(|error| ProbeOutcome::Failure(error.to_string()), |()| ProbeOutcome::Success)
@@ -132,24 +134,53 @@ async fn run_exec_probe(
     }
 }
 
+/// Unlike the other probes, a gRPC probe keeps connecting until its timeout.
+async fn run_grpc_probe(host: &str, port: u16, service: &str, timeout: Duration) -> Result<(), ProbeError> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let attempt = timeout_at(deadline, grpc::check(host, port, service, timeout)).await;
+        match attempt.map_err(|_| ProbeError::GrpcTimeout(timeout.as_secs()))? {
+            Err(ProbeError::GrpcConnect { .. }) if Instant::now() + GRPC_RECONNECT_DELAY < deadline => {
+                tokio::time::sleep(GRPC_RECONNECT_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Upstream: `DoHTTPProbe`, for which a body that cannot be read is neither a success nor a failure.
 async fn run_http_probe(get: &HttpProbeRequest, timeout: Duration) -> ProbeOutcome {
-    match tokio::time::timeout(timeout, get.send(http_get::PROBE_USER_AGENT)).await {
-        Ok(Ok(response)) => match response.code {
-            200..300 => ProbeOutcome::Success,
-            300..400 => ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {}", response.body)),
-            code => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {code}")),
-        },
-        Ok(Err(error)) => ProbeOutcome::Failure(error.to_string()),
-        Err(_) => ProbeOutcome::Failure(format!(
-            "Get \"{}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
-            get.url
-        )),
+    let deadline = Instant::now() + timeout;
+    let response = match timeout_at(deadline, get.send(http_get::PROBE_USER_AGENT)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return ProbeOutcome::Failure(error.to_string()),
+        Err(_) => {
+            let cause = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+            return ProbeOutcome::Failure(format!("Get \"{}\": {cause}", get.url));
+        }
+    };
+    let body = match timeout_at(deadline, response.body).await {
+        Ok(Ok(body)) => String::from_utf8_lossy(&body).into_owned(),
+        Ok(Err(error)) => return ProbeOutcome::Error(format!("failed to read the response body: {error}")),
+        Err(_) => {
+            let cause = "context deadline exceeded (Client.Timeout or context cancellation while reading body)";
+            return ProbeOutcome::Error(cause.to_owned());
+        }
+    };
+
+    match response.code {
+        200..300 => ProbeOutcome::Success,
+        300..400 => ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {body}")),
+        code => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {code}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use serde_json::{Value, json};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -202,11 +233,111 @@ mod tests {
         );
     }
 
-    #[test]
-    fn the_path_of_an_http_probe_is_escaped() {
-        let ProbeAction::Http(get) = check(json!({"httpGet": {"port": 80, "path": "a b/%41/é?x=1&y=2"}})) else {
-            panic!("not an HTTP probe");
+    /// An entry of `http_cases.json`, whose expectations are those of Go 1.24 with the settings of the kubelet.
+    ///
+    /// `$ADDRESS` is the server's, `$MANY` stands for 20 KiB of header lines, and `$HANG` keeps the connection open.
+    #[derive(Debug, Default, serde::Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct HttpCase {
+        path: String,
+        headers: Vec<(String, String)>,
+        /// The timeout in seconds, if the case waits for it.
+        timeout: Option<u64>,
+        /// The locations of the redirects that precede `responses`.
+        redirects: Vec<String>,
+        responses: Vec<String>,
+        /// The beginning of the outcome, unless it is a success.
+        outcome: Option<String>,
+        /// Texts that the last request contains.
+        sent: Vec<String>,
+        /// Texts that the last request does not contain.
+        absent: Vec<String>,
+    }
+
+    async fn probe_loopback(mut action: Value, listener: &TcpListener, timeout_seconds: u64) -> String {
+        action["host"] = json!("127.0.0.1");
+        action["port"] = json!(listener.local_addr().expect("an address").port());
+        let ProbeAction::Http(get) = check(json!({"httpGet": action})) else { panic!("not an HTTP probe") };
+        match run_http_probe(&get, Duration::from_secs(timeout_seconds)).await {
+            ProbeOutcome::Success => "Success".to_owned(),
+            ProbeOutcome::Warning(text) => format!("Warning: {text}"),
+            ProbeOutcome::Failure(text) => format!("Failure: {text}"),
+            ProbeOutcome::Error(text) => format!("Error: {text}"),
+        }
+    }
+
+    async fn serve(listener: &TcpListener, case: &HttpCase, last_request: &mut Vec<u8>) {
+        let redirects = case.redirects.iter().map(|location| format!("HTTP/1.1 302 Found\nLocation: {location}\n\n"));
+        let successes = std::iter::repeat("HTTP/1.1 200 OK\n\n".to_owned());
+        for response in redirects.chain(case.responses.clone()).chain(successes) {
+            let (mut client, _) = listener.accept().await.expect("a client");
+            last_request.clear();
+            client.read_buf(last_request).await.expect("a request");
+            let text = response.replace("$HANG", "").replace("$MANY", &"A: b\n".repeat(4096));
+            client.write_all(text.as_bytes()).await.expect("a response");
+            if response.ends_with("$HANG") {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    async fn check_http_case(case: Value) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let case: HttpCase = serde_json::from_str(&case.to_string().replace("$ADDRESS", &address)).expect("a case");
+        let headers = Vec::from_iter(case.headers.iter().map(|(name, value)| json!({"name": name, "value": value})));
+        let action = json!({"path": case.path, "httpHeaders": headers});
+
+        let mut request = Vec::with_capacity(4096);
+        let outcome = tokio::select! {
+            outcome = probe_loopback(action, &listener, case.timeout.unwrap_or(60)) => outcome,
+            () = serve(&listener, &case, &mut request) => unreachable!("the server never ends"),
         };
-        assert_eq!(get.url.path, "/a%20b/%41/%C3%A9?x=1&y=2");
+        let request = String::from_utf8_lossy(&request);
+        assert!(outcome.starts_with(case.outcome.as_deref().unwrap_or("Success")), "{outcome}: {case:?}");
+        assert!(case.sent.iter().all(|text| request.contains(text)), "{request:?}: {case:?}");
+        assert!(!case.absent.iter().any(|text| request.contains(text)), "{request:?}: {case:?}");
+    }
+
+    #[tokio::test]
+    async fn http_probes_send_follow_and_accept_what_go_does() {
+        let cases: Vec<Value> = serde_json::from_str(include_str!("http_cases.json")).expect("cases");
+        futures::future::join_all(cases.into_iter().map(check_http_case)).await;
+    }
+
+    #[tokio::test]
+    async fn endless_headers_fail_an_http_probe() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let server = async {
+            let (mut client, _) = listener.accept().await.expect("a client");
+            let hints = format!("HTTP/1.1 103 Hints\nA: {}\n\n", "b".repeat(4096));
+            while client.write_all(hints.as_bytes()).await.is_ok() {}
+        };
+        let (outcome, ()) = tokio::join!(probe_loopback(json!({}), &listener, 60), server);
+        assert!(outcome.starts_with("Failure") && outcome.contains("headers exceeded"), "{outcome}");
+    }
+
+    #[tokio::test]
+    async fn an_https_probe_speaks_either_version_of_http() {
+        let arguments = "req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout -".split(' ');
+        let pem = std::process::Command::new("openssl").args(arguments).output().expect("openssl").stdout;
+        let pem = String::from_utf8(pem).expect("a key and a certificate");
+        let credential = rpc::pki::CertifiedKeyPem { certificate_pem: pem.clone(), key_pem: pem };
+        for protocol in ["h2", "http/1.1"] {
+            let mut config = (*rpc::tls::web_server(&credential).expect("a site").config).clone();
+            config.alpn_protocols = vec![protocol.into()];
+            let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let server = async {
+                let (client, _) = listener.accept().await.expect("a client");
+                let client = TokioIo::new(acceptor.accept(client).await.expect("a handshake"));
+                let service = hyper::service::service_fn(async |_| http::Response::builder().body("ok".to_owned()));
+                let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+                // The probe may close its connection at any time after the response.
+                drop(builder.serve_connection(client, service).await);
+            };
+            let (outcome, ()) = tokio::join!(probe_loopback(json!({"scheme": "HTTPS"}), &listener, 60), server);
+            assert_eq!(outcome, "Success", "{protocol}");
+        }
     }
 }

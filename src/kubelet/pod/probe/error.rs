@@ -24,9 +24,9 @@ pub enum ProbeError {
     /// The TCP connection failed.
     #[error("dial tcp {address}: {}", go_error_text(.cause))]
     Dial { address: String, cause: io::Error },
-    /// The TLS connection failed.
-    #[error("dial tcp {address}: {cause}")]
-    DialTls { address: String, cause: io::Error },
+    /// The server does not speak TLS.
+    #[error("http: server gave HTTP response to HTTPS client")]
+    SchemeMismatch,
     /// The TLS client cannot be configured.
     #[error(transparent)]
     TlsConfig(#[from] rpc::pki::PkiError),
@@ -36,13 +36,16 @@ pub enum ProbeError {
     /// The server kept redirecting.
     #[error("stopped after {0} redirects")]
     TooManyRedirects(usize),
-    /// The server closed the connection early.
-    #[error("EOF")]
-    Eof,
-    /// The HTTP exchange failed.
-    #[error("{0}")]
-    Http(hyper::Error),
-    /// The path or a header is invalid.
+    /// The connection broke, or the response is malformed.
+    #[error("{}", go_error_text(.0))]
+    Io(#[from] io::Error),
+    /// The HTTP/2 exchange failed.
+    #[error(transparent)]
+    Http2(#[from] hyper::Error),
+    /// The header with this name contains a control character.
+    #[error("net/http: invalid header field value for {0:?}")]
+    InvalidHeader(String),
+    /// The host or path cannot be sent with HTTP/2.
     #[error(transparent)]
     InvalidRequest(#[from] http::Error),
     /// A lifecycle hook got no response in time.
@@ -71,12 +74,6 @@ pub enum ProbeError {
     NotServing(String),
 }
 
-impl From<hyper::Error> for ProbeError {
-    fn from(error: hyper::Error) -> Self {
-        if error.is_incomplete_message() { Self::Eof } else { Self::Http(error) }
-    }
-}
-
 impl From<tonic::Status> for ProbeError {
     fn from(status: tonic::Status) -> Self {
         match (status.code(), status.message().to_owned()) {
@@ -93,6 +90,7 @@ fn go_error_text(error: &io::Error) -> String {
         io::ErrorKind::HostUnreachable => "connect: no route to host",
         io::ErrorKind::NetworkUnreachable => "connect: network is unreachable",
         io::ErrorKind::TimedOut => "i/o timeout",
+        io::ErrorKind::UnexpectedEof => "EOF",
         _ => return error.to_string(),
     };
     text.to_owned()

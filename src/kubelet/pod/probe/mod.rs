@@ -4,6 +4,7 @@
 
 mod check;
 mod error;
+mod exchange;
 mod grpc;
 pub mod http_get;
 pub mod remote;

@@ -126,7 +126,7 @@ async fn send(probe: &pb::PodProbe, port: u16) -> bool {
     let action =
         HTTPGetAction { scheme: Some(scheme.to_owned()), path: Some(probe.path.clone()), ..Default::default() };
     let request = HttpProbeRequest::from_action(&action, port, &probe.address);
-    http_get::request_once(&request.url, &request.headers, http_get::PROBE_USER_AGENT).await.is_ok()
+    request.send_once(http_get::PROBE_USER_AGENT).await.is_ok()
 }
 
 #[cfg(test)]

@@ -11,17 +11,16 @@ use crate::spec::podspec;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// No test container is created while this many cannot be removed.
 const MAX_LEFTOVERS: usize = 8;
-/// The exit code that Docker reports for an exec command that it could not start.
-const EXEC_NOT_STARTED: i64 = 126;
+/// The exit codes that Docker reports for an exec command that it could not start, depending on version and cause.
+const EXEC_NOT_STARTED: [i64; 3] = [126, 127, 128];
 
-/// Turns the result of a command that could not start because of a disk or containerd into `Unavailable`.
+/// Turns the result of a command that could not start into `Unavailable`. With containerd too, such a probe has no
+/// result, even if its program is missing (kubernetes/kubernetes#106682).
 ///
 /// Docker reports its own error as the command's output.
 pub(super) fn classify_exec(exec: ExecResult) -> Result<ExecResult> {
-    let causes = ["read-only file system", "no space left on device", "input/output error"];
-    let is_disk_error =
-        exec.output.starts_with("OCI runtime exec failed") && causes.iter().any(|cause| exec.output.contains(*cause));
-    if exec.code == EXEC_NOT_STARTED && (is_disk_error || exec.output.contains("containerd.sock")) {
+    let is_own_error = exec.output.starts_with("OCI runtime exec failed") || exec.output.contains("containerd.sock");
+    if EXEC_NOT_STARTED.contains(&exec.code) && is_own_error {
         return Err(Error::Unavailable(exec.output));
     }
     Ok(exec)

@@ -525,9 +525,8 @@ impl RuntimeService for DockerRuntime {
                 }
                 StartExecResults::Detached => {}
             }
-            let inspect = client.inspect_exec(&created.id).await.map_err(|e| self.error(e))?;
             health::classify_exec(ExecResult {
-                code: inspect.exit_code.unwrap_or(-1),
+                code: self.wait_exec(&created.id).await?.into(),
                 output: String::from_utf8_lossy(&text).into_owned(),
             })
         };

@@ -156,7 +156,8 @@ async fn the_health_checks_pass_and_leave_no_container() {
 fn an_exec_that_the_machine_cannot_start_has_no_result() {
     for (code, output, has_result) in [
         (126, "OCI runtime exec failed: open /tmp/runc-process1: read-only file system: unknown", false),
-        (126, "OCI runtime exec failed: exec failed: stat /probe: no such file or directory", true),
+        (126, "OCI runtime exec failed: exec failed: stat /probe: no such file or directory", false),
+        (127, "sh: probe: not found", true),
         (1, "write /data/probe: no space left on device", true),
     ] {
         assert_eq!(health::classify_exec(ExecResult { code, output: output.to_owned() }).is_ok(), has_result);
