@@ -46,7 +46,7 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
     let facts = DownwardApiValues { node, ..DownwardApiValues::default() };
     let address = Some([10, 1, 0, 5].into());
     drop((security::admit(pod, true), PodResourceAllocation::from_pod(pod)));
-    drop((dns::hosts_file(pod, address, ""), dns::resolv_conf(pod, "", None, "")));
+    drop((dns::hosts_file(pod, address, true, ""), dns::resolv_conf(pod, "", None, "")));
     let container = |desired: &core::Container| {
         let place = container::ContainerCreateContext {
             hash: "abcd",

@@ -336,6 +336,10 @@ impl RuntimeService for HollowRuntime {
         Ok(id)
     }
 
+    async fn has_ipv6_loopback(&self, _sandbox_id: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     async fn stop_pod_sandbox(&self, id: &str) -> Result<()> {
         self.signal_container(id, "SIGKILL").await
     }

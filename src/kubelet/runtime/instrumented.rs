@@ -61,6 +61,7 @@ forward! {
     run_test_container() -> Result<()>;
     run_pod_sandbox(config: &PodSandboxConfig, hook: Option<SandboxStartHook<'_>>)
         -> std::result::Result<String, RunSandboxError> => "run_podsandbox";
+    has_ipv6_loopback(sandbox_id: &str) -> Result<bool>;
     stop_pod_sandbox(id: &str) -> Result<()> => "stop_podsandbox";
     remove_pod_sandbox(id: &str) -> Result<()> => "remove_podsandbox";
     list_containers(pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> => "list_containers";

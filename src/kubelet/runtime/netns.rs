@@ -1,5 +1,5 @@
-//! Opens a TCP connection from inside a process's network namespace, which is the only way to reach a pod's loopback
-//! interface.
+//! Inspects a process's network namespace, and opens a TCP connection from inside it, which is the only way to reach a
+//! pod's loopback interface.
 //!
 //! **Invariant:** only a dedicated thread enters the namespace, and it exits once the connection is made. Shared
 //! threads never change their namespace.
@@ -23,6 +23,19 @@ pub enum NetnsConnectError {
     Enter(io::Error),
     /// The connection to the port failed.
     Connect(io::Error),
+}
+
+/// Returns whether the kernel supports IPv6, even if it is turned off for the node's own interfaces.
+pub fn has_ipv6() -> bool {
+    std::path::Path::new("/proc/sys/net/ipv6/conf/lo").exists()
+}
+
+/// Returns whether the process's network namespace has the address `::1`. This blocks.
+pub fn has_ipv6_loopback(pid: i32) -> bool {
+    let loopback = hex::encode(Ipv6Addr::LOCALHOST.octets());
+    // A kernel without IPv6 has no such file.
+    let addresses = std::fs::read_to_string(format!("/proc/{pid}/net/if_inet6"));
+    addresses.is_ok_and(|addresses| addresses.lines().any(|line| line.starts_with(&loopback)))
 }
 
 /// Connects to a port on the loopback interface of the process's network namespace.

@@ -126,6 +126,8 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn attach(&self, id: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams>;
     /// Sets the size of a terminal, in columns and rows.
     async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()>;
+    /// Returns whether a running sandbox is known to have the address `::1`.
+    async fn has_ipv6_loopback(&self, sandbox_id: &str) -> Result<bool>;
     /// Connects to a port of a running pod, at `address` or, if that is `None`, on the pod's own loopback interface.
     async fn port_forward(
         &self,

@@ -63,15 +63,21 @@ pub fn hostname(pod: &core::Pod) -> Result<String, HostnameTooLong> {
 }
 
 /// Generates the pod's `/etc/hosts`. A host network pod gets the node's file plus its `hostAliases`, or `None` if it
-/// has no aliases.
-pub fn hosts_file(pod: &core::Pod, address: Option<Ipv4Addr>, node_hosts: &str) -> Option<String> {
+/// has no aliases. `localhost` names `::1` only if the pod has it, because a server fails to bind it otherwise.
+pub fn hosts_file(
+    pod: &core::Pod,
+    address: Option<Ipv4Addr>,
+    has_ipv6_loopback: bool,
+    node_hosts: &str,
+) -> Option<String> {
     let aliases = pod.spec.as_ref().and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
     let mut text = match address {
         Some(address) => {
             let (host, domain) = hostname_and_domain(pod);
             let names = if domain.is_empty() { host } else { format!("{host}.{domain}\t{host}") };
+            let ipv6 = if has_ipv6_loopback { "::1\tlocalhost ip6-localhost ip6-loopback\n" } else { "" };
             format!(
-                "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{address}\t{names}\n"
+                "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n{ipv6}fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{address}\t{names}\n"
             )
         }
         None if aliases.is_empty() => return None,
@@ -260,8 +266,17 @@ mod tests {
                     assert!(hostname(&pod).is_err_and(|reported| reported.to_string().contains(reason)), "{spec}")
                 }
             }
-            let hosts = hosts_file(&pod, Some(Ipv4Addr::new(10, 1, 0, 5)), "").expect("a file");
+            let hosts = hosts_file(&pod, Some(Ipv4Addr::new(10, 1, 0, 5)), true, "").expect("a file");
             assert!(hosts.contains(line), "{hosts}");
+        }
+    }
+
+    #[test]
+    fn localhost_names_only_addresses_that_the_pod_has() {
+        for has_ipv6 in [true, false] {
+            let hosts = hosts_file(&pod(json!({})), Some(Ipv4Addr::new(10, 1, 0, 5)), has_ipv6, "").expect("a file");
+            assert!(hosts.contains("\n127.0.0.1\tlocalhost\n"));
+            assert_eq!(hosts.contains("\n::1\tlocalhost"), has_ipv6);
         }
     }
 
@@ -269,10 +284,10 @@ mod tests {
     fn host_aliases_are_appended_to_the_hosts_file() {
         let aliases = pod(json!({"hostAliases": [{"ip": "192.0.2.1", "hostnames": ["a", "b.example"]}]}));
         let added = "\n# Entries added by HostAliases.\n192.0.2.1\ta\tb.example\n";
-        assert!(hosts_file(&aliases, Some(Ipv4Addr::LOCALHOST), "").expect("a file").ends_with(added));
-        let on_host = hosts_file(&aliases, None, "10.0.0.1 node\n").expect("a file");
+        assert!(hosts_file(&aliases, Some(Ipv4Addr::LOCALHOST), true, "").expect("a file").ends_with(added));
+        let on_host = hosts_file(&aliases, None, true, "10.0.0.1 node\n").expect("a file");
         assert_eq!(on_host, format!("# Kubernetes-managed hosts file (host network).\n10.0.0.1 node\n{added}"));
-        assert_eq!(hosts_file(&pod(json!({})), None, "10.0.0.1 node\n"), None);
+        assert_eq!(hosts_file(&pod(json!({})), None, true, "10.0.0.1 node\n"), None);
     }
 
     #[test]

@@ -98,6 +98,11 @@ fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
         "test -x /tools/bin/tar && test -x /programs/tar && echo there; echo x > /tools/new || echo refused",
     );
     assert_eq!(image.split_whitespace().collect::<Vec<_>>(), ["there", "refused"], "{image}");
+    // A link-local address on `eth0` would bypass NetworkPolicies.
+    let ipv6 = sh("parts", "main", "cat /proc/net/if_inet6 /etc/hosts; true");
+    let kernel_has_ipv6 = std::path::Path::new("/proc/net/if_inet6").exists();
+    assert_eq!([" lo\n", "\n::1\tlocalhost"].map(|text| ipv6.contains(text)), [kernel_has_ipv6; 2], "{ipv6}");
+    assert!(!ipv6.contains("eth0"), "{ipv6}");
     let names = sh("parts", "main", "cat /etc/hosts /etc/resolv.conf /proc/sys/kernel/hostname");
     for line in [
         "\tparts.db.default.svc.cluster.local\tparts\n",

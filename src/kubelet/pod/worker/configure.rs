@@ -108,6 +108,7 @@ impl PodWorker {
         }
         let image_volumes = self.image_volumes(pod, desired, &image).await?;
         let address = self.checkpoint.address;
+        let has_ipv6 = context.runtime.has_ipv6_loopback(sandbox_id).await.map_err(reported_as(CONFIG_ERROR))?;
         let read = blocking::call(move || {
             if !context.options.prepares_mounts {
                 return Ok(HostFiles::default());
@@ -117,7 +118,8 @@ impl PodWorker {
             let of_host = |name: &str| {
                 String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
             };
-            etc_files.extend(dns::hosts_file(&pod_in, address, &of_host("hosts")).map(|text| ("hosts", text)));
+            let hosts = dns::hosts_file(&pod_in, address, has_ipv6, &of_host("hosts"));
+            etc_files.extend(hosts.map(|text| ("hosts", text)));
             let resolver = dns::resolv_conf(
                 &pod_in,
                 &of_host("resolv.conf"),

@@ -38,6 +38,8 @@ pub struct HostProperties {
     pub open_files: Option<i64>,
     /// Whether the node uses cgroup v2 exclusively.
     pub cgroup_v2: bool,
+    /// Whether the kernel supports IPv6.
+    pub ipv6: bool,
 }
 
 fn mount(mount: &ContainerMount) -> DockerMount {
@@ -107,6 +109,16 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
         drop.push("NET_RAW".to_owned());
     }
     (add, drop)
+}
+
+/// Returns the pod's sysctls, and one that gives it `::1`, which Docker does by itself only since version 26. IPv6
+/// stays off on `eth0`, where a link-local address would bypass NetworkPolicies.
+fn sysctls(sandbox: &PodSandboxConfig, node: HostProperties) -> Option<HashMap<String, String>> {
+    let mut sysctls = HashMap::from_iter(sandbox.sysctls.clone());
+    if node.ipv6 && sandbox.network.is_some() {
+        sysctls.insert("net.ipv6.conf.lo.disable_ipv6".to_owned(), "0".to_owned());
+    }
+    (!sysctls.is_empty()).then_some(sysctls)
 }
 
 fn security_options(spec: &ContainerConfig) -> Vec<String> {
@@ -208,7 +220,7 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
             privileged: Some(spec.privileged),
             readonly_rootfs: Some(spec.read_only_root),
             security_opt: list(&security_options(spec)),
-            sysctls: (!sandbox.sysctls.is_empty()).then(|| sandbox.sysctls.clone().into_iter().collect()),
+            sysctls: sysctls(sandbox, node),
             runtime: (!spec.runtime_handler.is_empty()).then(|| spec.runtime_handler.clone()),
             cap_add: list(&cap_add),
             cap_drop: list(&cap_drop),
@@ -259,7 +271,7 @@ mod tests {
         let body = json!(create(
             &spec,
             &PodSandboxConfig::default(),
-            HostProperties { open_files: Some(4096), cgroup_v2: true }
+            HostProperties { open_files: Some(4096), cgroup_v2: true, ipv6: true }
         ));
         for (option, expected) in [
             ("/Init", json!(false)),

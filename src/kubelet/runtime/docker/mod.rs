@@ -187,9 +187,7 @@ impl DockerRuntime {
 
     /// Returns the limit of open files for the containers of a sandbox, or `None` if it cannot be determined.
     async fn open_files_limit(&self, client: &Client, sandbox: &str) -> Result<Option<i64>> {
-        let inspect = client.inspect_container(sandbox, None).await.map_err(|e| self.error(e))?;
-        let pid = inspect.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
-        let id = inspect.id.unwrap_or_default();
+        let (pid, id) = self.main_process(client, sandbox).await?;
         let limit = blocking::call(move || engine::open_files_limit(pid, &id)).await.ok().flatten();
         if limit.is_none() && pid > 0 {
             tracing::warn!(
@@ -198,6 +196,13 @@ impl DockerRuntime {
             );
         }
         Ok(limit)
+    }
+
+    /// Returns the PID of a container's main process, which is 0 unless it runs, and the container's full ID.
+    async fn main_process(&self, client: &Client, container: &str) -> Result<(i32, String)> {
+        let inspect = client.inspect_container(container, None).await.map_err(|e| self.error(e))?;
+        let pid = inspect.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+        Ok((pid, inspect.id.unwrap_or_default()))
     }
 
     /// Creates a container. `sandbox` is the default value unless it is a pod's pause container.
@@ -211,7 +216,7 @@ impl DockerRuntime {
             Some(id) => self.open_files_limit(client, id).await?,
             None => None,
         };
-        let node = bodies::HostProperties { open_files, cgroup_v2: cgroup::is_unified() };
+        let node = bodies::HostProperties { open_files, cgroup_v2: cgroup::is_unified(), ipv6: netns::has_ipv6() };
         let body = bodies::create(&spec, sandbox, node);
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
         match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
@@ -379,6 +384,12 @@ impl RuntimeService for DockerRuntime {
         before_start: Option<SandboxStartHook<'_>>,
     ) -> std::result::Result<String, RunSandboxError> {
         self.run_pause_container(config, before_start).await
+    }
+
+    async fn has_ipv6_loopback(&self, sandbox_id: &str) -> Result<bool> {
+        let (pid, id) = self.main_process(self.client().await?, sandbox_id).await?;
+        let found = blocking::call(move || is_in_container(pid, &id) && netns::has_ipv6_loopback(pid)).await;
+        found.map_err(|error| Error::Unavailable(error.to_string()))
     }
 
     async fn stop_pod_sandbox(&self, id: &str) -> Result<()> {
@@ -655,8 +666,7 @@ impl RuntimeService for DockerRuntime {
             return dial(address, port).await;
         }
         let client = self.client().await?;
-        let inspected = client.inspect_container(&sandbox.id, None).await.map_err(|e| self.error(e))?;
-        let pid = inspected.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+        let (pid, _) = self.main_process(client, &sandbox.id).await?;
         if is_in_container(pid, &sandbox.id) {
             match netns::connect(pid, port).await {
                 Ok(stream) => return Ok(Box::new(stream)),
