@@ -1,13 +1,16 @@
 //! Samples the CPU and memory usage of the node, its pods and their containers for the masters' metrics API.
 //!
-//! The kernel reports cumulative CPU time, so a rate needs two samples. The masters keep only the newest report.
+//! CPU usage is the average of the last 15 seconds, as with metrics-server. The window slides by 5 seconds, so a change
+//! shows sooner. The masters keep only the newest report.
+//!
 //! **Invariant:** a pod is reported with all its running containers or not at all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use rpc::pb;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -18,11 +21,14 @@ use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerSta
 use crate::store::Store;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of samples per usage report. A pod whose CPU usage rises sharply is reported at once, because autoscalers
-/// wait for it.
-const SAMPLES_PER_REPORT: u32 = 3;
-/// Minimum CPU usage that can trigger an early report, in nanocores (5% of a core).
-const MIN_SURGE_NANOCORES: u64 = 50_000_000;
+/// The time over which CPU usage is averaged, and the interval between reports while usage is steady.
+const WINDOW: Duration = Duration::from_secs(15);
+/// A container that is younger than the window is measured since its start, once it has this age. Upstream:
+/// `freshContainerMinMetricsResolution` of metrics-server.
+const MIN_CONTAINER_AGE: Duration = Duration::from_secs(10);
+/// A change of a pod's CPU usage is reported at once if it exceeds both this percentage and [`MIN_CHANGE_NANOCORES`].
+const MIN_CHANGE_PERCENT: u64 = 10;
+const MIN_CHANGE_NANOCORES: u64 = 10_000_000;
 /// Shorter interval for the first samples, so that a node reports usage soon after it starts.
 const INITIAL_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples that are taken at the shorter initial interval.
@@ -32,9 +38,53 @@ const INITIAL_SAMPLES: u32 = 2;
 #[derive(Debug, Clone)]
 pub struct CounterSample {
     at: Instant,
+    /// The same moment on the clock of the containers' start times.
+    wall_time: Timestamp,
     stats: HostStats,
     containers: Vec<RuntimeContainer>,
     used: BTreeMap<String, ContainerStats>,
+}
+
+impl CounterSample {
+    fn age_of(&self, container: &RuntimeContainer) -> Option<Duration> {
+        Duration::try_from(self.wall_time.duration_since(container.started?)).ok()
+    }
+}
+
+/// Turns samples into usage reports.
+#[derive(Default)]
+struct SlidingWindow {
+    /// Whether several nodes share this machine, so that only this node's containers count.
+    divided: bool,
+    /// The fewest recent samples that span [`WINDOW`], the oldest first.
+    samples: VecDeque<CounterSample>,
+    /// The last report and its time.
+    reported: Option<(Instant, Arc<pb::NodeUsage>)>,
+}
+
+impl SlidingWindow {
+    /// Adds a sample, and returns a report if one is due.
+    fn push(&mut self, sample: CounterSample) -> Option<Arc<pb::NodeUsage>> {
+        while self.samples.get(1).is_some_and(|next| sample.at - next.at >= WINDOW) {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+        let [first, .., last] = &*self.samples.make_contiguous() else { return None };
+        // After a restart, the masters keep the previous report until the window is full.
+        if last.at - first.at < WINDOW && !last.containers.is_empty() {
+            return None;
+        }
+
+        let usage = Arc::new(usage_between(first, last, self.divided));
+        let is_due = self.reported.as_ref().is_none_or(|(at, old)| last.at - *at >= WINDOW || has_changed(old, &usage));
+        // Autoscalers wait for the first window that begins after a pod has become ready.
+        let has_new_container = last.containers.iter().filter_map(|one| last.age_of(one)).any(|age| age < 2 * WINDOW);
+        if !is_due && !has_new_container {
+            return None;
+        }
+        self.reported = Some((last.at, usage.clone()));
+        Some(usage)
+    }
 }
 
 /// Samples resource usage periodically, and publishes each report for the session to send.
@@ -45,9 +95,8 @@ pub async fn run(
     data_dir: PathBuf,
     reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
 ) {
-    // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
-    let mut last: Option<CounterSample> = None;
+    let mut window = SlidingWindow { divided, ..SlidingWindow::default() };
     let mut samples = 0;
     let mut listed_at = None;
     loop {
@@ -60,13 +109,9 @@ pub async fn run(
         let stats = host.stats(&data_dir);
         match take_sample(&*runtime, stats).await {
             Ok(sample) => {
-                if let Some(usage) = last.as_ref().map(|last| usage_between(last, &sample, divided))
-                    && (samples % SAMPLES_PER_REPORT == 0
-                        || reported.borrow().as_ref().is_none_or(|reported| has_cpu_surge(reported, &usage)))
-                {
-                    reported.send_replace(Some(Arc::new(usage)));
+                if let Some(usage) = window.push(sample) {
+                    reported.send_replace(Some(usage));
                 }
-                last = Some(sample);
             }
             // The pod manager reports an unavailable runtime. The last usage report simply becomes stale.
             Err(error) => tracing::debug!(%error, "failed to sample pod resource usage"),
@@ -90,18 +135,20 @@ pub async fn report_fixed(store: Arc<Store>, used: pb::Used, reported: watch::Se
             Some(pb::PodUsage { namespace: pod.namespace, name: pod.name, uid: pod.uid, containers })
         });
         let pods = Vec::from_iter(pods);
-        let window_ms = u32::try_from(SAMPLE_INTERVAL.as_millis()).unwrap_or(u32::MAX);
+        let window_ms = u32::try_from(WINDOW.as_millis()).unwrap_or(u32::MAX);
         reported.send_replace(Some(Arc::new(pb::NodeUsage { window_ms, node: Some(node), pods })));
-        tokio::time::sleep(SAMPLE_INTERVAL * SAMPLES_PER_REPORT).await;
+        tokio::time::sleep(WINDOW).await;
     }
 }
 
-fn has_cpu_surge(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
+/// Returns whether a pod is new or its CPU usage has changed. A fall counts like a rise, so that reports have no bias.
+fn has_changed(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
     let nanos =
         |pod: &pb::PodUsage| pod.containers.iter().filter_map(|one| one.used).map(|used| used.cpu_nanos).sum::<u64>();
-    let mut busy = now.pods.iter().filter(|pod| nanos(pod) > MIN_SURGE_NANOCORES);
-    busy.any(|pod| {
-        before.pods.iter().find(|known| known.uid == pod.uid).is_none_or(|known| nanos(pod) > nanos(known) / 4 * 5)
+    let before = BTreeMap::from_iter(before.pods.iter().map(|pod| (&pod.uid, nanos(pod))));
+    now.pods.iter().any(|pod| {
+        let Some(&old) = before.get(&pod.uid) else { return true };
+        nanos(pod).abs_diff(old) > MIN_CHANGE_NANOCORES.max(old / 100 * MIN_CHANGE_PERCENT)
     })
 }
 
@@ -116,7 +163,7 @@ async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime:
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
     let used = runtime.profile().with_timeout(runtime.list_container_stats(&ids)).await?;
-    Ok(CounterSample { at: Instant::now(), stats, containers, used })
+    Ok(CounterSample { at: Instant::now(), wall_time: Timestamp::now(), stats, containers, used })
 }
 
 fn record_container_counts(containers: &[RuntimeContainer]) {
@@ -137,14 +184,18 @@ fn record_container_counts(containers: &[RuntimeContainer]) {
 /// Computes the usage report for the interval between two samples.
 fn usage_between(last: &CounterSample, now: &CounterSample, divided: bool) -> pb::NodeUsage {
     let window = now.at.saturating_duration_since(last.at);
-    let rate = |before: Duration, after: Duration| {
-        let spent = after.saturating_sub(before).as_nanos() * Duration::from_secs(1).as_nanos();
-        u64::try_from(spent / window.as_nanos().max(1)).unwrap_or(u64::MAX)
+    let rate = |spent: Duration, during: Duration| {
+        let spent = spent.as_nanos() * Duration::from_secs(1).as_nanos();
+        u64::try_from(spent / during.as_nanos().max(1)).unwrap_or(u64::MAX)
     };
     let used = |container: &RuntimeContainer| {
-        let before = last.used.get(&container.id)?;
         let after = now.used.get(&container.id)?;
-        Some(pb::Used { cpu_nanos: rate(before.cpu, after.cpu), memory_bytes: after.memory_bytes })
+        let cpu_nanos = match (last.used.get(&container.id), now.age_of(container)) {
+            (Some(before), _) => rate(after.cpu.saturating_sub(before.cpu), window),
+            (None, Some(age)) if (MIN_CONTAINER_AGE..window + SAMPLE_INTERVAL).contains(&age) => rate(after.cpu, age),
+            (None, _) => return None,
+        };
+        Some(pb::Used { cpu_nanos, memory_bytes: after.memory_bytes })
     };
     let mut pods: BTreeMap<&str, pb::PodUsage> = BTreeMap::new();
     let mut unknown = BTreeSet::new();
@@ -175,7 +226,7 @@ fn usage_between(last: &CounterSample, now: &CounterSample, divided: bool) -> pb
     } else {
         let free = now.stats.memory_free_bytes.unwrap_or(now.stats.memory_bytes);
         pb::Used {
-            cpu_nanos: rate(last.stats.cpu_busy, now.stats.cpu_busy),
+            cpu_nanos: rate(now.stats.cpu_busy.saturating_sub(last.stats.cpu_busy), window),
             memory_bytes: now.stats.memory_bytes.saturating_sub(free),
         }
     };
@@ -190,8 +241,6 @@ fn usage_between(last: &CounterSample, now: &CounterSample, divided: bool) -> pb
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
-
     use super::*;
 
     fn container(pod: &str, name: &str) -> RuntimeContainer {
@@ -218,6 +267,7 @@ mod tests {
         let containers = used.iter().map(|(id, ..)| id.split_once('/').expect("pod/name"));
         CounterSample {
             at,
+            wall_time: Timestamp::UNIX_EPOCH,
             stats: HostStats {
                 memory_bytes: 1000,
                 memory_free_bytes: Some(400),
@@ -235,6 +285,41 @@ mod tests {
                 })
                 .collect(),
         }
+    }
+
+    /// Returns the second and the millicores of each report during a minute. The container starts at the second
+    /// `start`, and uses `load(second)` millicores.
+    fn reports(start: i64, load: impl Fn(i64) -> u64) -> Vec<(i64, u64)> {
+        let begun = Instant::now();
+        let mut window = SlidingWindow::default();
+        let report_at = |second: i64| {
+            let used = [("a/x", (start..second).map(&load).sum(), 1)];
+            let at = begun + Duration::from_secs(second.unsigned_abs());
+            let mut sample = sample_at(at, 0, if second > start { &used } else { &[] });
+            sample.wall_time = Timestamp::from_second(second).expect("a time");
+            sample.containers.iter_mut().for_each(|one| one.started = Timestamp::from_second(start).ok());
+            Some((second, window.push(sample)?.pods.first()?.containers[0].used?.cpu_nanos / 1_000_000))
+        };
+        (0..=60).step_by(5).filter_map(report_at).collect()
+    }
+
+    #[test]
+    fn bursts_are_averaged_in_every_phase_and_after_a_restart() {
+        for phase in 0..15 {
+            let bursts = |second: i64| if (second + phase).rem_euclid(15) < 3 { 150 } else { 0 };
+            assert_eq!(reports(-100, bursts), [(15, 30), (30, 30), (45, 30), (60, 30)]);
+        }
+    }
+
+    #[test]
+    fn a_change_of_load_is_reported_with_each_sample() {
+        let load = |second| if (15..40).contains(&second) { 300 } else { 0 };
+        assert_eq!(reports(-100, load), [(15, 0), (20, 100), (25, 200), (30, 300), (45, 200), (50, 100), (55, 0)]);
+    }
+
+    #[test]
+    fn a_new_container_is_measured_since_its_start() {
+        assert_eq!(reports(23, |_| 100), [(35, 100), (40, 100), (45, 100), (50, 100)]);
     }
 
     #[test]
