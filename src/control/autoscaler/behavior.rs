@@ -13,7 +13,7 @@ const DEFAULT_SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
 /// The rules of an autoscaler for one direction of scaling, with defaults in place of missing fields.
 pub struct HpaScalingRules {
     /// The deviation from a metric's target, as a fraction of it, that does not cause scaling.
-    pub tolerance: f64,
+    tolerance: f64,
     stabilization_window_ms: i64,
     policies: Vec<HPAScalingPolicy>,
     select_policy: Option<String>,
@@ -49,6 +49,11 @@ impl HpaScalingBehavior {
             scale_up: HpaScalingRules::new(behavior.scale_up, 0),
             scale_down: HpaScalingRules::new(behavior.scale_down, DEFAULT_SCALE_DOWN_WINDOW_SECONDS),
         }
+    }
+
+    /// Returns whether a metric's ratio to its target is too close to 1 to cause scaling.
+    pub fn is_within_tolerance(&self, ratio: f64) -> bool {
+        (1.0 - self.scale_down.tolerance..=1.0 + self.scale_up.tolerance).contains(&ratio)
     }
 }
 

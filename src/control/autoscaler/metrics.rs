@@ -1,5 +1,4 @@
-//! Computes the replica count that one metric recommends, with Kubernetes' algorithm: in proportion to the ratio of the
-//! metric to its target, with pods that have no sample counted against the change.
+//! Evaluates one metric of an autoscaler: selects its samples, and returns the replica count that it recommends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +14,12 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use objects::quantity::{self, Quantity};
 use objects::selector::LabelSelector;
-use objects::typed::{DecodeError, items};
+use objects::typed::{self, DecodeError, items};
 use state::{Key, Record, State};
 
 use super::behavior::HpaScalingBehavior;
 use super::remote::{RemoteMetricError, RemoteMetricResult, RemoteMetricSamples};
+use super::replica_calculator::{self, PodMetric, PodSample, PodTarget};
 use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
 use crate::network::traffic::{self, PodTrafficRate};
@@ -27,9 +27,10 @@ use crate::object::header::PodHeader;
 use crate::object::record;
 use crate::timers;
 
-/// Time after a pod becomes ready, in milliseconds, during which its CPU samples may still reflect start-up.
-const WARM_UP_MS: i64 = 15_000;
-/// Age of a pod, in milliseconds, after which its CPU samples count whether or not it is ready. Upstream:
+/// A pod that has been unready since this many milliseconds after its start has never been ready. Upstream:
+/// `--horizontal-pod-autoscaler-initial-readiness-delay`.
+const INITIAL_READINESS_DELAY_MS: i64 = 30_000;
+/// Time after a pod's start, in milliseconds, during which its CPU usage counts only while it is ready. Upstream:
 /// `--horizontal-pod-autoscaler-cpu-initialization-period`.
 const CPU_INITIALIZATION_MS: i64 = 300_000;
 
@@ -52,6 +53,12 @@ pub enum HpaMetricError {
         /// The pod whose container lacks the resource request.
         pod: String,
     },
+    /// A utilization target needs requests whose sum is not zero.
+    #[error("the requests of all measured pods are zero")]
+    ZeroRequests,
+    /// The target has no pods, or its scale has no selector.
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
     /// The metric's target value is missing, zero or negative.
     #[error("its target is not a positive quantity")]
     InvalidTarget,
@@ -98,6 +105,8 @@ pub struct TargetMetrics<'a> {
     pub namespace: &'a str,
     /// The current `spec.replicas` of the scale target.
     pub replicas: i64,
+    /// The `status.replicas` of the scale target.
+    pub observed_replicas: i64,
     /// The target's pods that are neither finished nor terminating.
     pub pods: Vec<(&'a Key, &'a Arc<Record>)>,
     /// The autoscaler's rules for scaling up and down.
@@ -118,36 +127,16 @@ pub struct HpaReplicaRecommendation {
     pub name: String,
 }
 
-/// One pod's contribution to an autoscaler metric, in thousandths of the metric's unit.
-struct PodMetric {
-    used: Option<f64>,
-    /// The pod's usage if it were exactly at the target.
-    target: f64,
-    /// The usage to assume for a pod without a sample when scaling down.
-    assumed: f64,
-    is_starting: bool,
-}
-
-/// The result of comparing the samples of all pods with their targets.
-struct Evaluation {
-    /// The recommended replica count.
-    replicas: i64,
-    /// The ratio of the measured pods' usage to their target.
-    ratio: f64,
-    /// The average usage of the measured pods, in thousandths of the metric's unit.
-    average: f64,
-}
-
 /// The replica count that a metric recommends, and the metric's current value.
 type MetricReading = (i64, MetricValueStatus);
 
-fn from_milli(milli: f64) -> Option<ApiQuantity> {
-    Some(ApiQuantity(Quantity::from_milli(milli.round() as i128).to_string()))
+fn from_milli(milli: i128) -> Option<ApiQuantity> {
+    Some(ApiQuantity(Quantity::from_milli(milli).to_string()))
 }
 
-/// Converts a quantity to thousandths of its unit, or returns `None` unless it is positive.
-fn positive_milli(amount: Option<&ApiQuantity>) -> Option<f64> {
-    amount.map(|amount| quantity::milli(&amount.0) as f64).filter(|milli| *milli > 0.0)
+/// Converts a target value to thousandths of its unit.
+fn target_milli(amount: Option<&ApiQuantity>) -> Result<i64, HpaMetricError> {
+    amount.map(|amount| quantity::milli(&amount.0)).filter(|milli| *milli > 0).ok_or(HpaMetricError::InvalidTarget)
 }
 
 /// Returns the name of a metric's value in error messages, such as `cpu utilization`.
@@ -215,8 +204,24 @@ impl TargetMetrics<'_> {
         Ok(HpaReplicaRecommendation { replicas, status, name })
     }
 
-    fn is_within_tolerance(&self, ratio: f64) -> bool {
-        (1.0 - self.behavior.scale_down.tolerance..=1.0 + self.behavior.scale_up.tolerance).contains(&ratio)
+    /// Returns whether CPU usage that was measured since `window_start_ms` may include the pod's start-up. Upstream:
+    /// `groupPods`.
+    fn is_starting(&self, record: &Record, window_start_ms: i64) -> Result<bool, DecodeError> {
+        let header = PodHeader::new(record);
+        let is_measured = |since_ms| since_ms <= window_start_ms || timers::is_future(since_ms, self.now_ms);
+        if header.is_ready() && header.ready_since_ms().is_none_or(is_measured) {
+            return Ok(false);
+        }
+
+        let status = record::decode::<Pod>(record)?.status.unwrap_or_default();
+        let ready = items(&status.conditions).iter().find(|condition| condition.type_ == "Ready");
+        let Some((ready, start_ms)) = ready.zip(typed::time_ms(&status.start_time)) else { return Ok(true) };
+        let changed_ms = typed::time_ms(&ready.last_transition_time).unwrap_or(start_ms);
+        let is_unready = ready.status == "False";
+        if timers::delay_end_ms(start_ms, CPU_INITIALIZATION_MS, self.now_ms) > self.now_ms {
+            return Ok(is_unready || !is_measured(changed_ms));
+        }
+        Ok(is_unready && changed_ms < start_ms + INITIAL_READINESS_DELAY_MS)
     }
 
     /// Evaluates the CPU or memory usage of the named container, or of all containers.
@@ -227,67 +232,43 @@ impl TargetMetrics<'_> {
         target: &MetricTarget,
         remote: Option<&RemoteMetricSamples>,
     ) -> Result<MetricReading, HpaMetricError> {
-        let milli_used: fn(&ContainerResourceUsage) -> f64 = match resource {
-            "cpu" => |usage| usage.cpu_millis,
-            "memory" => |usage| usage.memory_bytes * 1e3,
+        let milli_used: fn(&ContainerResourceUsage) -> i64 = match resource {
+            "cpu" => |usage| usage.cpu_millis.ceil() as i64,
+            "memory" => |usage| (usage.memory_bytes * 1e3) as i64,
             _ => return Err(HpaMetricError::UnknownResource),
         };
-        let percent = target.average_utilization.map(f64::from);
+        let target = match target.average_utilization {
+            Some(percent) => PodTarget::Utilization(percent.into()),
+            None => PodTarget::AverageValue(target_milli(target.average_value.as_ref())?),
+        };
         let is_included = |name: &str| container.is_none_or(|container| container == name);
-        let mut samples = Vec::new();
-        for (key, pod) in &self.pods {
-            let whole = match percent {
-                Some(_) => requested(key, pod, resource, is_included)?,
-                None => positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?,
-            };
-            let target_value = whole * percent.unwrap_or(100.0) / 100.0;
-            let header = PodHeader::new(pod);
-            let is_within = |since_ms, delay_ms| timers::delay_end_ms(since_ms, delay_ms, self.now_ms) > self.now_ms;
-            let is_cold = is_within(pod.header.creation_ms, CPU_INITIALIZATION_MS)
-                && (!header.is_ready() || is_within(header.ready_since_ms().unwrap_or(0), WARM_UP_MS));
-            let usage = remote.map_or(self.samples.usage.get(&pod.header.uid), |remote| remote.usage.get(&key.name));
-            let containers = usage.into_iter().flatten();
-            samples.push(PodMetric {
-                used: containers.filter(|usage| is_included(&usage.name)).map(milli_used).reduce(|a, b| a + b),
-                target: target_value,
-                assumed: target_value.max(whole),
-                is_starting: header.is_pending() || (resource == "cpu" && is_cold),
-            });
-        }
-        let Evaluation { replicas, ratio, average } = self.per_pod(&samples)?;
-        let average_value = match resource {
-            "cpu" => from_milli(average),
-            _ => Some(ApiQuantity(Quantity::from_bytes((average / 1e3) as i128).to_string())),
-        };
-        let average_utilization = percent.map(|percent| (ratio * percent) as i32);
-        Ok((replicas, MetricValueStatus { average_value, average_utilization, value: None }))
-    }
 
-    fn per_pod(&self, samples: &[PodMetric]) -> Result<Evaluation, HpaMetricError> {
-        let sum = |used: &dyn Fn(&PodMetric) -> Option<f64>| {
-            let counted = samples.iter().filter_map(|sample| Some((used(sample)?, sample.target)));
-            counted.fold((0.0, 0.0, 0.0), |(all, targets, pods), (used, target_value)| {
-                (all + used, targets + target_value, pods + 1.0)
-            })
-        };
-        let (used, target_value, pods) = sum(&|sample| sample.used.filter(|_| !sample.is_starting));
-        if target_value <= 0.0 {
-            return Err(HpaMetricError::NoSamples);
+        let mut pods = Vec::new();
+        for (key, pod) in &self.pods {
+            let usage = remote.map_or(self.samples.usage.get(&pod.header.uid), |remote| remote.usage.get(&key.name));
+            let containers = usage.iter().flat_map(|usage| &usage.containers).filter(|usage| is_included(&usage.name));
+            let sample = match usage.zip(containers.map(milli_used).reduce(i64::saturating_add)) {
+                _ if PodHeader::new(pod).is_pending() => PodSample::Unready,
+                None => PodSample::Missing,
+                Some((usage, _)) if resource == "cpu" && self.is_starting(pod, usage.window_start_ms)? => {
+                    PodSample::Unready
+                }
+                Some((_, used)) => PodSample::Ready(used),
+            };
+            let request = match target {
+                PodTarget::Utilization(_) => requested(key, pod, resource, is_included)?,
+                PodTarget::AverageValue(_) => 0,
+            };
+            pods.push(PodMetric { sample, request });
         }
-        let scales_up = used > target_value;
-        let (adjusted, adjusted_target, counted) = sum(&|sample| match (sample.is_starting, scales_up) {
-            (true, _) => scales_up.then_some(0.0),
-            (false, true) => sample.used.or(Some(0.0)),
-            (false, false) => sample.used.or(Some(sample.assumed)),
-        });
-        let ratio = adjusted / adjusted_target;
-        let desired = (adjusted * counted / adjusted_target).ceil() as i64;
-        let replicas = match scales_up {
-            _ if self.is_within_tolerance(ratio) || (ratio > 1.0) != scales_up => self.replicas,
-            true => desired.max(self.replicas),
-            false => desired.min(self.replicas),
+
+        let (replicas, usage) = replica_calculator::replicas(&pods, target, self.replicas, &self.behavior)?;
+        let average_value = match resource {
+            "cpu" => from_milli(usage.average),
+            _ => Some(ApiQuantity(Quantity::from_bytes(usage.average / 1000).to_string())),
         };
-        Ok(Evaluation { replicas, ratio: used / target_value, average: used / pods })
+        let average_utilization = usage.utilization.map(|percent| i32::try_from(percent).unwrap_or(i32::MAX));
+        Ok((replicas, MetricValueStatus { average_value, average_utilization, value: None }))
     }
 
     /// Returns the flows that match a traffic metric's selector. `service` is the name of its described object.
@@ -338,21 +319,21 @@ impl TargetMetrics<'_> {
         if remote.is_none() {
             self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
         }
-        let target_value = positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
-        let samples = self.pods.iter().map(|(key, pod)| {
+        let target = PodTarget::AverageValue(target_milli(target.average_value.as_ref())?);
+        let pods = Vec::from_iter(self.pods.iter().map(|(key, pod)| {
+            let header = PodHeader::new(pod);
             let flows = by_pod.remove(key.name.as_str()).unwrap_or_default();
-            PodMetric {
-                used: match &values {
-                    Some(values) => values.get(&key.name).copied(),
-                    None => traffic::measure(&metric.name, flows).map(|used| used as f64),
-                },
-                target: target_value,
-                assumed: target_value,
-                is_starting: !PodHeader::new(pod).is_ready(),
-            }
-        });
-        let Evaluation { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
-        Ok((replicas, MetricValueStatus { average_value: from_milli(average), ..MetricValueStatus::default() }))
+            let sample = match &values {
+                _ if header.is_pending() => PodSample::Unready,
+                Some(values) => values.get(&key.name).map_or(PodSample::Missing, |used| PodSample::Ready(*used as i64)),
+                // Services send no traffic to an unready pod, however high the load is.
+                None if !header.is_ready() => PodSample::Unready,
+                None => traffic::measure(&metric.name, flows).map_or(PodSample::Missing, PodSample::Ready),
+            };
+            PodMetric { sample, request: 0 }
+        }));
+        let (replicas, usage) = replica_calculator::replicas(&pods, target, self.replicas, &self.behavior)?;
+        Ok((replicas, MetricValueStatus { average_value: from_milli(usage.average), ..MetricValueStatus::default() }))
     }
 
     /// Measures the traffic of one Service, or of all that match the selector, in thousandths of the metric's unit.
@@ -383,19 +364,32 @@ impl TargetMetrics<'_> {
             Some(remote) => remote.values.iter().map(|(_, value)| value).sum(),
             None => self.service_traffic(metric, described)?,
         };
-        let replicas = self.replicas as f64;
-        let mut current = MetricValueStatus::default();
-        let (ratio, desired) = if let Some(target_value) = positive_milli(target.average_value.as_ref()) {
-            current.average_value = from_milli(value / replicas.max(1.0));
-            (value / target_value / replicas, value / target_value)
-        } else {
-            let target_value = positive_milli(target.value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
-            let ready = self.pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count().max(1);
-            current.value = from_milli(value);
-            (value / target_value, value / target_value * ready as f64)
-        };
-        let is_kept = self.replicas > 0 && self.is_within_tolerance(ratio);
-        Ok((if is_kept { self.replicas } else { desired.ceil() as i64 }, current))
+        if target.average_value.is_none() {
+            let replicas = self.scale_ready_pods(value / target_milli(target.value.as_ref())? as f64)?;
+            return Ok((replicas, MetricValueStatus { value: from_milli(value as i128), ..Default::default() }));
+        }
+
+        let per_pod = target_milli(target.average_value.as_ref())? as f64;
+        let observed = self.observed_replicas as f64;
+        let is_kept = self.behavior.is_within_tolerance(value / (per_pod * observed));
+        let replicas = if is_kept { self.observed_replicas } else { (value / per_pod).ceil() as i64 };
+        let average_value = from_milli((value / observed.max(1.0)).ceil() as i128);
+        Ok((replicas, MetricValueStatus { average_value, ..Default::default() }))
+    }
+
+    /// Returns the replica count for a metric with this ratio to its target. Upstream: `getUsageRatioReplicaCount`.
+    fn scale_ready_pods(&self, ratio: f64) -> Result<i64, HpaMetricError> {
+        if self.replicas == 0 {
+            return Ok(ratio.ceil() as i64);
+        }
+        if self.behavior.is_within_tolerance(ratio) {
+            return Ok(self.replicas);
+        }
+        if self.pods.is_empty() {
+            return Err(HpaMetricError::NoPods);
+        }
+        let ready = self.pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
+        Ok((ratio * ready as f64).ceil() as i64)
     }
 }
 
@@ -405,17 +399,19 @@ fn requested(
     pod: &Record,
     resource: &str,
     is_included: impl Fn(&str) -> bool,
-) -> Result<f64, HpaMetricError> {
+) -> Result<i64, HpaMetricError> {
     let spec = record::decode::<Pod>(pod)?.spec.unwrap_or_default();
     let sidecars = items(&spec.init_containers).iter().filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let included = spec.containers.iter().chain(sidecars).filter(|container| is_included(&container.name));
-    let requests = included.map(|container| {
+    let mut total = 0_i64;
+    for container in included {
         let request = container.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(resource));
-        positive_milli(request).ok_or_else(|| HpaMetricError::MissingRequest {
+        let request = request.ok_or_else(|| HpaMetricError::MissingRequest {
             resource: resource.to_owned(),
             container: container.name.clone(),
             pod: key.name.clone(),
-        })
-    });
-    requests.sum()
+        })?;
+        total = total.saturating_add(quantity::milli(&request.0));
+    }
+    Ok(total)
 }

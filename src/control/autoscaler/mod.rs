@@ -9,6 +9,7 @@
 mod behavior;
 mod metrics;
 pub mod remote;
+mod replica_calculator;
 #[cfg(test)]
 mod tests;
 
@@ -50,11 +51,20 @@ pub struct ContainerResourceUsage {
     pub memory_bytes: f64,
 }
 
+/// The latest resource usage of one pod.
+#[derive(Clone, Debug)]
+pub struct PodResourceUsage {
+    /// The start of the time over which CPU usage is averaged, in milliseconds since the Unix epoch.
+    pub window_start_ms: i64,
+    /// The usage of each running container.
+    pub containers: Vec<ContainerResourceUsage>,
+}
+
 /// The resource usage and traffic samples on which autoscalers decide.
 #[derive(Debug, Default)]
 pub struct HpaMetricSamples {
     /// The resource usage of each pod's containers, by pod UID.
-    pub usage: BTreeMap<String, Vec<ContainerResourceUsage>>,
+    pub usage: BTreeMap<String, PodResourceUsage>,
     /// Service traffic by namespace; `None` if no proxy has reported yet.
     pub traffic: Option<BTreeMap<String, Vec<PodTrafficRate>>>,
 }
@@ -253,14 +263,18 @@ impl<'a> SingleHpaReconciler<'a> {
 
         let now_ms = self.cx.now_ms();
         let replicas = kind.replicas(&scaled);
-        let selector = LabelSelector::parse(meta::text(&kind.scale(&scaled), &["status", "selector"]))
-            .unwrap_or_else(|_| LabelSelector::nothing());
+        let scale = kind.scale(&scaled);
+        let observed_replicas = meta::int(&scale, &["status", "replicas"]).unwrap_or(0);
+        let selector = match meta::text(&scale, &["status", "selector"]) {
+            "" => LabelSelector::nothing(),
+            text => LabelSelector::parse(text).unwrap_or_else(|_| LabelSelector::nothing()),
+        };
         let state = self.state;
         let namespace = self.namespace;
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active() && !PodHeader::new(pod).is_lost());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
-        let target = TargetMetrics { state, namespace, replicas, pods, behavior, samples, now_ms };
+        let target = TargetMetrics { state, namespace, replicas, observed_replicas, pods, behavior, samples, now_ms };
         let history = history.get_or_insert_with(|| {
             HpaScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms)
         });
@@ -327,7 +341,8 @@ impl<'a> SingleHpaReconciler<'a> {
         }
         self.status.current_metrics = Some(statuses);
         let invalid = metrics.len() - recommendations.len();
-        let highest = recommendations.into_iter().max_by_key(|(replicas, _)| *replicas);
+        // Of equal recommendations, the first one is named.
+        let highest = recommendations.into_iter().rev().max_by_key(|(replicas, _)| *replicas);
         let usable = highest.filter(|(replicas, _)| invalid == 0 || *replicas >= target.replicas);
         let Some((replicas, name)) = usable else {
             let (metric, error) = first_failure?;
@@ -344,7 +359,7 @@ impl<'a> SingleHpaReconciler<'a> {
             true => format!("{name} above target"),
             false => "All metrics below target".to_owned(),
         };
-        Some((replicas.min(i32::MAX.into()), why))
+        Some((replicas.clamp(0, i32::MAX.into()), why))
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
@@ -366,12 +381,12 @@ impl<'a> SingleHpaReconciler<'a> {
             ),
         };
         self.set_condition("AbleToScale", true, reason, message);
-        let (reason, message) = match (desired.cmp(&allowed), allowed.cmp(&stable)) {
-            (Less, _) => ("TooManyReplicas", "is more than the maximum replica count"),
-            (Greater, _) => ("TooFewReplicas", "is less than the minimum replica count"),
-            (_, Less) => ("ScaleUpLimit", "is increasing faster than the maximum scale rate"),
-            (_, Greater) => ("ScaleDownLimit", "is decreasing faster than the maximum scale rate"),
-            _ => ("DesiredWithinRange", "is within the acceptable range"),
+        let (reason, message) = match desired.cmp(&stable) {
+            Less if desired == max_replicas => ("TooManyReplicas", "is more than the maximum replica count"),
+            Greater if desired == min_replicas => ("TooFewReplicas", "is less than the minimum replica count"),
+            Less => ("ScaleUpLimit", "is increasing faster than the maximum scale rate"),
+            Greater => ("ScaleDownLimit", "is decreasing faster than the maximum scale rate"),
+            Equal => ("DesiredWithinRange", "is within the acceptable range"),
         };
         let count = if desired == stable { "count" } else { "replica count" };
         self.set_condition("ScalingLimited", desired != stable, reason, &format!("the desired {count} {message}"));

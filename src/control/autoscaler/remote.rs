@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, MetricIdentifier, MetricSpec};
+use objects::crd::formats::parse_duration;
 use objects::quantity::Quantity;
 use objects::selector::LabelSelector;
 use objects::typed::items;
@@ -14,7 +15,7 @@ use objects::{ServedKindSet, meta};
 use serde::Deserialize;
 use state::{Key, State};
 
-use super::{ContainerResourceUsage, MAX_METRICS};
+use super::{ContainerResourceUsage, MAX_METRICS, PodResourceUsage};
 use crate::aggregation::RemoteApiService;
 use crate::backend::BackendError;
 use crate::object::record;
@@ -28,7 +29,7 @@ pub type RemoteMetricResult = Result<RemoteMetricSamples, RemoteMetricError>;
 #[derive(Clone, Debug, Default)]
 pub struct RemoteMetricSamples {
     /// The resource usage of each pod's containers, by pod name.
-    pub usage: BTreeMap<String, Vec<ContainerResourceUsage>>,
+    pub usage: BTreeMap<String, PodResourceUsage>,
     /// The values in thousandths of the metric's unit, each with the name of its object, if it has one.
     pub values: Vec<(String, f64)>,
 }
@@ -185,6 +186,17 @@ struct MetricListItem {
     described_object: ObjectName,
     containers: Option<Vec<ContainerMetrics>>,
     value: Option<String>,
+    timestamp: Option<jiff::Timestamp>,
+    /// A Go duration in PodMetrics, and a number in the other lists.
+    window: serde_json::Value,
+}
+
+impl MetricListItem {
+    /// Returns the start of the measurement. Absent fields are zero, as in Go.
+    fn window_start_ms(&self) -> i64 {
+        let window_nanos = self.window.as_str().and_then(parse_duration).unwrap_or(0);
+        self.timestamp.unwrap_or_default().as_millisecond() - window_nanos / 1_000_000
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -210,15 +222,22 @@ impl RemoteMetricSamples {
         let list: MetricList = serde_json::from_slice(response).map_err(|error| invalid(&error))?;
         let mut samples = Self::default();
         for item in list.items.filter(|items| !items.is_empty()).ok_or(RemoteMetricError::Empty)? {
+            let window_start_ms = item.window_start_ms();
             if let Some(value) = item.value {
                 samples.values.push((item.described_object.name, milli(&value)?));
             }
-            for ContainerMetrics { name, usage } in item.containers.unwrap_or_default() {
-                let (Some(cpu), Some(memory)) = (usage.get("cpu"), usage.get("memory")) else { continue };
-                let usage =
-                    ContainerResourceUsage { name, cpu_millis: milli(cpu)?, memory_bytes: milli(memory)? / 1e3 };
-                samples.usage.entry(item.metadata.name.clone()).or_default().push(usage);
+            let Some(reported) = item.containers else { continue };
+            let mut containers = Vec::new();
+            for ContainerMetrics { name, usage } in reported {
+                let (Some(cpu), Some(memory)) = (usage.get("cpu"), usage.get("memory")) else {
+                    // A part of a pod's usage must not count as all of it.
+                    containers.clear();
+                    break;
+                };
+                let memory_bytes = milli(memory)? / 1e3;
+                containers.push(ContainerResourceUsage { name, cpu_millis: milli(cpu)?, memory_bytes });
             }
+            samples.usage.insert(item.metadata.name, PodResourceUsage { window_start_ms, containers });
         }
         Ok(samples)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::harness::{ControllerTestHarness, deployment, named, with};
+use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::network::traffic::REQUESTS;
 
 /// Test fixture with an autoscaler for four pods that request 100m CPU each, behind a Service and an Ingress.
@@ -49,8 +49,9 @@ impl HpaFixture {
             rates: [each; 6],
         });
         let usage = ContainerResourceUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
+        let usage = PodResourceUsage { window_start_ms: cx.now_ms() - 15_000, containers: vec![usage] };
         let samples = HpaMetricSamples {
-            usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![usage.clone()])).collect(),
+            usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), usage.clone())).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),
         };
         let reconciled = self.autoscaler.reconcile(&self.world.state, &self.key, &samples, &mut cx);
@@ -155,4 +156,92 @@ fn an_autoscaler_follows_an_installed_metrics_server() {
     assert_eq!(world.write(intent.expect("it decodes").expect("a change")).rejection, None);
     world.settle();
     assert_eq!(world.pods().len(), 6);
+}
+
+/// Creates the pod that `text` describes, and returns its PodMetrics. `cpu_cases.txt` explains the format.
+fn create_measured_pod(world: &mut ControllerTestHarness, name: &str, text: &str) -> Value {
+    let (state, containers) = text.split_once(' ').expect("a state and containers");
+    let mut spec = json!({"containers": [], "initContainers": []});
+    let mut measured = Vec::new();
+    for word in containers.split(' ') {
+        let [name, used, request] = Vec::from_iter(word.split(['=', '/']))[..] else { panic!("invalid: {word}") };
+        let mut container = json!({"name": name, "image": "i"});
+        if request != "-" {
+            container["resources"] = json!({"requests": {"cpu": format!("{request}m")}});
+        }
+        if used != "-" {
+            measured.push(json!({"name": name, "usage": {"cpu": format!("{used}m"), "memory": "1"}}));
+        }
+        if name == "sidecar" {
+            container["restartPolicy"] = json!("Always");
+        }
+        let list = if matches!(name, "init" | "sidecar") { "initContainers" } else { "containers" };
+        spec[list].as_array_mut().expect("a list").push(container);
+    }
+
+    let (phase, ready, age_seconds, unchanged_seconds) = match state {
+        "ready" => ("Running", "True", 100, 90),
+        "just-ready" => ("Running", "True", 100, 20),
+        "ready-again" => ("Running", "True", 900, 20),
+        "starting" => ("Running", "False", 100, 50),
+        "never-ready" => ("Running", "False", 900, 890),
+        "once-ready" => ("Running", "False", 900, 50),
+        phase => (phase, "False", 100, 100),
+    };
+    let now = world.cx().now;
+    let ago = |seconds| meta::format_time(now - Duration::from_secs(seconds));
+    let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": ago(unchanged_seconds)});
+    let status = json!({"phase": phase, "startTime": ago(age_seconds), "conditions": [condition]});
+    let key = world.create("", "pods", with(pod(name, spec), "metadata.labels.app", "web".into()));
+    world.put(&with(world.object(&key), "status", status), &key);
+    json!({"metadata": {"name": name}, "timestamp": ago(10), "window": "15s", "containers": measured})
+}
+
+fn cpu_metric(text: &str) -> Value {
+    let (container, value) = text.split_once('=').unwrap_or(("", text));
+    let target = match value.strip_suffix('%') {
+        Some(percent) => {
+            json!({"type": "Utilization", "averageUtilization": percent.parse::<i32>().expect("a number")})
+        }
+        None => json!({"type": "AverageValue", "averageValue": value}),
+    };
+    let source = json!({"name": "cpu", "target": target});
+    match container {
+        "" => json!({"type": "Resource", "resource": source}),
+        name => json!({"type": "ContainerResource", "containerResource": with(source, "container", name.into())}),
+    }
+}
+
+#[test]
+fn cpu_recommendations_match_kubernetes() {
+    for case in include_str!("cpu_cases.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let [replicas, target, pods, expected] = Vec::from_iter(case.split(" | "))[..] else { panic!("{case}") };
+        let mut world = ControllerTestHarness::with_nodes(1);
+        world.settle();
+        world.create("apps", "deployments", deployment("web", replicas.parse().expect("a number")));
+        let mut items = Vec::new();
+        for text in pods.split(", ") {
+            items.push(create_measured_pod(&mut world, &format!("p{}", items.len()), text));
+        }
+        let spec = json!({
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}, "maxReplicas": 7,
+            "metrics": [cpu_metric(target)], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
+        });
+        let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", spec));
+
+        let remote = [Some(remote::RemoteMetricSamples::decode(json!({"items": items}).to_string().as_bytes()))];
+        let mut cx = world.cx();
+        let samples = HpaMetricSamples::default();
+        let intent = HpaController::default().reconcile_with_remote(&world.state, &key, &samples, &remote, &mut cx);
+        assert_eq!(world.write(intent.expect("it decodes").expect("a status")).rejection, None);
+
+        let status = &world.object(&key)["status"];
+        let metric = &status["currentMetrics"][0];
+        let found = metric.get("resource").or(metric.get("containerResource")).map(|source| {
+            let average = meta::text(source, &["current", "averageValue"]);
+            let limited = world.condition(&key, "ScalingLimited").replace("False: DesiredWithinRange", "");
+            format!("{} {average} {} {limited}", status["desiredReplicas"], source["current"]["averageUtilization"])
+        });
+        assert_eq!(found.as_deref().map_or("failed", str::trim), expected, "{case}");
+    }
 }

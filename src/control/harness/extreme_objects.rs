@@ -12,7 +12,7 @@ use state::{Command, Key, RaftEntryId, State, StoreTransactionOp};
 
 use crate::admission::{self, AdmissionOperation};
 use crate::auth::authorizer;
-use crate::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
+use crate::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
 use crate::controllers::ALL;
 use crate::harness::ControllerTestHarness;
 use crate::item_budget::within_budget;
@@ -127,7 +127,8 @@ impl TestCluster {
         let writes = self.run("the autoscaler", |state, context| {
             let pods = state.list("", "pods", None);
             let container = ContainerResourceUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
-            let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), vec![container.clone()])).collect();
+            let usage = PodResourceUsage { window_start_ms: context.now_ms(), containers: vec![container] };
+            let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), usage.clone())).collect();
             let samples = HpaMetricSamples { usage, traffic: Some(Default::default()) };
             let autoscalers = state.list(AUTOSCALERS.0, AUTOSCALERS.1, None);
             let results = autoscalers.map(|(key, _)| autoscaler.reconcile(state, key, &samples, context));

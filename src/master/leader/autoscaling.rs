@@ -9,7 +9,7 @@ use control::WriteBatch;
 use control::autoscaler::remote::{
     InstalledMetricsServers, RemoteMetricRequest, RemoteMetricResult, RemoteMetricSamples,
 };
-use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
+use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
 use control::object::header::AutoscalerHeader;
 use control::object::quarantine;
 use futures::StreamExt as _;
@@ -190,20 +190,23 @@ async fn collect_samples(
     let query = ResourceUsageQuery { pods: true, namespace: only.unwrap_or_default() };
     let usages = async { if namespaces.is_empty() { Vec::new() } else { leader.usages.usages(&query).await } };
     let (nodes, rates) = tokio::join!(usages, leader.usages.traffic("", reads_bytes));
-    let pods =
-        nodes.into_iter().flat_map(|node| node.pods).filter(|pod| namespaces.contains(&pod.namespace)).map(|pod| {
+    let mut usage = BTreeMap::new();
+    for node in nodes {
+        let window_start_ms = node.timestamp.as_millisecond() - node.window.as_millis() as i64;
+        for pod in node.pods.into_iter().filter(|pod| namespaces.contains(&pod.namespace)) {
             let containers = pod.containers.into_iter().map(|(name, used)| ContainerResourceUsage {
                 name,
                 cpu_millis: used.cpu_nanos as f64 / 1e6,
                 memory_bytes: used.memory_bytes as f64,
             });
-            (pod.uid, containers.collect())
-        });
+            usage.insert(pod.uid, PodResourceUsage { window_start_ms, containers: containers.collect() });
+        }
+    }
     let lacks_bytes = rates.as_ref().is_some_and(|rates| rates.lacks_bytes);
     let traffic = rates.map(|rates| {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         rates.flows.into_iter().for_each(|flow| all.entry(flow.namespace.clone()).or_default().push(flow));
         all
     });
-    (HpaMetricSamples { usage: pods.collect(), traffic }, lacks_bytes)
+    (HpaMetricSamples { usage, traffic }, lacks_bytes)
 }
