@@ -80,6 +80,7 @@ impl Components {
         }));
         let volumes = Arc::new(VolumeManager {
             data_dir: data_dir.clone(),
+            root_dir: config.root_dir.as_ref().filter(|_| options.prepares_mounts).map(|root| data_dir.join(root)),
             store: store.clone(),
             plugins: plugins::all(data_dir, &services, disks.clone(), csi.clone()),
             runtime: runtime.profile(),

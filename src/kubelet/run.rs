@@ -402,6 +402,9 @@ impl Kubelet {
         if self.config.root_dir.is_some() {
             let csi = self.components.csi.clone();
             tasks.restarting("csi", move || csi.clone().run());
+
+            let volumes = self.components.workers.volumes.clone();
+            tasks.graceful().essential("volume-aliases", volumes.remove_runtime_aliases_on_stop(tasks.stop_token()));
         }
 
         let volumes = self.components.workers.volumes.clone();

@@ -60,6 +60,7 @@ pub fn teardown<'a>(
 /// Fails if a volume stays mounted. The data directory must not be removed then.
 pub fn release_volumes(data_dir: &Path) -> Result<(), Error> {
     for uid in volumes::pod_uids_on_disk(data_dir) {
+        volumes::aliases::PodAliases::new(data_dir, &uid).remove()?;
         volumes::release(&volumes::PodDir::new(data_dir, &uid))?;
     }
     plugins::nfs::unmount_all(data_dir)?;

@@ -227,6 +227,8 @@ impl Machine {
 
         if role.is_node() {
             command.args(["--docker-host", &self.docker_host()]);
+            // The machines share the host's mounts, and a power failure removes those below `run`.
+            command.arg("--root-dir").arg(self.dir().join("run/kubelet"));
         }
         self.spawn_hactl(command.args(["--foreground", "--node-name", self.name()]))
     }

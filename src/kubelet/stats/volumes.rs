@@ -17,6 +17,7 @@ use super::exposition::{GAUGE, PrometheusTextBuilder, labels};
 use crate::spec::env::ObjectSource as _;
 use crate::store::Store;
 use crate::volumes::PodDir;
+use crate::volumes::plugins::plugin_name;
 
 /// Time that a scrape waits for one file system.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,16 +131,6 @@ pub fn list(store: &Store) -> Vec<PodVolumeStats> {
         }
     }
     all
-}
-
-/// Returns the name of Kubernetes' plugin for a PersistentVolume.
-pub fn plugin_name(spec: &k8s_openapi::api::core::v1::PersistentVolumeSpec) -> &'static str {
-    match () {
-        () if spec.csi.is_some() => "kubernetes.io/csi",
-        () if spec.nfs.is_some() => "kubernetes.io/nfs",
-        () if spec.host_path.is_some() => "kubernetes.io/host-path",
-        () => "kubernetes.io/local-volume",
-    }
 }
 
 /// Measures the file systems of claims, and remembers those that have not responded yet.

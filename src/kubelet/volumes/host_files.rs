@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
 
@@ -58,4 +58,15 @@ pub fn names(dir: &Path) -> io::Result<Vec<OsString>> {
     let mut names: Vec<OsString> = fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()).collect();
     names.sort_unstable();
     Ok(names)
+}
+
+/// Returns the entries of a directory, which may be missing.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn children(directory: &Path) -> Result<Vec<PathBuf>, VolumeError> {
+    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(io_context("reading", directory)),
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::RECLAIM;
+use tokio_util::sync::CancellationToken;
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
@@ -16,12 +17,13 @@ use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
 use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
 use crate::stats::operations::storage;
-use crate::stats::volumes::plugin_name;
 use crate::store::Store;
 use crate::util::blocking;
+use crate::volumes::aliases::{Alias, MAX_ALIASES, PodAliases};
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
-use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget};
+use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget, plugin_name};
+use crate::volumes::sources::is_kubelet_managed;
 use crate::volumes::{self, PodDir, monitor};
 
 /// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
@@ -33,6 +35,8 @@ const MAX_CONCURRENT_RECLAIMS: usize = 8;
 pub struct VolumeManager {
     /// Absolute path of the node's data directory.
     pub data_dir: PathBuf,
+    /// Absolute path of the directory in which volumes get their aliases. Without one, they get none.
+    pub root_dir: Option<PathBuf>,
     /// Provides the objects that volumes refer to.
     pub store: Arc<Store>,
     /// The plugins that provide the storage behind claims.
@@ -105,6 +109,57 @@ impl VolumeManager {
             read_only.extend(bound.read_only.then(|| name.clone()));
         }
         Ok(read_only)
+    }
+
+    /// Gives a pod whose sandbox is running its directory in the root directory, with the aliases of its volumes.
+    ///
+    /// # Errors
+    /// Returns the first error. It does not affect the pod or its other aliases.
+    pub async fn mount_aliases(&self, pod: &Arc<core::Pod>) -> Result<(), VolumeError> {
+        let Some(root_dir) = self.root_dir.clone() else { return Ok(()) };
+        // Within the limit, the pod's own data comes before copies of the cluster's objects.
+        let mut volumes = Vec::from_iter(pod_volumes(pod));
+        volumes.sort_by_key(|volume| is_kubelet_managed(volume));
+
+        let mut desired = Vec::new();
+        let mut first = Ok(());
+        for volume in volumes {
+            match self.resolve(pod, volume) {
+                Ok(Some((plugin, bound))) => desired.extend(Alias::for_plugin_volume(&bound, plugin.mounter())),
+                Ok(None) => desired.extend(Alias::for_pod_volume(volume)),
+                Err(error) => first = first.and(Err(error)),
+            }
+        }
+        if desired.len() > MAX_ALIASES {
+            tracing::warn!(pod = podspec::name(pod), limit = MAX_ALIASES, "too many volumes to show all in root-dir");
+            desired.truncate(MAX_ALIASES);
+        }
+
+        let aliases = PodAliases::new(&self.data_dir, podspec::uid(pod));
+        first.and(blocking::call(move || aliases.mount(&root_dir, &desired)).await?)
+    }
+
+    /// Removes the aliases of the volumes that the container runtime unmounts when the pod's sandbox stops.
+    ///
+    /// # Errors
+    /// Fails if one of them stays mounted.
+    pub async fn remove_runtime_aliases(&self, uid: &str) -> Result<(), VolumeError> {
+        if self.root_dir.is_none() {
+            return Ok(());
+        }
+        let aliases = PodAliases::new(&self.data_dir, uid);
+        blocking::call(move || aliases.remove_runtime_volumes()).await?
+    }
+
+    /// Calls [`Self::remove_runtime_aliases`] for all pods when the kubelet stops. A disk can then be detached even if
+    /// its sandbox is stopped by the fencing guard or by a version without aliases.
+    pub async fn remove_runtime_aliases_on_stop(self: Arc<Self>, stop: CancellationToken) {
+        stop.cancelled().await;
+        for uid in self.store.read_checkpoint(|checkpoint| Vec::from_iter(checkpoint.pods.keys().cloned())) {
+            if let Err(error) = self.remove_runtime_aliases(&uid).await {
+                tracing::warn!(pod = uid, %error, "failed to unmount the pod's volumes in root-dir");
+            }
+        }
     }
 
     /// Updates the pod's ConfigMap, Secret, downward API and projected volumes.
@@ -209,7 +264,8 @@ impl VolumeManager {
 
     async fn tear_down(&self, uid: &str, remove: fn(&PodDir) -> Result<(), VolumeError>) -> Result<(), VolumeError> {
         let pod_dir = self.pod_dir(uid);
-        blocking::call(move || remove(&pod_dir)).await??;
+        let aliases = PodAliases::new(&self.data_dir, uid);
+        blocking::call(move || aliases.remove().and_then(|()| remove(&pod_dir))).await??;
         let mut first = Ok(());
         for plugin in &self.plugins {
             first = first.and(plugin.unpublish(uid).await);
@@ -262,7 +318,7 @@ mod tests {
                 "default",
                 json!({"metadata": {"uid": "c"}, "spec": {"volumeName": "data"}}),
             ),
-            object("persistentvolumes", "", json!({"metadata": {}, "spec": source})),
+            object("persistentvolumes", "", json!({"metadata": {"name": "data"}, "spec": source})),
         ];
         let store = Store::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
         let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
@@ -271,7 +327,8 @@ mod tests {
         let plugins = plugins::all(dir.path(), &services, Default::default(), csi);
         let volumes = [&[json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}})], more].concat();
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [], "volumes": volumes}});
-        let manager = VolumeManager { data_dir: dir.path().into(), store, plugins, runtime: &PROFILE };
+        let root_dir = Some(crate::private_root_dir(dir.path()));
+        let manager = VolumeManager { data_dir: dir.path().into(), root_dir, store, plugins, runtime: &PROFILE };
         (manager, Arc::new(serde_json::from_value(pod).expect("a pod")))
     }
 
@@ -297,6 +354,47 @@ mod tests {
             let deleted = manager.delete(&serde_json::from_value(source).expect("a spec")).await;
             assert_eq!((deleted.is_ok(), directory.exists()), (is_provisioned, !is_provisioned));
         }
+    }
+
+    #[tokio::test]
+    async fn volumes_are_writable_at_the_paths_of_kubernetes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let more = [
+            json!({"name": "disk", "emptyDir": {}}),
+            json!({"name": "memory", "emptyDir": {"medium": "Memory"}}),
+            json!({"name": "map", "configMap": {"name": "none", "optional": true}}),
+            json!({"name": "login", "secret": {"secretName": "none", "optional": true}}),
+            json!({"name": "token", "projected": {}}),
+            json!({"name": "labels", "downwardAPI": {}}),
+        ];
+        let others = [
+            "empty-dir/disk",
+            "empty-dir/memory",
+            "configmap/map",
+            "secret/login",
+            "projected/token",
+            "downward-api/labels",
+        ];
+        let data = plugins::provisioned(dir.path()).join("pvc-1");
+        let directory = crate::private_root_dir(dir.path()).join("pods/u");
+        for (source, claim) in [
+            (json!({"csi": {"driver": objects::kinds::LOCAL_DRIVER, "volumeHandle": "pvc-1"}}), "csi/data/mount"),
+            (json!({"local": {"path": data}}), "local-volume/data"),
+        ] {
+            let (manager, pod) = fixture(&dir, source, &more);
+            manager.set_up(&pod).await.expect("staged");
+            manager.publish(&pod).await.expect("published");
+            manager.mount_aliases(&pod).await.expect("mounted");
+            for (volume, path) in pod_volumes(&pod).iter().zip([claim].into_iter().chain(others)) {
+                fs::write(directory.join(format!("volumes/kubernetes.io~{path}/file")), path).expect(path);
+                let own = manager.pod_dir("u").volume(&volume.name);
+                assert_eq!(fs::read_to_string(own.join("file")).expect(path), path);
+            }
+
+            manager.release("u").await.expect("released");
+            assert!(!directory.exists() && data.join("file").exists());
+        }
+        crate::release_volumes(dir.path()).expect("released");
     }
 
     #[tokio::test(start_paused = true)]

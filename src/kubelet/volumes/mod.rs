@@ -12,7 +12,7 @@
 //! The functions in this file block and must be called off the async threads. **Invariant:** repeating an operation
 //! changes nothing unless the volume's contents have changed or are damaged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -29,6 +29,7 @@ use crate::util::tree;
 use crate::volumes::nested_mounts::normalize;
 use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
 
+pub(crate) mod aliases;
 mod atomic_writer;
 mod budget;
 pub(crate) mod csi;
@@ -300,8 +301,7 @@ pub fn mounts(
 /// runc starts no container on a node whose table has a line of 64 KiB.
 pub fn unmount_sub_paths(pod: &core::Pod, pod_dir: &PodDir) -> Result<(), VolumeError> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let fixed: std::collections::BTreeSet<_> =
-        volumes.filter(|volume| is_kubelet_managed(volume)).map(|volume| &volume.name).collect();
+    let fixed: BTreeSet<_> = volumes.filter(|volume| is_kubelet_managed(volume)).map(|volume| &volume.name).collect();
     // Most pods have no such directory.
     for name in names(&pod_dir.0.join("subpaths")).unwrap_or_default() {
         let directory = pod_dir.0.join("subpaths").join(&name);
@@ -438,9 +438,10 @@ fn remove(dir: &Path) -> Result<(), VolumeError> {
     tree::remove(dir).map_err(io_context("removing", dir))
 }
 
-/// Returns the UIDs of the pods that have a directory on this node.
+/// Returns the UIDs of the pods that have a directory or aliases on this node.
 pub fn pod_uids_on_disk(data_dir: &Path) -> Vec<String> {
-    let names = names(&pods_dir(data_dir)).unwrap_or_default();
+    let parents = [pods_dir(data_dir), aliases::records_dir(data_dir)];
+    let names: BTreeSet<_> = parents.iter().flat_map(|parent| names(parent).unwrap_or_default()).collect();
     names.into_iter().filter_map(|name| name.into_string().ok()).collect()
 }
 

@@ -130,7 +130,8 @@ pub fn make_shared(dir: &Path) -> Result<(), VolumeError> {
     set_mount_flags(dir, MsFlags::MS_SHARED)
 }
 
-fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), VolumeError> {
+/// Bind-mounts `source` to the existing `target`.
+pub(super) fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), VolumeError> {
     // Links can lead to a path of any length, which would then be in the mount table. See `volumes::unmount_sub_paths`.
     if fs::read_link(source).is_err_and(|error| error.raw_os_error() == Some(libc::ENAMETOOLONG)) {
         return Err(VolumeError::PathTooLong);
@@ -139,7 +140,8 @@ fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), VolumeError> 
         .map_err(|cause| VolumeError::Mount { action: "mounting", path: target.to_owned(), cause })
 }
 
-fn set_mount_flags(point: &Path, flags: MsFlags) -> Result<(), VolumeError> {
+/// Changes the propagation or the options of a mount.
+pub(super) fn set_mount_flags(point: &Path, flags: MsFlags) -> Result<(), VolumeError> {
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).map_err(|cause| VolumeError::MountChange {
         action: "changing the mount",
         path: point.to_owned(),
@@ -229,6 +231,21 @@ pub fn unmount_below(path: &Path) -> Result<(), VolumeError> {
     match mounts_below(&path)?.first() {
         Some((left, _)) => Err(VolumeError::StillMounted(left.clone())),
         None => Ok(()),
+    }
+}
+
+/// Detaches all mounts at one path, if there are any, without waiting for their file systems.
+///
+/// # Errors
+/// Fails if a mount remains.
+pub fn detach(point: &Path) -> nix::Result<()> {
+    // A restart during a mount can leave two mounts on top of each other.
+    loop {
+        match umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            Ok(()) => {}
+            Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
+            Err(error) => return Err(error),
+        }
     }
 }
 

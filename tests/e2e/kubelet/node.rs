@@ -45,6 +45,9 @@ fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
     let file = dir.path().join("own.yaml");
     std::fs::write(&file, logging_pod("own", "one", 2, "").to_string()).expect("written");
     kubectl.wait_for_output("logs own-node-1", "one");
+    let uid = kubectl.get("pod/own-node-1", r"{.metadata.annotations.kubernetes\.io/config\.mirror}");
+    let pods = ::kubelet::private_root_dir(&local.dir().join("node-1")).join("pods");
+    assert!(!uid.is_empty() && pods.join(uid).is_dir(), "Velero finds a static pod by this annotation");
     kubectl.run("delete pod own-node-1", &[]);
     assert_eq!(kubectl.sh("own-node-1", "cat /log/order"), "one", "only its mirror was deleted");
     let thief = pod("own", IDLE, json!({"envFrom": [{"secretRef": {"name": "any"}}]}), json!({}));

@@ -96,6 +96,7 @@ impl PodWorker {
             self.digests.insert(image.id.clone(), digest.clone());
         }
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
+        self.mount_aliases(pod).await;
         let downward_api = self.downward_api_values(pod);
         let environment = Arc::new(self.environment(pod, desired, &downward_api).await?);
         self.secrets.insert(desired.name.clone(), environment.secrets.clone());

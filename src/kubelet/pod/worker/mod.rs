@@ -5,6 +5,7 @@
 //! containers that are labelled with its pod's UID.
 
 mod admit;
+mod aliases;
 mod configure;
 mod context;
 mod create;
@@ -111,6 +112,8 @@ pub struct PodWorker {
     created: tokio::time::Instant,
     /// Whether an Event has reported that the pod waits for admission.
     reported_wait: bool,
+    /// Whether the sandbox was running when the volumes' aliases were updated. `None` until an update has succeeded.
+    has_aliases: Option<bool>,
 }
 
 impl PodWorker {
@@ -149,6 +152,7 @@ impl PodWorker {
             recovered: false,
             created: tokio::time::Instant::now(),
             reported_wait: false,
+            has_aliases: None,
             context,
         }
     }
@@ -316,6 +320,7 @@ impl PodWorker {
             // The proxy serves the host ports once the status shows a running container.
             self.context.proxy.announce(pod, &self.checkpoint);
         }
+        self.sync_aliases(desired.pod.as_ref(), &containers, &plan).await;
         let deferred = self
             .state
             .pending_resize

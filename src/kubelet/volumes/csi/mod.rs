@@ -40,7 +40,7 @@ use records::CsiMountState::{self, Mounted, Uncertain, Unmounted};
 use records::{CsiVolumeRecord, RecordStore};
 use registry::CsiDriverRegistry;
 use requests::{CsiRequestBuilder, path_text};
-pub use root_dir::{private_root_dir, unmount_all};
+pub use root_dir::{prepare as prepare_root_dir, private_root_dir, unmount_all};
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
@@ -50,7 +50,7 @@ use crate::stats::operations::storage;
 use crate::store::Store;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
-use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget, apply_fs_group};
+use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, apply_fs_group};
 use crate::volumes::subpath;
 use crate::volumes::tokens::TokenClient;
 
@@ -402,6 +402,10 @@ impl VolumePlugin for Arc<CsiPlugin> {
         spec.csi.as_ref().is_some_and(|source| !is_builtin(&source.driver))
     }
 
+    fn mounter(&self) -> Mounter {
+        Mounter::Driver
+    }
+
     fn supports_mount_options(&self) -> bool {
         true
     }
@@ -410,7 +414,7 @@ impl VolumePlugin for Arc<CsiPlugin> {
         true
     }
 
-    /// Prepares the root directory when a driver's pod needs it, so that a node without drivers has none.
+    /// Prepares the root directory for a driver's pod, which may be the first pod of the node.
     async fn prepare_host_paths(&self, pod: &core::Pod) -> Result<(), VolumeError> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let paths = Vec::from_iter(volumes.filter_map(|volume| Some(Path::new(&volume.host_path.as_ref()?.path))));

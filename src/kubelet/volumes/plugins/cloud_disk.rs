@@ -20,7 +20,7 @@ use objects::kinds::CLOUD_DRIVER;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver};
+use super::interface::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, has_driver};
 use crate::runtime::{RuntimeNamedVolume, VolumeService};
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
@@ -52,6 +52,10 @@ fn attached(volume: &BoundVolume) -> Result<BlockDevice, VolumeError> {
 impl VolumePlugin for CloudDiskPlugin {
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
         has_driver(spec, CLOUD_DRIVER)
+    }
+
+    fn mounter(&self) -> Mounter {
+        Mounter::Runtime
     }
 
     async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {

@@ -22,11 +22,27 @@ use crate::util::{blocking, tree};
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::host_files::{READ_WRITE_MASK, set_ownership};
 
+/// The process that mounts and unmounts a volume on the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mounter {
+    /// The kubelet, if the volume needs a mount at all.
+    Kubelet,
+    /// The container runtime, when it starts and stops the pod's sandbox.
+    Runtime,
+    /// A CSI driver, which usually runs in a pod.
+    Driver,
+}
+
 /// Provides one kind of PersistentVolume to the pods of this node. Every method may be called again at any time.
 #[async_trait]
 pub trait VolumePlugin: Send + Sync {
     /// Returns whether this plugin handles a PersistentVolume with this source.
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool;
+
+    /// Returns the process that mounts this plugin's volumes.
+    fn mounter(&self) -> Mounter {
+        Mounter::Kubelet
+    }
 
     /// Returns whether the plugin passes a PersistentVolume's `mountOptions` on.
     fn supports_mount_options(&self) -> bool {
@@ -184,6 +200,16 @@ fn inline_csi_source(pod: &core::Pod, name: &str, source: &core::CSIVolumeSource
         volume_attributes: source.volume_attributes.clone(),
         node_publish_secret_ref: secret,
         ..Default::default()
+    }
+}
+
+/// Returns the name of Kubernetes' plugin for a PersistentVolume.
+pub fn plugin_name(spec: &core::PersistentVolumeSpec) -> &'static str {
+    match () {
+        () if spec.csi.is_some() => "kubernetes.io/csi",
+        () if spec.nfs.is_some() => "kubernetes.io/nfs",
+        () if spec.host_path.is_some() => "kubernetes.io/host-path",
+        () => "kubernetes.io/local-volume",
     }
 }
 

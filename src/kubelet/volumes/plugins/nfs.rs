@@ -12,8 +12,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
-use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::Command;
@@ -24,6 +22,7 @@ use crate::spec::podspec;
 use crate::util::blocking;
 use crate::util::message::truncated;
 use crate::volumes::error::{VolumeError, io_context};
+use crate::volumes::host_files::children;
 use crate::volumes::pod_dir::file_name;
 use crate::volumes::subpath;
 
@@ -179,14 +178,6 @@ impl VolumePlugin for NfsPlugin {
     }
 }
 
-/// Returns the entries of a directory, which may be missing.
-fn children(directory: &Path) -> Result<Vec<PathBuf>, VolumeError> {
-    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(io_context("reading", directory)),
-    }
-}
-
 /// Detaches the mounts in one pod's directory, which does not wait for their servers, and removes it. Blocks.
 fn unmount_pod(directory: &Path) -> Result<(), VolumeError> {
     let remove = |path: &Path| match fs::remove_dir(path) {
@@ -194,14 +185,11 @@ fn unmount_pod(directory: &Path) -> Result<(), VolumeError> {
         removed => removed.map_err(io_context("removing", path)),
     };
     for point in children(directory)? {
-        // A restart during a mount can leave two mounts on top of each other.
-        loop {
-            match umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-                Ok(()) => {}
-                Err(Errno::EINVAL | Errno::ENOENT) => break,
-                Err(cause) => return Err(VolumeError::MountChange { action: "unmounting", path: point, cause }),
-            }
-        }
+        subpath::detach(&point).map_err(|cause| VolumeError::MountChange {
+            action: "unmounting",
+            path: point.clone(),
+            cause,
+        })?;
         remove(&point)?;
     }
     remove(directory)

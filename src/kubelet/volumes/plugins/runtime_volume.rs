@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
-use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
+use super::interface::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
 use crate::runtime::{Error, RuntimeNamedVolume, VolumeService};
 use crate::volumes::error::VolumeError;
 
@@ -21,6 +21,10 @@ pub struct RuntimeVolumePlugin {
 impl VolumePlugin for RuntimeVolumePlugin {
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
         has_driver(spec, self.driver)
+    }
+
+    fn mounter(&self) -> Mounter {
+        Mounter::Runtime
     }
 
     async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {

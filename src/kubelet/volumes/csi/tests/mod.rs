@@ -64,6 +64,7 @@ impl KubeletProcess {
 
     async fn start_pod(&self, pod: &Arc<core::Pod>) -> Result<Vec<String>, VolumeError> {
         self.volumes.set_up(pod).await?;
+        self.volumes.mount_aliases(pod).await?;
         self.volumes.publish(pod).await
     }
 
@@ -160,8 +161,14 @@ impl CsiNodeFixture {
         let csi = plugin(data_dir, &self.store, &outbox, boot_id);
         let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
         let plugins = plugins::all(data_dir, &services, Default::default(), csi.clone());
-        let volumes =
-            VolumeManager { data_dir: data_dir.into(), store: self.store.clone(), plugins, runtime: &PROFILE };
+        let root_dir = Some(private_root_dir(data_dir));
+        let volumes = VolumeManager {
+            data_dir: data_dir.into(),
+            root_dir,
+            store: self.store.clone(),
+            plugins,
+            runtime: &PROFILE,
+        };
         let shared = csi.clone();
         let directory = private_root_dir(data_dir).join(root_dir::PLUGINS_REGISTRY);
         let registry = tokio::spawn(async move { shared.registry.run(directory, &shared.config.outbox).await });
