@@ -464,12 +464,11 @@ impl Kubelet {
     }
 
     fn spawn_shutdown_manager(&self, tasks: &Supervisor, grace: Duration) {
-        let runtime = self.components.workers.runtime.clone();
-        let store = self.components.workers.store.clone();
+        let storage = self.components.storage.clone();
         let shutting_down = self.components.shutting_down.clone();
         let interrupted = self.config.interrupted.clone();
         tasks.restarting("node-shutdown", move || {
-            node::shutdown::run(runtime.clone(), store.clone(), shutting_down.clone(), grace, interrupted.clone())
+            node::shutdown::run(storage.clone(), shutting_down.clone(), grace, interrupted.clone())
         });
     }
 }

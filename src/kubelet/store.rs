@@ -33,7 +33,7 @@ pub struct Store {
     pub pod_failed: Notify,
     /// Notified when an assignment adds or changes a PersistentVolume.
     pub volumes_changed: Notify,
-    /// Signalled after each assignment that has changed an object.
+    /// Signalled after each assignment that has changed an object, and after each request to fail a pod.
     pub objects_changed: watch::Sender<()>,
     /// The masters' time, by which the pods' tokens must be valid.
     pub master_clock: MasterClock,
@@ -188,6 +188,12 @@ impl Store {
     pub fn request_pod_failure(&self, uid: &str, end: PodFailure) {
         self.state().pending_failures.insert(uid.to_owned(), end);
         self.pod_failed.notify_one();
+        self.objects_changed.send_replace(());
+    }
+
+    /// Returns whether a failure is waiting for the pod's worker.
+    pub fn has_pod_failure(&self, uid: &str) -> bool {
+        self.state().pending_failures.contains_key(uid)
     }
 
     /// Removes and returns the pending failure of a pod, if there is one.

@@ -1,17 +1,21 @@
 //! Graceful node shutdown, like `pkg/kubelet/nodeshutdown`. Pods are terminated in order of rising priority, each with
-//! as much of its grace period as time allows.
+//! as much of its grace period as time allows. Their volumes are unmounted before the next group stops, because it may
+//! hold their CSI driver, and a volume that stays in use is not detached (kubernetes/kubernetes#115148).
 //!
 //! systemd-logind announces a shutdown and waits while a delay inhibitor is held. SIGPWR or a cloud termination notice
 //! also start one. Stopping only the kubelet leaves pods running. Static pods are left to the container runtime and run
 //! again after the boot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::command::Command;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1 as core;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
@@ -21,9 +25,10 @@ use tokio::time::Instant;
 
 use crate::pod::eviction;
 use crate::pod::pod_failure::PodFailure;
-use crate::runtime::RuntimeService;
 use crate::spec::roles;
-use crate::store::Store;
+use crate::volumes::csi::PLUGINS_REGISTRY;
+use crate::volumes::limits::StorageLimitEnforcer;
+use crate::volumes::plugins::Mounter;
 
 const LOGIND: [&str; 3] = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
 /// Delay before trying to connect to systemd-logind again.
@@ -34,14 +39,16 @@ const BUSCTL_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// If the machine still runs after this time, the shutdown counts as cancelled and the node accepts pods again.
 const SHUTDOWN_CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
+/// A pod whose volumes may be attached leaves a third of its group's time for unmounting them, but no more than this.
+const MAX_UNMOUNT_RESERVE: Duration = Duration::from_secs(5);
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods.
 ///
 /// # Errors
 /// Fails if it cannot listen for SIGPWR, and otherwise never returns.
 pub async fn run(
-    runtime: Arc<dyn RuntimeService>,
-    store: Arc<Store>,
+    storage: Arc<StorageLimitEnforcer>,
     shutting_down: watch::Sender<bool>,
     grace: Duration,
     interrupted: Arc<tokio::sync::Notify>,
@@ -61,7 +68,7 @@ pub async fn run(
 
         tracing::warn!(?grace, "the machine is shutting down; terminating pods");
         shutting_down.send_replace(true);
-        terminate_pods(&*runtime, &store, Instant::now() + grace).await;
+        terminate_pods(&storage, Instant::now() + grace).await;
         tokio::time::sleep(STATUS_FLUSH_DELAY).await;
         drop(inhibitor);
         while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
@@ -69,26 +76,137 @@ pub async fn run(
     }
 }
 
-/// Terminates pods in order of rising priority. Each priority gets an equal share of the remaining time.
-async fn terminate_pods(runtime: &dyn RuntimeService, store: &Store, deadline: Instant) {
-    let mut by_priority: BTreeMap<i32, Vec<(String, i64)>> = BTreeMap::new();
-    for object in store.objects_of("pods").into_iter().filter(|pod| !store.pod_checkpoint(&pod.uid).finished) {
-        let Ok(pod) = object.parse::<core::Pod>() else { continue };
-        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-        by_priority.entry(priority).or_default().push((object.uid, roles::grace_seconds(&pod)));
+/// What a shutdown needs to know about a pod.
+#[derive(Default)]
+struct ShutdownPod {
+    uid: String,
+    priority: i32,
+    grace_seconds: i64,
+    /// Whether the pod is being deleted, with a grace period that its worker does not shorten.
+    is_deleted: bool,
+    /// Whether the pod registers a CSI driver.
+    is_driver: bool,
+    /// The mounter of each volume that has a plugin.
+    mounters: Vec<Mounter>,
+}
+
+/// Lists the pods that may have running containers or mounted volumes, except static pods.
+fn list_pods(storage: &StorageLimitEnforcer) -> Vec<ShutdownPod> {
+    let store = &storage.store;
+    let mut unassigned = store.read_checkpoint(|checkpoint| BTreeSet::from_iter(checkpoint.pods.keys().cloned()));
+    for object in store.pods() {
+        unassigned.remove(&object.uid);
     }
-    while let Some((priority, pods)) = by_priority.pop_first() {
-        let part = deadline.saturating_duration_since(Instant::now()).div_f64((by_priority.len() + 1) as f64);
-        let seconds = i64::try_from(part.as_secs()).unwrap_or(i64::MAX);
-        let ends = pods
-            .iter()
-            .map(|(uid, own)| eviction::fail_pod(runtime, store, uid, PodFailure::shut_down(seconds.min(*own))));
-        if !tokio::time::timeout(part, futures::future::join_all(ends))
-            .await
-            .is_ok_and(|all| all.iter().all(Result::is_ok))
-        {
-            tracing::warn!(priority, "some pods did not stop within the shutdown grace period");
+
+    let mut pods = Vec::new();
+    for uid in unassigned {
+        // The pod was deleted by force, so its volumes are not known.
+        pods.push(ShutdownPod { uid, is_deleted: true, mounters: vec![Mounter::Driver], ..Default::default() });
+    }
+    for object in store.objects_of("pods") {
+        // The pod manager reports a pod that cannot be parsed.
+        let Ok(pod) = object.parse::<core::Pod>().map(Arc::new) else { continue };
+        let mounters = storage.volumes.mounters(&pod);
+        let is_finished = store.pod_checkpoint(&object.uid).finished;
+        if is_finished && mounters.is_empty() {
+            continue;
         }
+
+        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let mut host_paths = volumes.filter_map(|volume| volume.host_path.as_ref());
+        pods.push(ShutdownPod {
+            uid: object.uid,
+            // A later group of finished pods would only shorten the time of the running ones.
+            priority: if is_finished { priority.min(0) } else { priority },
+            grace_seconds: roles::grace_seconds(&pod),
+            is_deleted: pod.metadata.deletion_timestamp.is_some(),
+            is_driver: host_paths.any(|host| Path::new(&host.path).ends_with(PLUGINS_REGISTRY)),
+            mounters,
+        });
+    }
+    pods
+}
+
+/// Groups pods by rising priority. A driver follows all pods with CSI volumes, because many have no priority class.
+fn group_pods(pods: Vec<ShutdownPod>) -> Vec<Vec<ShutdownPod>> {
+    let users = pods.iter().filter(|pod| !pod.is_driver && pod.mounters.contains(&Mounter::Driver));
+    let after_users = users.map(|pod| i64::from(pod.priority) + 1).max().unwrap_or(i64::MIN);
+
+    let mut groups: BTreeMap<i64, Vec<ShutdownPod>> = BTreeMap::new();
+    for pod in pods {
+        let priority = i64::from(pod.priority);
+        let rank = if pod.is_driver { priority.max(after_users) } else { priority };
+        groups.entry(rank).or_default().push(pod);
+    }
+    groups.into_values().collect()
+}
+
+/// Terminates the pods and unmounts their volumes, and returns by `deadline`. Each group of pods gets an equal share of
+/// the remaining time. What it has not finished by then continues beside the later groups.
+pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant) {
+    let groups = group_pods(list_pods(storage));
+    let mut pending = FuturesUnordered::new();
+    for (index, group) in groups.iter().enumerate() {
+        let share = || deadline.saturating_duration_since(Instant::now()).div_f64((groups.len() - index) as f64);
+        if group.iter().any(|pod| pod.is_driver) {
+            // A slow unmount needs the time more than the driver's own termination does.
+            wait_for_pods(&mut pending, share() / 2).await;
+        }
+
+        let share = share();
+        for pod in group {
+            pending.push(terminate_pod(storage, pod, share));
+        }
+        wait_for_pods(&mut pending, share).await;
+    }
+}
+
+async fn wait_for_pods(pending: &mut FuturesUnordered<impl Future<Output = ()>>, timeout: Duration) {
+    if tokio::time::timeout(timeout, pending.by_ref().count()).await.is_err() {
+        tracing::warn!(
+            pods = pending.len(),
+            "some pods did not stop or unmount their volumes in time for the shutdown"
+        );
+    }
+}
+
+/// Stops a pod within `share`, and waits for its volumes without a limit.
+async fn terminate_pod(storage: &StorageLimitEnforcer, pod: &ShutdownPod, share: Duration) {
+    let StorageLimitEnforcer { runtime, store, .. } = storage;
+    let may_be_attached = pod.mounters.iter().any(|mounter| *mounter != Mounter::Kubelet);
+    let grace = if may_be_attached { share - MAX_UNMOUNT_RESERVE.min(share / 3) } else { share };
+
+    let stopped = if pod.is_deleted {
+        match tokio::time::timeout(grace, unmount_volumes(storage, &pod.uid)).await {
+            Ok(()) => return,
+            Err(_elapsed) => eviction::kill_containers(&**runtime, &pod.uid).await,
+        }
+    } else {
+        let seconds = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX).min(pod.grace_seconds);
+        eviction::fail_pod(&**runtime, store, &pod.uid, PodFailure::shut_down(seconds)).await
+    };
+    if let Err(error) = stopped {
+        tracing::warn!(pod = pod.uid, %error, "failed to stop a pod for the shutdown");
+    }
+
+    if !pod.mounters.is_empty() {
+        unmount_volumes(storage, &pod.uid).await;
+    }
+}
+
+/// Unmounts a pod's volumes once it has finished, or waits until its worker has removed it.
+async fn unmount_volumes(storage: &StorageLimitEnforcer, uid: &str) {
+    while let Some(is_finished) = storage.store.read_checkpoint(|saved| Some(saved.pods.get(uid)?.finished)) {
+        // Until then, the worker may mount them again.
+        if is_finished {
+            match storage.drop_volumes(uid).await {
+                Ok(true) => return,
+                Ok(false) => {}
+                Err(error) => tracing::warn!(pod = uid, %error, "failed to unmount a pod's volumes for the shutdown"),
+            }
+        }
+        tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
     }
 }
 

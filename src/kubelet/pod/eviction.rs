@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::pod::pod_failure::PodFailure;
-use crate::runtime::{self, RuntimeContainerState, RuntimeService};
+use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, RuntimeService};
 use crate::store::Store;
 
 /// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
@@ -42,17 +42,30 @@ pub async fn fail_pod(
     store.request_pod_failure(uid, failure);
     loop {
         let containers = runtime.list_containers(Some(uid)).await?;
-        let running: Vec<_> =
-            containers.iter().filter(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox()).collect();
-        if containers.is_empty() || (running.is_empty() && store.pod_checkpoint(uid).is_terminated()) {
+        let has_stopped = !containers.iter().any(is_running_app) && store.pod_checkpoint(uid).is_terminated();
+        if containers.is_empty() || has_stopped {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            for container in running {
-                runtime.signal_container(&container.id, "SIGKILL").await?;
-            }
-            return Ok(());
+            return kill_containers(runtime, uid).await;
         }
         tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
+}
+
+/// Kills the pod's running containers, except its sandbox, without its worker.
+///
+/// # Errors
+/// Fails if a call to the container runtime fails.
+pub async fn kill_containers(runtime: &dyn RuntimeService, uid: &str) -> runtime::Result<()> {
+    let mut containers = runtime.list_containers(Some(uid)).await?;
+    containers.retain(is_running_app);
+    for container in containers {
+        runtime.signal_container(&container.id, "SIGKILL").await?;
+    }
+    Ok(())
+}
+
+fn is_running_app(container: &RuntimeContainer) -> bool {
+    container.state == RuntimeContainerState::Running && !container.is_sandbox()
 }

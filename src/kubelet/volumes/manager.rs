@@ -22,7 +22,7 @@ use crate::util::blocking;
 use crate::volumes::aliases::{Alias, MAX_ALIASES, PodAliases};
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
-use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget, plugin_name};
+use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, plugin_name};
 use crate::volumes::sources::is_kubelet_managed;
 use crate::volumes::{self, PodDir, monitor};
 
@@ -178,6 +178,15 @@ impl VolumeManager {
         self.run_blocking(pod, |pod, pod_dir, _| volumes::unmount_sub_paths(pod, pod_dir)).await
     }
 
+    /// Returns the mounter of each of the pod's volumes that has a plugin. An unknown claim counts as a CSI driver's.
+    pub fn mounters(&self, pod: &Arc<core::Pod>) -> Vec<Mounter> {
+        let mounter = |volume| match self.resolve(pod, volume) {
+            Ok(resolved) => resolved.map(|(plugin, _)| plugin.mounter()),
+            Err(_) => Some(Mounter::Driver),
+        };
+        pod_volumes(pod).iter().filter_map(mounter).collect()
+    }
+
     /// Frees the volumes of a finished pod. Its termination messages stay.
     ///
     /// # Errors
@@ -265,12 +274,19 @@ impl VolumeManager {
     async fn tear_down(&self, uid: &str, remove: fn(&PodDir) -> Result<(), VolumeError>) -> Result<(), VolumeError> {
         let pod_dir = self.pod_dir(uid);
         let aliases = PodAliases::new(&self.data_dir, uid);
-        blocking::call(move || aliases.remove().and_then(|()| remove(&pod_dir))).await??;
-        let mut first = Ok(());
-        for plugin in &self.plugins {
-            first = first.and(plugin.unpublish(uid).await);
-        }
-        first
+        blocking::call(move || aliases.remove().and_then(|()| volumes::remove_sub_paths(&pod_dir))).await??;
+
+        // A large `emptyDir` must not delay the unmounts, nor a slow driver the freeing of the node's disk.
+        let pod_dir = self.pod_dir(uid);
+        let unpublish = async {
+            let mut first = Ok(());
+            for plugin in &self.plugins {
+                first = first.and(plugin.unpublish(uid).await);
+            }
+            first
+        };
+        let (removed, unpublished) = tokio::join!(blocking::call(move || remove(&pod_dir)), unpublish);
+        removed?.and(unpublished)
     }
 
     async fn run_blocking(

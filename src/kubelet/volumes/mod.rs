@@ -409,8 +409,7 @@ pub fn release(pod_dir: &PodDir) -> Result<(), VolumeError> {
 
 /// Frees all that the containers of a finished pod could write, except the ends of their termination logs.
 #[expect(clippy::disallowed_methods, reason = "the message is already in the pod's status")]
-pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
-    remove(&pod_dir.0.join("subpaths"))?;
+fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.files())?;
     // A pod without containers has no such directory.
     for name in names(&pod_dir.messages()).unwrap_or_default() {
@@ -426,9 +425,13 @@ pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
     remove(&pod_dir.volumes())
 }
 
-/// Unmounts and removes the pod's volumes and the bind mounts of their `subPath`s.
+/// Removes the bind mounts of the pod's `subPath`s, which keep its volumes busy.
+fn remove_sub_paths(pod_dir: &PodDir) -> Result<(), VolumeError> {
+    remove(&pod_dir.0.join("subpaths"))
+}
+
+/// Unmounts and removes the pod's volumes.
 fn remove_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
-    remove(&pod_dir.0.join("subpaths"))?;
     remove(&pod_dir.volumes())
 }
 

@@ -40,7 +40,7 @@ use records::CsiMountState::{self, Mounted, Uncertain, Unmounted};
 use records::{CsiVolumeRecord, RecordStore};
 use registry::CsiDriverRegistry;
 use requests::{CsiRequestBuilder, path_text};
-pub use root_dir::{prepare as prepare_root_dir, private_root_dir, unmount_all};
+pub use root_dir::{PLUGINS_REGISTRY, prepare as prepare_root_dir, private_root_dir, unmount_all};
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
@@ -252,7 +252,7 @@ impl CsiPlugin {
         Ok(record)
     }
 
-    /// Returns the publish context once the volume is attached. Stops waiting when the pod is deleted.
+    /// Returns the publish context once the volume is attached. Stops waiting when the pod is deleted or failed.
     async fn wait_for_attachment(
         &self,
         requests: &CsiRequestBuilder<'_>,
@@ -265,7 +265,8 @@ impl CsiPlugin {
                 return Ok(context);
             }
             let is_deleted = self.assigned_pod(record).is_none_or(|pod| pod.metadata.deletion_timestamp.is_some());
-            if is_deleted || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+            let is_ending = is_deleted || self.config.store.has_pod_failure(&record.pod_uid);
+            if is_ending || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                 return Err(CsiError::NotAttached(requests.attachment_name()));
             }
         }
@@ -435,10 +436,9 @@ impl VolumePlugin for Arc<CsiPlugin> {
     }
 
     async fn unpublish(&self, pod_uid: &str) -> Result<(), VolumeError> {
-        let mut first = Ok(());
-        for record in self.records.select(|record| record.pod_uid == pod_uid).await? {
-            first = first.and(self.unmount(record).await);
-        }
-        first
+        // A driver that hangs must not keep the pod's other volumes in use.
+        let records = self.records.select(|record| record.pod_uid == pod_uid).await?;
+        let unmounts = Vec::from_iter(records.into_iter().map(|record| self.unmount(record)));
+        futures::future::join_all(unmounts).await.into_iter().collect()
     }
 }

@@ -68,7 +68,7 @@ pub trait VolumePlugin: Send + Sync {
     /// Makes the volume appear at `target` once the pod's sandbox runs, like CSI's `NodePublishVolume`.
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError>;
 
-    /// Releases what the plugin holds for a pod after its links were removed, like CSI's `NodeUnpublishVolume`. Every
+    /// Releases what the plugin holds for a pod whose containers have stopped, like CSI's `NodeUnpublishVolume`. Every
     /// plugin is called for every pod, because the pod's object may be gone.
     async fn unpublish(&self, _pod_uid: &str) -> Result<(), VolumeError> {
         Ok(())

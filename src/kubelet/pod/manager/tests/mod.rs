@@ -25,6 +25,7 @@ mod history;
 mod lifecycle;
 mod power_cut;
 mod secrets;
+mod shutdown;
 mod storage;
 
 struct PodManagerFixture {
@@ -46,6 +47,16 @@ async fn start(
     checkpoint: KubeletCheckpoint,
     startup_delay: Duration,
 ) -> PodManagerFixture {
+    let parts = components(runtime, cluster_id, dir, checkpoint);
+    run_manager(parts, bridge, startup_delay).await
+}
+
+fn components(
+    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + VolumeService>,
+    cluster_id: &str,
+    dir: &std::path::Path,
+    checkpoint: KubeletCheckpoint,
+) -> Components {
     let config =
         Config { data_dir: dir.to_owned(), cluster_id: cluster_id.into(), node_uid: "n".into(), ..Config::default() };
     let allocatable =
@@ -60,7 +71,10 @@ async fn start(
         guard,
         options: crate::Options::default(),
     };
-    let parts = Components::new(&config, &dependencies, store, "192.0.2.1".to_owned(), Default::default());
+    Components::new(&config, &dependencies, store, "192.0.2.1".to_owned(), Default::default())
+}
+
+async fn run_manager(parts: Components, bridge: PodBridgeConfig, startup_delay: Duration) -> PodManagerFixture {
     let shared = parts.workers.clone();
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);
