@@ -208,13 +208,17 @@ impl PendingScan {
     ///
     /// # Errors
     /// When the node cannot read a file, which is not the pod's fault.
-    pub async fn run(
+    pub async fn run(self, meter: &DiskUsageMeter, is_enough: impl Fn(&PodDiskUsage) -> bool) -> Result<PodDiskUsage> {
+        self.run_in_turns(&meter.slices, is_enough).await
+    }
+
+    async fn run_in_turns(
         mut self,
-        meter: &DiskUsageMeter,
+        slices: &Semaphore,
         is_enough: impl Fn(&PodDiskUsage) -> bool,
     ) -> Result<PodDiskUsage> {
         while !self.pending.is_empty() && !is_enough(&self.usage) {
-            let _turn = meter.slices.acquire().await;
+            let _turn = slices.acquire().await;
             let slice = blocking::call(move || self.run_slice().map(|()| self)).await;
             let slice = slice.map_err(io::Error::other).flatten();
             self = slice.map_err(EphemeralStorageError::Measurement)?;
@@ -257,6 +261,17 @@ impl PendingScan {
         usage.bytes = usage.bytes.saturating_add(bytes);
         usage.inodes += 1;
     }
+}
+
+/// Measures one directory tree, in slices that each take a permit of `slices`. Returns `None` if it does not exist, and
+/// a lower bound if it has too many entries or levels.
+///
+/// # Errors
+/// Fails if a file cannot be read.
+pub async fn measure_tree(root: PathBuf, slices: &Semaphore) -> Result<Option<DiskUsage>> {
+    let pending = vec![tree(ChargeTarget::PodFiles, root)];
+    let scan = PendingScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 };
+    Ok(scan.run_in_turns(slices, |_| false).await?.accounts.into_values().next())
 }
 
 /// Returns the names of the volumes to measure. For a pod whose object is gone, they are taken from its directory.

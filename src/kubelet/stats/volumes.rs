@@ -1,18 +1,28 @@
-//! Lists the volumes of the node's pods, and measures the file systems of their claims.
+//! Lists the volumes of the node's pods, and measures their claims.
+//!
+//! A claim with a file system of its own reports that. The files of one that is only a directory on the node's disk are
+//! counted in the background, and only while somebody asks for the result.
 //!
 //! **Invariant:** a file system that does not respond, such as that of a lost NFS server, holds one thread and loses
 //! only its own series.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use k8s_openapi::api::core::v1 as core;
+use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::disk_usage::{DiskUsage, measure_tree};
 use super::exposition::{GAUGE, PrometheusTextBuilder, labels};
 use crate::spec::env::ObjectSource as _;
 use crate::store::Store;
@@ -24,6 +34,14 @@ const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_MEASUREMENTS: usize = 32;
 /// Maximum number of threads that wait for a file system, including those of earlier scrapes.
 const MAX_PENDING_MEASUREMENTS: usize = 256;
+/// Time that a scrape waits for the scans of all local volumes. For a slower one it reports the previous result.
+const SCAN_WAIT: Duration = Duration::from_millis(500);
+/// The result of a scan is reused for this many times its duration, within the following limits.
+const SCAN_INTERVAL_FACTOR: u32 = 50;
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+/// Lets one slice of a scan run at a time.
+static SCAN_SLICES: Semaphore = Semaphore::const_new(1);
 /// The fields of a pod's volume that select its source, each with the name of Kubernetes' volume plugin.
 const PLUGINS: [(&str, &str); 8] = [
     ("configMap", "kubernetes.io/configmap"),
@@ -49,12 +67,15 @@ pub struct FileSystemUsage {
     pub inodes: u64,
     /// Number of unused inodes.
     pub inodes_free: u64,
+    /// Device number, which identifies the file system.
+    device: u64,
 }
 
 impl FileSystemUsage {
     /// Measures the file system of a directory. Returns `None` if there is no such directory. Blocks.
     pub fn measure(directory: &Path) -> Option<Self> {
-        let stat = rustix::fs::statvfs(directory).ok().filter(|_| directory.is_dir())?;
+        let stat = rustix::fs::statvfs(directory).ok()?;
+        let metadata = directory.metadata().ok().filter(|metadata| metadata.is_dir())?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         Some(Self {
             capacity_bytes: bytes(stat.f_blocks),
@@ -62,12 +83,48 @@ impl FileSystemUsage {
             used_bytes: bytes(stat.f_blocks.saturating_sub(stat.f_bfree)),
             inodes: stat.f_files,
             inodes_free: stat.f_ffree,
+            device: metadata.dev(),
         })
     }
 
     /// Returns the number of inodes in use.
     pub fn inodes_used(&self) -> u64 {
         self.inodes.saturating_sub(self.inodes_free)
+    }
+
+    /// Returns the usage of a volume that is a directory on this file system. It runs out of space when it reaches its
+    /// capacity or the file system is full, so that an alert on the available fraction covers both.
+    fn for_directory(self, capacity_bytes: u64, used: DiskUsage) -> Self {
+        Self {
+            capacity_bytes,
+            available_bytes: capacity_bytes.saturating_sub(used.bytes).min(self.available_bytes),
+            used_bytes: used.bytes,
+            // Btrfs has no limit and reports no inodes, which must not look as if none were free.
+            inodes: if self.inodes == 0 { 0 } else { self.inodes_free.saturating_add(used.inodes) },
+            ..self
+        }
+    }
+}
+
+/// A PersistentVolume that may be only a directory on the node's disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct LocalVolume {
+    name: String,
+    capacity_bytes: u64,
+    /// Whether the node has created the directory. Other volumes often have a disk of their own.
+    is_provisioned: bool,
+}
+
+impl LocalVolume {
+    fn new(volume: core::PersistentVolume) -> Option<Self> {
+        let spec = volume.spec?;
+        let driver = spec.csi.as_ref().map(|source| source.driver.as_str());
+        if spec.nfs.is_some() || !matches!(driver, None | Some(LOCAL_DRIVER | DOCKER_DRIVER)) {
+            return None;
+        }
+
+        let capacity_bytes = u64::try_from(objects::quantity::value(&spec.capacity?.get("storage")?.0)).ok()?;
+        Some(Self { name: volume.metadata.name?, capacity_bytes, is_provisioned: driver == Some(LOCAL_DRIVER) })
     }
 }
 
@@ -86,8 +143,9 @@ pub struct PodVolumeStats {
     pub claim: Option<String>,
     /// Whether the volume is mounted, which is certain once the pod has had a container.
     pub is_mounted: bool,
-    /// The usage of a mounted claim, unless its file system did not respond.
+    /// The usage of a mounted claim, unless its file system did not respond or its first scan has not ended.
     pub usage: Option<FileSystemUsage>,
+    local: Option<LocalVolume>,
 }
 
 #[derive(Deserialize)]
@@ -116,30 +174,100 @@ pub fn list(store: &Store) -> Vec<PodVolumeStats> {
             let named = volume.get("persistentVolumeClaim").and_then(|source| source["claimName"].as_str());
             let generated = volume.contains_key("ephemeral").then(|| format!("{}-{name}", object.name));
             let claim = named.map(str::to_owned).or(generated);
+            let bound = claim.as_ref().and_then(|claim| store.source(&object.namespace).volume(claim));
             let plugin = match &claim {
                 None => PLUGINS.iter().find(|(field, _)| volume.contains_key(*field)).map(|(_, plugin)| *plugin),
-                Some(claim) => store
-                    .source(&object.namespace)
-                    .volume(claim)
-                    .and_then(|bound| bound.spec)
-                    .map(|spec| plugin_name(&spec)),
+                Some(_) => bound.as_ref().and_then(|bound| bound.spec.as_ref()).map(plugin_name),
             };
             let Some(plugin) = plugin else { continue };
             let pod_uid = object.uid.clone();
             let namespace = object.namespace.clone();
-            all.push(PodVolumeStats { pod_uid, namespace, name, plugin, claim, is_mounted, usage: None });
+            let local = bound.and_then(LocalVolume::new);
+            all.push(PodVolumeStats { pod_uid, namespace, name, plugin, claim, is_mounted, usage: None, local });
         }
     }
     all
 }
 
-/// Measures the file systems of claims, and remembers those that have not responded yet.
+/// A count of the files of one local volume. Dropping it ends the work.
+struct Scan {
+    /// The previous usage until the scan has ended. The channel closes then.
+    usage: watch::Receiver<Option<DiskUsage>>,
+    /// Ends when the next scan is due.
+    task: AbortOnDropHandle<()>,
+}
+
+impl Scan {
+    fn start(link: PathBuf, previous: Option<DiskUsage>) -> Self {
+        let (sender, usage) = watch::channel(previous);
+        let task = base::task::spawn("volume-scan", async move {
+            let started = Instant::now();
+            // The dot makes the walk start behind the link.
+            let measured = measure_tree(link.join("."), &SCAN_SLICES).await;
+            sender.send_replace(measured.unwrap_or_else(|error| {
+                tracing::warn!(path = %link.display(), %error, "failed to measure a local volume");
+                None
+            }));
+            drop(sender);
+
+            let interval = started.elapsed() * SCAN_INTERVAL_FACTOR;
+            tokio::time::sleep(interval.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)).await;
+        });
+        Self { usage, task: AbortOnDropHandle::new(task) }
+    }
+}
+
+/// Measures the usage of claims.
 #[derive(Default)]
-pub struct ClaimUsageMeter(Arc<Mutex<BTreeSet<PathBuf>>>);
+pub struct ClaimUsageMeter {
+    /// The paths whose file systems have not responded yet.
+    pending: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// The latest scan of each mounted local volume, by the name of its PersistentVolume.
+    scans: Mutex<BTreeMap<String, Scan>>,
+}
 
 impl ClaimUsageMeter {
     /// Fills in the usage of the mounted claims among `volumes`.
     pub async fn measure(&self, data_dir: &Path, volumes: &mut [PodVolumeStats]) {
+        self.measure_file_systems(data_dir, volumes).await;
+
+        let names: BTreeSet<_> = volumes.iter().filter_map(|volume| Some(&volume.local.as_ref()?.name)).collect();
+        self.scans.lock().retain(|name, _| names.contains(name));
+        if !names.is_empty() {
+            self.measure_directories(data_dir, volumes).await;
+        }
+    }
+
+    /// Replaces the usage of the file system with the volume's own, for the volumes that share the node's disk.
+    async fn measure_directories(&self, data_dir: &Path, volumes: &mut [PodVolumeStats]) {
+        let node_device = self.measure_one(data_dir.to_owned()).await.map(|disk| disk.device);
+        let deadline = Instant::now() + SCAN_WAIT;
+        for volume in volumes {
+            let Some((local, disk)) = volume.local.as_ref().zip(volume.usage) else { continue };
+            if !local.is_provisioned && node_device != Some(disk.device) {
+                continue;
+            }
+
+            let mut usage = self.scan(&local.name, PodDir::new(data_dir, &volume.pod_uid).volume(&volume.name));
+            // However the wait ends, the channel holds the latest result.
+            let _ = tokio::time::timeout_at(deadline, usage.changed()).await;
+            volume.usage = usage.borrow().map(|used| disk.for_directory(local.capacity_bytes, used));
+        }
+    }
+
+    /// Starts a scan of the volume with this name if one is due, and returns the result of its latest scan.
+    fn scan(&self, name: &str, link: PathBuf) -> watch::Receiver<Option<DiskUsage>> {
+        let mut scans = self.scans.lock();
+        let scan = match scans.remove(name) {
+            Some(scan) if !scan.task.is_finished() => scan,
+            expired => Scan::start(link, expired.and_then(|scan| *scan.usage.borrow())),
+        };
+        let usage = scan.usage.clone();
+        scans.insert(name.to_owned(), scan);
+        usage
+    }
+
+    async fn measure_file_systems(&self, data_dir: &Path, volumes: &mut [PodVolumeStats]) {
         let mut measurements = Vec::new();
         for volume in volumes.iter_mut().filter(|volume| volume.is_mounted && volume.claim.is_some()) {
             let path = PodDir::new(data_dir, &volume.pod_uid).volume(&volume.name);
@@ -156,10 +284,10 @@ impl ClaimUsageMeter {
     }
 
     async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
-        let pending = self.0.clone();
+        let pending = self.pending.clone();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         {
-            let mut paths = self.0.lock();
+            let mut paths = self.pending.lock();
             if paths.len() >= MAX_PENDING_MEASUREMENTS || paths.contains(&path) {
                 return None;
             }
@@ -213,8 +341,42 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let meter = ClaimUsageMeter::default();
         assert!(FileSystemUsage::measure(dir.path()).is_some_and(|usage| usage.capacity_bytes >= usage.used_bytes));
-        meter.0.lock().insert(dir.path().to_owned());
+        meter.pending.lock().insert(dir.path().to_owned());
         assert_eq!(meter.measure_one(dir.path().to_owned()).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scan_counts_only_the_volumes_files_and_is_reused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| dir.path().join(name);
+        std::fs::create_dir(path("data")).expect("created");
+        std::fs::write(path("data/file"), vec![1; 1 << 20]).expect("written");
+        std::fs::write(path("neighbour"), vec![1; 1 << 20]).expect("written");
+        std::fs::hard_link(path("data/file"), path("data/again")).expect("linked");
+        std::os::unix::fs::symlink(dir.path(), path("data/escape")).expect("linked");
+        std::os::unix::fs::symlink(path("data"), path("link")).expect("linked");
+
+        let meter = ClaimUsageMeter::default();
+        let used_mib = async || {
+            let mut usage = meter.scan("pv", path("link"));
+            usage.changed().await.expect("scanned");
+            usage.borrow().map(|used| used.bytes >> 20)
+        };
+        assert_eq!(used_mib().await, Some(1));
+        std::fs::rename(path("neighbour"), path("data/more")).expect("moved");
+        assert_eq!(used_mib().await, Some(1));
+        tokio::time::sleep(MIN_SCAN_INTERVAL * 2).await;
+        assert_eq!(used_mib().await, Some(2));
+    }
+
+    #[test]
+    fn a_local_volume_is_full_at_its_capacity_or_with_its_disk() {
+        for (bytes, available_bytes, expected) in [(30, 1000, 70), (130, 1000, 0), (30, 5, 5)] {
+            let disk = FileSystemUsage { available_bytes, inodes: 90, inodes_free: 40, ..Default::default() };
+            let usage = disk.for_directory(100, DiskUsage { bytes, inodes: 3 });
+            assert_eq!([usage.capacity_bytes, usage.used_bytes, usage.available_bytes], [100, bytes, expected]);
+            assert_eq!([usage.inodes_used(), usage.inodes_free], [3, 40]);
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Tests of PersistentVolumeClaims whose data outlives pods: on a local directory of one node, and on a Docker volume
-//! driver.
+//! driver. A backup agent finds them where Velero looks.
 
 use std::os::unix::fs::{MetadataExt, symlink};
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
 use crate::support::tools::TestToolsImage;
-use crate::support::{LocalTestCluster, run};
+use crate::support::{LocalTestCluster, eventually, run};
 
 fn volume_and_claim(name: &str, mut spec: Value) -> [Value; 2] {
     (spec["capacity"], spec["accessModes"]) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
@@ -25,11 +25,46 @@ fn pod_with_claim(name: &str, claim: &str, read_only: bool) -> Value {
     pod(name, IDLE, json!({"volumeMounts": mounts}), spec)
 }
 
+/// Returns a pod with the name of its node and the mount of Velero's node agent.
+fn backup_agent(local: &LocalTestCluster, node: &str) -> Value {
+    let pods = ::kubelet::private_root_dir(&local.dir().join(node)).join("pods");
+    let mounts = json!([{"name": "pods", "mountPath": "/host_pods", "mountPropagation": "HostToContainer"}]);
+    let spec = json!({"nodeName": node, "volumes": [{"name": "pods", "hostPath": {"path": pods}}]});
+    pod(node, IDLE, json!({"volumeMounts": mounts}), spec)
+}
+
+/// Checks that the node's backup agent reads and writes the claim of the pod `writer`, and that the claim reports it.
+fn check_backup_and_usage(kubectl: &KubectlRunner, node: &str, claim: &str) {
+    let uid = kubectl.get("pod/writer", "{.metadata.uid}");
+    let path = if claim == "disk" { "local-volume/disk" } else { "csi/driver/mount" };
+    let restore = "perl -e 'print 1 x 2**21' > restored";
+    let script = format!("cd /host_pods/{uid}/volumes/kubernetes.io~{path} && {restore} && cat part/file");
+    assert_eq!(kubectl.sh(node, &script), "kept");
+    kubectl.sh("writer", "test -s /data/restored");
+
+    eventually("the claim reports its own usage", || {
+        let summary = kubectl.try_run(&format!("get --raw /api/v1/nodes/{node}/proxy/stats/summary"), &[])?;
+        let parsed: Value = serde_json::from_str(&summary).expect("JSON");
+        let mut volumes = parsed["pods"].as_array().into_iter().flatten().map(|pod| &pod["volume"][0]);
+        let volume = volumes.find(|volume| volume["pvcRef"]["name"] == claim).ok_or(summary.clone())?;
+        let mebibytes = ["usedBytes", "capacityBytes"].map(|field| volume[field].as_u64().map(|bytes| bytes >> 20));
+        if mebibytes == [Some(2), Some(1024)] { Ok(()) } else { Err(volume.to_string()) }
+    });
+}
+
 #[test]
 fn data_in_a_claim_outlives_its_pod() {
     let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up(1, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
+    let nodes = ["node-1", "node-2"];
+    kubectl.create(&nodes.map(|node| backup_agent(&local, node)));
+    let check_no_other_pod = |node: &str| {
+        let uid = kubectl.get(&format!("pod/{node}"), "{.metadata.uid}");
+        assert_eq!(kubectl.sh(node, "cd /host_pods && echo *"), uid);
+    };
+    nodes.into_iter().for_each(check_no_other_pod);
+
     let [disk, device, outside] = ["disk", "device", "outside"].map(|name| local.dir().join(name));
     [&disk, &device, &outside].iter().for_each(|dir| std::fs::create_dir(dir).expect("a directory"));
     symlink(&outside, disk.join("link")).expect("a link");
@@ -51,6 +86,7 @@ fn data_in_a_claim_outlives_its_pod() {
         assert_eq!(kubectl.get("pod/writer", r"{.metadata.annotations.hactl\.io/at-most-once}"), "", "not fenced");
         let node = kubectl.get("pod/writer", "{.spec.nodeName}");
         assert!(claim != "disk" || node == "node-2", "where its volume is");
+        check_backup_and_usage(&kubectl, &node, claim);
         let mut intruder = pod_with_claim("intruder", claim, false);
         intruder["spec"]["nodeName"] = json!(if node == "node-1" { "node-2" } else { "node-1" });
         assert!(kubectl.try_create(&[intruder]).expect_err("refused").contains("is used by pod writer"));
@@ -64,6 +100,7 @@ fn data_in_a_claim_outlives_its_pod() {
         kubectl.wait_for(&format!("pv/{claim}"), "{.status.phase}", "Released");
         assert_eq!(dir.join("part/file").metadata().expect("the data stays").gid(), 2000);
     }
+    nodes.into_iter().for_each(check_no_other_pod);
     assert_ne!(outside.metadata().expect("a directory").gid(), 2000, "no link is followed");
     run("docker", &["volume", "rm", &handle]);
 }
