@@ -38,6 +38,7 @@ pub mod backend;
 pub mod budget;
 pub mod cloud;
 pub mod controllers;
+pub mod diagnosis;
 pub mod eviction;
 #[cfg(test)]
 mod harness;

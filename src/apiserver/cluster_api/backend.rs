@@ -1,6 +1,9 @@
 //! The trait through which a master provides the documents of the cluster API.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use control::diagnosis::Entry;
 use control::what_if::{FailureTarget, WhatIfReport};
 use futures::stream::BoxStream;
 
@@ -32,6 +35,8 @@ pub trait ClusterApiBackend: Send + Sync + 'static {
     fn history(&self) -> Bytes;
     /// Streams the summary of all nodes: the current one, and then each that differs from the one before.
     fn watch_nodes(&self) -> ClusterDocumentStream;
+    /// Returns a recent diagnosis of all applications. The caller must remove what the user may not see.
+    async fn diagnosis(&self) -> Arc<[Entry]>;
     /// Predicts the effects of the failure of a machine or a zone.
     ///
     /// # Errors

@@ -1,10 +1,11 @@
 //! The paths below `/hactl/v1/`, which describe the cluster itself: its status, its recent history, a summary of its
-//! nodes, and the effects of a failure. `docs/reference/cluster-api.md` describes the documents.
+//! nodes, its failing applications, and the effects of a failure. See `docs/reference/cluster-api.md`.
 //!
 //! This module routes and authorizes the requests and ends their streams. The [`backend`] makes the documents.
 //!
 //! **Invariant:** nothing here needs a leader, because these paths matter most when there is none.
 
+mod applications;
 pub(crate) mod backend;
 
 use std::convert::Infallible;
@@ -24,6 +25,10 @@ use crate::context::ApiServer;
 use crate::request::query::QueryParams;
 use crate::request::route::CLUSTER_API_PREFIX;
 use crate::response::status::{Result, StatusError};
+use crate::workers::WorkerHandle;
+
+/// The path that needs no permission of its own, because its content is authorized for each namespace.
+pub(crate) const APPLICATIONS_PATH: &str = "/hactl/v1/applications";
 
 /// A stream ends after this time.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(5 * 60);
@@ -39,6 +44,7 @@ pub(crate) async fn serve(
     path: &str,
     query: &QueryParams,
     user: &UserIdentity,
+    work: &WorkerHandle,
 ) -> Result<Response> {
     // As for resources, anonymous access is rejected even if RBAC allows it.
     if user.is_in_group(UNAUTHENTICATED_GROUP) {
@@ -59,6 +65,11 @@ pub(crate) async fn serve(
         ("nodes", false) => first_document(&mut backend.watch_nodes()).await?.into(),
         ("nodes", true) => stream_body(server, backend.watch_nodes()).await?,
         (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),
+        ("applications", false) => {
+            let entries = backend.diagnosis().await;
+            let select = async { serde_json::to_vec(&applications::document(server, user, query, &entries)) };
+            work.run_on_pool(select).await.map_err(StatusError::internal)?.into()
+        }
         ("history", false) => backend.history().into(),
         (_, false) => {
             let mut report = backend.what_if(failure_target(query)?).await.map_err(status_error)?;
@@ -78,7 +89,7 @@ pub(crate) async fn serve(
 /// 404 for an unknown path.
 pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes>> {
     let revealed: &[&str] = match path.strip_prefix(CLUSTER_API_PREFIX) {
-        Some("status" | "history") => &[],
+        Some("status" | "history" | "applications") => &[],
         Some("nodes") => &["nodes", "pods"],
         Some("what-if") => &["nodes", "pods", "services"],
         _ => return Err(StatusError::no_such_path()),

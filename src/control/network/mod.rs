@@ -192,7 +192,7 @@ impl std::fmt::Display for DnsUpstreams {
 }
 
 /// Returns the name of an Ingress's class.
-fn ingress_class(ingress: &Ingress) -> Option<&str> {
+pub(crate) fn ingress_class(ingress: &Ingress) -> Option<&str> {
     typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class")
         .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref())
 }

@@ -28,6 +28,7 @@ use state::Key;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::diagnosis::DiagnosisCache;
 use super::history::{self, ClusterHistory};
 use super::{ISOLATED_LEADER_ROLE, Reporter, describe_no_leader, has_reachable_quorum, node_summary};
 use crate::config::Config;
@@ -155,6 +156,7 @@ pub struct MasterClusterApi {
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
     history: ClusterHistory,
+    diagnosis: DiagnosisCache,
     simulations: Arc<Semaphore>,
 }
 
@@ -174,6 +176,7 @@ impl MasterClusterApi {
             status: SharedCollection::new(),
             nodes: SharedCollection::new(),
             history: ClusterHistory::default(),
+            diagnosis: DiagnosisCache::default(),
             simulations: Arc::new(Semaphore::new(MAX_SIMULATIONS)),
         })
     }
@@ -257,6 +260,10 @@ impl ClusterApiBackend for MasterClusterApi {
             Some((latest, summaries))
         });
         documents.filter_map(std::future::ready).boxed()
+    }
+
+    async fn diagnosis(&self) -> Arc<[control::diagnosis::Entry]> {
+        self.diagnosis.get(&self.local.replica, &*self.usages).await
     }
 
     async fn what_if(&self, target: FailureTarget) -> Result<what_if::WhatIfReport, WhatIfError> {

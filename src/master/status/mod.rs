@@ -2,6 +2,7 @@
 
 mod address_problems;
 pub(crate) mod cluster_api;
+mod diagnosis;
 pub(crate) mod gauges;
 mod history;
 pub mod json;

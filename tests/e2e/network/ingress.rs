@@ -59,6 +59,16 @@ pub fn protects_or_closes_and_explains(Fixture { lab, .. }: &Fixture) {
         if log.contains(r#""status":401"#) { Ok(()) } else { Err(log) }
     });
     lab.kubectl.run("delete ingress admin", &[]);
+
+    lab.kubectl.run("create ingress admin --rule trio.example/admin*=trio:81", &[]);
+    eventually("the masters know the edge's own errors", || {
+        expect_status("", "503");
+        let output = lab.kubectl.run("get --raw /hactl/v1/applications", &[]);
+        let document: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+        let has_errors = document["traffic"]["errors"].as_f64() > Some(0.0);
+        if has_errors && output.contains("MissingPort") { Ok(()) } else { Err(output) }
+    });
+    lab.kubectl.run("delete ingress admin", &[]);
 }
 
 pub fn a_rollout_loses_no_request_and_all_are_counted(Fixture { lab, router, .. }: &Fixture) {

@@ -1,8 +1,11 @@
 //! Tests the authorization of the paths below `/hactl/v1/`, and the termination of their streams.
 
+use std::sync::Arc;
+
 use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
+use control::diagnosis::{Cause, Entry, Severity};
 use control::what_if::{FailureTarget, LostClaim, WhatIfReport};
 use futures::{StreamExt, stream};
 use http::StatusCode;
@@ -30,6 +33,18 @@ impl ClusterApiBackend for FakeDependencies {
 
     fn watch_nodes(&self) -> ClusterDocumentStream {
         self.watch_status()
+    }
+
+    async fn diagnosis(&self) -> Arc<[Entry]> {
+        let cause = Cause { severity: Severity::Failing, reason: "", message: String::new(), pod: None, log: None };
+        let entry = |(namespace, resource): (&str, &str)| Entry {
+            namespace: namespace.into(),
+            resource: resource.into(),
+            cause: Some(cause.clone()),
+            covered_by: (resource == "services").then_some("ingresses"),
+            ..Entry::default()
+        };
+        [("own", "jobs"), ("own", "services"), ("own", "ingresses"), ("other", "pods")].map(entry).into()
     }
 
     async fn what_if(&self, target: FailureTarget) -> Result<WhatIfReport, WhatIfError> {
@@ -119,4 +134,41 @@ async fn a_stream_of_the_cluster_api_counts_as_a_watch_and_ends() {
         assert_eq!(began.elapsed().as_secs(), seconds);
         api.shutdown.cancel();
     }
+}
+
+#[tokio::test]
+async fn applications_are_shown_only_to_those_who_may_list_them() {
+    let mut api = TestApiServer::with_replica(replica::memory::start());
+    let rule = json!({"apiGroups": [""], "resources": ["pods", "events", "services"], "verbs": ["list"]});
+    let binding = json!({
+        "metadata": {"name": "tenant"},
+        "roleRef": {"kind": "ClusterRole", "name": "tenant"},
+        "subjects": [{"kind": "User", "name": "tenant"}],
+    });
+    for (path, object) in [
+        ("/api/v1/namespaces".to_owned(), json!({"metadata": {"name": "own"}})),
+        (format!("{RBAC}/clusterroles"), json!({"metadata": {"name": "tenant"}, "rules": [rule]})),
+        (format!("{RBAC}/namespaces/own/rolebindings"), binding),
+    ] {
+        let created = api.post(&path, object).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+    }
+
+    let named = |name| Some(UserIdentity::authenticated(name, Vec::new()));
+    for (user, query, resources, workloads) in [
+        (api.user.clone(), "", json!(["jobs", "ingresses", "pods"]), 2),
+        (named("tenant"), "", json!(["jobs", "services"]), 1),
+        (named("tenant"), "?namespace=other", json!([]), 0),
+        (named("stranger"), "", json!([]), 0),
+    ] {
+        api.user = user;
+        let document = api.get(&format!("/hactl/v1/applications{query}")).await.body;
+        let listed = document["items"].as_array().expect("items").iter().map(|item| &item["resource"]);
+        assert_eq!(json!(Vec::from_iter(listed)), resources);
+        assert_eq!(document["workloads"], workloads);
+        assert_eq!(document["complete"], workloads == 2);
+    }
+
+    api.user = None;
+    assert_eq!(api.get("/hactl/v1/applications").await.status, StatusCode::UNAUTHORIZED);
 }

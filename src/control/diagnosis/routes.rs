@@ -1,0 +1,383 @@
+//! Follows requests from the host of an Ingress to the port of a pod, and finds the link at which they end.
+//!
+//! ```text
+//! Host ─▶ Class ─▶ Secret ─▶ Service ─▶ Pods ─▶ Port
+//! ```
+//!
+//! Routes are translated, and hosts assigned, by the code that configures the proxies.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service, ServicePort};
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::selector::LabelSelector;
+use objects::typed::{items, text};
+use routing::{PathMatch, Port, Route, Rule};
+use state::{Key, Record};
+
+use super::Severity::{Failing, Waiting, Warning};
+use super::workloads::Workloads;
+use super::{Cause, Cluster, Entry, Evidence, Link, RequestRate, RequestRates, pods, unreadable, worst};
+use crate::controllers::network::endpointslice;
+use crate::network::ingress::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
+use crate::network::ingress::{self, Translation};
+use crate::network::{self, GROUP, backends};
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
+
+/// Maximum number of chains in one entry.
+const MAX_CHAINS: usize = 50;
+/// Maximum number of a Service's pods whose ports are read. Each is of another controller.
+const MAX_SAMPLED_PODS: usize = 4;
+/// Maximum number of ports that a message lists.
+const MAX_LISTED_PORTS: usize = 8;
+/// The share of failed requests from which a Service gets a warning, and from which it is failing.
+const WARNING_ERROR_SHARE: f64 = 0.05;
+const FAILING_ERROR_SHARE: f64 = 0.5;
+/// Time for which a refused connection counts if no request follows it.
+const REFUSAL_TTL_MS: i64 = 300_000;
+/// The reason of a Service whose pods are reported with their workload.
+const NO_READY_POD: &str = "NoReadyPod";
+
+pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: &RequestRates) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    let mut services = BTreeMap::new();
+    for (key, stored) in cluster.list("", "services") {
+        let Ok(service) = record::decode(stored) else {
+            entries.push(Entry::new(key, "", Some(unreadable())));
+            continue;
+        };
+        services.insert(key, Backend::new(cluster, workloads, key, service, rates.get(key).copied()));
+    }
+
+    let mut hosts = HostClaims::default();
+    let mut sites = Vec::new();
+    for (key, stored) in cluster.list(GROUP, "ingresses") {
+        let Ok(ingress) = record::decode::<Ingress>(stored) else {
+            entries.push(Entry::new(key, "", Some(unreadable())));
+            continue;
+        };
+        let Translation { route, errors, .. } = ingress::translate(cluster.state, &ingress);
+        let mut rejection = None;
+        if network::is_builtin_ingress(cluster.state, &ingress) {
+            hosts.set(key, Some(CompiledIngress::new(&ingress, route.clone(), stored.created)));
+            rejection = errors.first().map(|error| Failing.because("RouteRejected", error));
+        }
+        let events = cluster.events(key, stored, &["NotServed", "BackendFailed"]);
+        sites.push(Site { cluster, key, class: class_link(cluster, &ingress), route, rejection, events });
+    }
+
+    let resolved = hosts.resolve();
+    let resolved = BTreeMap::from_iter(resolved.iter().map(|one| (&one.key, one)));
+    entries.extend(sites.iter().map(|site| site.entry(&services, resolved.get(site.key).copied())));
+
+    let reported = entries.iter().filter_map(|entry| Some((entry.namespace.clone(), entry.cause.clone()?.message)));
+    let reported = BTreeSet::from_iter(reported);
+    for (key, backend) in services {
+        let mut entry = backend.entry();
+        let is_reported = |cause: &Cause| reported.contains(&(key.namespace.clone(), cause.message.clone()));
+        if entry.cause.as_ref().is_some_and(|cause| cause.reason == "ServerErrors" || is_reported(cause)) {
+            entry.covered_by.get_or_insert("ingresses");
+        }
+        entries.push(entry);
+    }
+    entries
+}
+
+fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
+    chain.iter().filter_map(|link| link.cause.clone())
+}
+
+/// Builds an entry. A fault of the object itself is preferred to one that a workload reports too.
+fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<Cause>) -> Entry {
+    chains.sort_by_cached_key(|chain| Reverse(causes(chain).map(|cause| cause.severity).max()));
+    chains.truncate(MAX_CHAINS);
+
+    let (inherited, own): (Vec<_>, Vec<_>) = found.into_iter().partition(|cause| cause.reason == NO_READY_POD);
+    let covered_by = own.is_empty().then_some("pods");
+    Entry { chains, covered_by, ..Entry::new(key, summary, worst(own).or_else(|| worst(inherited))) }
+}
+
+/// A Service with its pods.
+struct Backend<'a> {
+    key: &'a Key,
+    service: Service,
+    pods: Link,
+    ready_addresses: BTreeSet<&'a str>,
+    /// The ports that the Ready pods declare.
+    declared: Vec<ContainerPort>,
+    traffic: Option<RequestRate>,
+}
+
+impl<'a> Backend<'a> {
+    fn new(
+        cluster: &Cluster<'a>,
+        workloads: &Workloads<'_>,
+        key: &'a Key,
+        service: Service,
+        traffic: Option<RequestRate>,
+    ) -> Self {
+        let pods = Link::new("Pods", "no selector", None);
+        let mut backend = Self { key, service, pods, ready_addresses: BTreeSet::new(), declared: Vec::new(), traffic };
+        let Some(selector) = backends::selector_of(&backend.service) else {
+            let selector = LabelSelector::from_map([(&endpointslice::SERVICE_NAME.to_owned(), &key.name)]);
+            let slices = (endpointslice::GROUP, "endpointslices");
+            if query::selected(cluster.state, slices, &key.namespace, &selector).is_empty() {
+                let message = format!("Service {} has neither a selector nor endpoints", key.name);
+                backend.pods.cause = Some(Failing.because("NoEndpoints", message));
+            }
+            return backend;
+        };
+
+        let mut selected = query::selected(cluster.state, ("", "pods"), &key.namespace, &selector);
+        selected.retain(|(_, pod)| PodHeader::new(pod).is_active());
+        let ready =
+            Vec::from_iter(selected.iter().map(|(_, pod)| &***pod).filter(|pod| PodHeader::new(pod).is_ready()));
+        let cause = match selected.first() {
+            None => Some(explain_empty_selection(workloads, key, &selector)),
+            Some((pod_key, pod)) if ready.is_empty() => {
+                pods::cause(cluster, pod_key, pod).map(|cause| no_ready_pod(key, cause))
+            }
+            Some(_) => None,
+        };
+
+        backend.pods = Link::new("Pods", format!("{} of {} Ready", ready.len(), selected.len()), cause);
+        backend.ready_addresses = ready.iter().map(|pod| PodHeader::new(pod).pod_ip()).collect();
+        backend.declared = declared_ports(&ready);
+        backend
+    }
+
+    /// Returns the links from one port of the Service on. `refusals` are Events about refused connections.
+    fn chain(&self, port: &ServicePort, refusals: &[&Evidence]) -> Vec<Link> {
+        let service = Link::new("Service", format!("{}:{}", self.key.name, port.port), None);
+        let mut chain = vec![service, self.pods.clone()];
+        if self.pods.cause.is_none() {
+            let target = match &port.target_port {
+                Some(IntOrString::String(name)) => name.clone(),
+                Some(IntOrString::Int(number)) => number.to_string(),
+                None => port.port.to_string(),
+            };
+            let cause = self.check_target(&target, refusals).or_else(|| self.check_errors());
+            chain.push(Link::new("Port", target, cause));
+        }
+        chain
+    }
+
+    /// `target` is the number or the name of a port of the pods.
+    fn check_target(&self, target: &str, refusals: &[&Evidence]) -> Option<Cause> {
+        if self.ready_addresses.is_empty() {
+            return None;
+        }
+
+        let number = target.parse::<i32>().ok();
+        let declared = self.declared.iter().find(|one| Some(one.container_port) == number || text(&one.name) == target);
+        let describe = |port: &ContainerPort| match &port.name {
+            Some(name) => format!("{} ({name})", port.container_port),
+            None => port.container_port.to_string(),
+        };
+        let others = BTreeSet::from_iter(self.declared.iter().take(MAX_LISTED_PORTS).map(describe));
+        let others = if others.is_empty() { "no port".into() } else { Vec::from_iter(others).join(", ") };
+        let sends = format!("Service {} sends to targetPort {target}", self.key.name);
+        let mismatch = format!("{sends}, but its pods declare {others}");
+        let Some(number) = number.or(declared.map(|port| port.container_port)) else {
+            return Some(Failing.because("WrongTargetPort", mismatch));
+        };
+        if self.traffic.is_some_and(|rate| rate.errors < rate.requests) {
+            return None;
+        }
+
+        let suffix = format!(":{number}: Connection refused");
+        let mut refused = refusals.iter().filter_map(|event| event.message.split_once(&suffix)?.0.rsplit(' ').next());
+        let is_refused = refused.any(|address| self.ready_addresses.contains(address));
+        if declared.is_none() && !self.declared.is_empty() {
+            // A program may listen on a port that its pod does not declare.
+            let severity = if is_refused || self.traffic.is_some() { Failing } else { Warning };
+            return Some(severity.because("WrongTargetPort", mismatch));
+        }
+        is_refused.then(|| Failing.because("WrongTargetPort", format!("{sends}, on which its pods refuse connections")))
+    }
+
+    fn check_errors(&self) -> Option<Cause> {
+        let share =
+            self.traffic.map(|rate| rate.errors / rate.requests).filter(|share| *share >= WARNING_ERROR_SHARE)?;
+        let severity = if share >= FAILING_ERROR_SHARE { Failing } else { Warning };
+        let message = format!("{:.0}% of the requests to Service {} get a 5xx status", share * 100.0, self.key.name);
+        Some(severity.because("ServerErrors", message))
+    }
+
+    fn entry(&self) -> Entry {
+        let ports = backends::ports_of(&self.service);
+        // Something other than pods may serve a Service without a selector.
+        let ports = if backends::selector_of(&self.service).is_some() { ports } else { &[] };
+        let chains = Vec::from_iter(ports.iter().take(MAX_CHAINS).map(|port| self.chain(port, &[])));
+
+        // Charts often add a port for an optional feature, so one port that works is enough.
+        let per_port = chains.iter().map(|chain| worst(causes(chain)));
+        let mut found = per_port.collect::<Option<Vec<_>>>().unwrap_or_default();
+        // Only an Ingress shows that a Service must have pods. One for standby replicas may have none.
+        found.retain(|cause| cause.reason != "ScaledToZero");
+        for cause in found.iter_mut().filter(|cause| cause.reason == "NoMatchingPod") {
+            cause.severity = Warning;
+        }
+
+        let spec = self.service.spec.clone().unwrap_or_default();
+        let address = match network::load_balancer_ingress(&self.service).first() {
+            Some(balancer) => balancer.ip.as_ref().or(balancer.hostname.as_ref()),
+            None if text(&spec.type_) == "LoadBalancer" => None,
+            None => spec.external_name.as_ref().or(spec.cluster_ip.as_ref()),
+        };
+        if address.is_none() && !chains.is_empty() {
+            found.push(Warning.because("NoAddress", "No load balancer has given this Service an address"));
+        }
+        let address = address.map_or("without an address", String::as_str);
+        let summary = format!("{} {address}, {}", text(&spec.type_), self.pods.text);
+        Entry { traffic: self.traffic, ..entry_of(self.key, summary, chains, found) }
+    }
+}
+
+fn declared_ports(pods: &[&Record]) -> Vec<ContainerPort> {
+    let mut owners = BTreeSet::new();
+    let samples = pods.iter().filter(|pod| query::controller_of(pod).is_none_or(|owner| owners.insert(owner)));
+    // As for the endpoint controllers, a damaged pod has no ports.
+    let specs = samples.take(MAX_SAMPLED_PODS).filter_map(|pod| record::typed::<Pod>(pod)?.spec);
+    let containers = specs.flat_map(|spec| spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default()));
+    containers.flat_map(|container| container.ports.unwrap_or_default()).collect()
+}
+
+fn no_ready_pod(service: &Key, cause: Cause) -> Cause {
+    let severity = if cause.severity == Waiting { Waiting } else { Failing };
+    let message = format!("Service {} has no Ready pod. {}", service.name, cause.message);
+    Cause { severity, reason: NO_READY_POD, message, ..cause }
+}
+
+fn explain_empty_selection(workloads: &Workloads<'_>, service: &Key, selector: &LabelSelector) -> Cause {
+    let mut templates = workloads.templates.get(service.namespace.as_str()).into_iter().flatten();
+    let Some(template) = templates.find(|template| selector.matches(&template.labels)) else {
+        let message = format!("The selector {selector} of Service {} matches no pod", service.name);
+        return Failing.because("NoMatchingPod", message);
+    };
+
+    match &workloads.entries[template.entry].cause {
+        Some(cause) => no_ready_pod(service, cause.clone()),
+        None => Warning.because("ScaledToZero", format!("The workload behind Service {} wants no pods", service.name)),
+    }
+}
+
+fn class_link(cluster: &Cluster<'_>, ingress: &Ingress) -> Link {
+    let class = network::ingress_class(ingress);
+    let exists = class.is_some_and(|name| cluster.state.get(&Key::new(GROUP, "ingressclasses", "", name)).is_some());
+    // Other controllers may serve an Ingress that has no class, or only the annotation, without an IngressClass.
+    let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let is_adopted = balancer.is_some_and(|balancer| !items(&balancer.ingress).is_empty())
+        && ingress.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_none());
+
+    let problem =
+        class.map_or("It has no ingressClassName".into(), |name| format!("IngressClass {name} does not exist"));
+    let cause = Failing.because("MissingClass", format!("{problem}, so nothing serves this Ingress"));
+    Link::new("Class", class.unwrap_or("none"), (!exists && !is_adopted).then_some(cause))
+}
+
+/// An Ingress with its translation.
+struct Site<'a> {
+    cluster: &'a Cluster<'a>,
+    key: &'a Key,
+    class: Link,
+    route: Route,
+    rejection: Option<Cause>,
+    events: Vec<Evidence>,
+}
+
+impl Site<'_> {
+    /// `resolved` is `None` for an Ingress of another controller.
+    fn entry(&self, services: &BTreeMap<&Key, Backend<'_>>, resolved: Option<&ConflictResolvedIngress>) -> Entry {
+        let conflict = resolved.and_then(|one| one.conflict.as_ref()).map(|why| Failing.because("HostConflict", why));
+        let served = resolved.iter().flat_map(|one| &one.route.rules).map(|rule| (&rule.host, rule.path.text()));
+        let served = BTreeSet::from_iter(served);
+        let mut certificates = BTreeMap::new();
+        for listener in self.route.listeners.iter().filter(|listener| !listener.secret.is_empty()) {
+            certificates.extend(listener.hosts.iter().map(|host| (host.as_str(), &listener.secret)));
+            if listener.hosts.is_empty() {
+                certificates.insert("", &listener.secret);
+            }
+        }
+
+        let mut chains = Vec::new();
+        let mut rates = BTreeMap::new();
+        for rule in &self.route.rules {
+            let lost = conflict.clone().filter(|_| !served.contains(&(&rule.host, rule.path.text())));
+            let path = if rule.path == PathMatch::Default { " (default)" } else { rule.path.text() };
+            let host = Link::new("Host", format!("{}{path}", host_of(rule)), self.rejection.clone().or(lost));
+            let mut chain = vec![host, self.class.clone()];
+
+            let wildcard = rule.host.split_once('.').map(|(_, domain)| format!("*.{domain}")).unwrap_or_default();
+            let secret = [rule.host.as_str(), &wildcard, ""].into_iter().find_map(|host| certificates.get(host));
+            chain.extend(secret.map(|name| Link::new("Secret", name, self.check_secret(name))));
+
+            let backend = services.get(&Key::new("", "services", &self.key.namespace, &rule.backend.service));
+            // Another controller may support a backend that is not a Service, or is an ExternalName.
+            let is_external =
+                backend.and_then(|backend| backend.service.spec.as_ref()?.external_name.as_ref()).is_some();
+            if resolved.is_some() || !(is_external || rule.backend.service.is_empty()) {
+                chain.extend(self.backend_links(rule, backend));
+            }
+            rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
+            chains.push(chain);
+        }
+
+        let mut found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(self.rejection.clone()));
+        found.extend(self.route.secrets().filter(|name| !name.is_empty()).filter_map(|name| self.check_secret(name)));
+        let hosts = Vec::from_iter(BTreeSet::from_iter(self.route.rules.iter().map(host_of)));
+        let traffic = rates.into_values().reduce(|sum, rate| RequestRate {
+            requests: sum.requests + rate.requests,
+            errors: sum.errors + rate.errors,
+        });
+        Entry { traffic, ..entry_of(self.key, hosts.join(", "), chains, found) }
+    }
+
+    /// Only proxies read a Secret's content, so their Event about its current version tells whether it is usable.
+    fn check_secret(&self, name: &str) -> Option<Cause> {
+        let Some(secret) = self.cluster.state.get(&Key::new("", "secrets", &self.key.namespace, name)) else {
+            return Some(Failing.because("MissingSecret", format!("Secret {name} does not exist")));
+        };
+
+        let complaint = format!("Secret {name:?} cannot be used");
+        let current = self.events.iter().filter(|event| event.revision > secret.revision);
+        let mut problems = current.flat_map(|event| event.message.split("; "));
+        let problem = problems.find(|problem| problem.contains(&complaint) && !problem.ends_with("it is missing"))?;
+        Some(Failing.because("InvalidSecret", problem))
+    }
+
+    fn backend_links(&self, rule: &Rule, backend: Option<&Backend<'_>>) -> Vec<Link> {
+        let routing::Backend { service, port } = &rule.backend;
+        let broken = |reason, message: String| {
+            vec![Link::new("Service", format!("{service}:{port}"), Some(Failing.because(reason, message)))]
+        };
+        if service.is_empty() {
+            return broken("MissingService", "The backend is not a Service".into());
+        }
+        let Some(backend) = backend else {
+            return broken("MissingService", format!("Service {service} does not exist"));
+        };
+
+        let ports = backends::ports_of(&backend.service);
+        let found = ports.iter().find(|one| match port {
+            Port::Number(number) => one.port.unsigned_abs() == *number,
+            Port::Name(name) => text(&one.name) == name,
+        });
+        let Some(found) = found else {
+            let others = Vec::from_iter(ports.iter().take(MAX_LISTED_PORTS).map(|one| one.port.to_string()));
+            let others = if others.is_empty() { "none".into() } else { others.join(", ") };
+            return broken("MissingPort", format!("Service {service} has no port {port}; it has {others}"));
+        };
+
+        let is_recent = |event: &Evidence| self.cluster.elapsed_ms(event.last_seen_ms) < REFUSAL_TTL_MS;
+        let refusals = self.events.iter().filter(|event| backend.traffic.is_some() || is_recent(event));
+        backend.chain(found, &Vec::from_iter(refusals))
+    }
+}
+
+fn host_of(rule: &Rule) -> &str {
+    if rule.host.is_empty() { "*" } else { &rule.host }
+}
