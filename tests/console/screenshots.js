@@ -10,7 +10,7 @@ import { createWatchedContext, launchChromium, signInWithToken } from "./support
 const VIEWPORTS = { laptop: { width: 1366, height: 800 }, phone: { width: 390, height: 844 } };
 const MAIN_ROUTES = ["#/", "#/nodes", "#/what-if", "#/workloads"];
 /** The pages of one object. The first link that matches each is followed. */
-const DETAIL_ROUTES = [/^#\/nodes\/./, /^#\/what-if\/node\/./, /^#\/workloads\/.+\/deployments\/./, /\/pods\/./];
+const DETAIL_ROUTES = [/^#\/nodes\/./, /^#\/what-if\/node\/./, /\/deployments\/./, /\/pods\/./, /\/ingresses\/./];
 /** A live page is never finished, so it gets this long to load its data. */
 const SETTLE_MS = Number(process.env.SETTLE_MS ?? 2500);
 

@@ -71,7 +71,7 @@ export async function apply(object) {
   const { apiVersion, kind, metadata } = object;
   const group = apiVersion === "v1" ? "/api/v1" : `/apis/${apiVersion}`;
   const scope = metadata.namespace ? `/namespaces/${metadata.namespace}` : "";
-  const path = `${group}${scope}/${kind.toLowerCase()}s/${metadata.name}`;
+  const path = `${group}${scope}/${kind.toLowerCase().replace(/s$/, "se")}s/${metadata.name}`;
   const headers = { "Content-Type": "application/apply-patch+yaml" };
   await api(`${path}?fieldManager=test&force=true`, { method: "PATCH", headers, body: object });
   return path;

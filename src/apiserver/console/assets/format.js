@@ -42,6 +42,11 @@ export function percent(part, whole) {
   return part == null || !whole ? NONE : `${Math.round((100 * part) / whole)}%`;
 }
 
+/** Formats the share of requests that fail, without rounding a small one to zero: `0.031%`, `42%`. */
+export function errorRate(errors, requests) {
+  return errors == null || !requests ? NONE : `${number(Math.min(100, (100 * errors) / requests))}%`;
+}
+
 /** Formats bytes: `1.5 GiB`. */
 export function bytes(value) {
   if (value == null) return NONE;

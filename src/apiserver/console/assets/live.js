@@ -79,17 +79,17 @@ export function useConnectionReport(stale) {
 }
 
 /**
- * Gets a URL, and again every `intervalMs` while the tab is visible.
+ * Gets a URL, and again every `intervalMs` while the tab is visible. The other options are those of `request`.
  *
  * @returns {{data: any, loading: boolean, error: ?ApiError, stale: boolean, reload: () => void}}
  */
-export function useFetch(url, { intervalMs = 0, accept } = {}) {
+export function useFetch(url, { intervalMs = 0, accept, text } = {}) {
   const [version, setVersion] = useState(0);
   const active = useStore(visible) || !intervalMs;
   const state = useSource(url, { active, version }, async (signal, sink) => {
     while (!signal.aborted) {
       try {
-        sink.data(await request(url, { signal, accept }));
+        sink.data(await request(url, { signal, accept, text }));
         if (!intervalMs) return;
       } catch (error) {
         if (!error.transient && !(intervalMs && error.code === 404)) throw error;

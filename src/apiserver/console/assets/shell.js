@@ -2,7 +2,7 @@
 
 import { useAccess } from "./access.js";
 import { clusterStatus, useClusterStatus } from "./cluster-status.js";
-import { Badge, Empty, ErrorState, Loading, Notice, PageHeader } from "./components.js";
+import { Badge, Empty, ErrorState, Notice, PageHeader } from "./components.js";
 import { Announcements } from "./dialog.js";
 import { clock, printable } from "./format.js";
 import { brokenConnections, reconnectWatches, useStream } from "./live.js";
@@ -10,7 +10,7 @@ import { NodesPage } from "./pages/nodes.js";
 import { OverviewPage } from "./pages/overview.js";
 import { WhatIfPage } from "./pages/what-if.js";
 import { WorkloadsPage } from "./pages/workloads.js";
-import { href, redirect, route } from "./router.js";
+import { href, route } from "./router.js";
 import { UNNAMED_USER, session, signOut } from "./session.js";
 import { useStore } from "./store.js";
 import { html, useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "./view.js";
@@ -22,7 +22,7 @@ const NOTICE_DELAY_MS = 1500;
 
 /** `path` is what a user must be allowed to get in order to be offered the section. */
 const SECTIONS = [
-  { segment: undefined, title: "Overview", path: "/hactl/v1/status" },
+  { segment: undefined, title: "Overview" },
   { segment: "nodes", title: "Nodes", path: "/hactl/v1/nodes" },
   { segment: "what-if", title: "What if", path: "/hactl/v1/what-if" },
   { segment: "workloads", title: "Workloads" },
@@ -34,9 +34,6 @@ export function Shell({ config, user }) {
   const mayReadStatus = useSectionAccess("/hactl/v1/status");
   const main = useRef();
   useNavigation(segments, main);
-  useEffect(() => {
-    if (mayReadStatus === false && segments.length === 0) redirect("workloads");
-  }, [mayReadStatus, segments]);
 
   return html`
     <button type="button" class="skip-link" onClick=${() => main.current.focus()}>Skip to content</button>
@@ -68,7 +65,7 @@ function Page({ segments, mayReadStatus }) {
   const [section, first, second, third] = segments;
   switch (section) {
     case undefined:
-      return mayReadStatus ? html`<${OverviewPage} />` : html`<${Loading} />`;
+      return html`<${OverviewPage} mayReadStatus=${mayReadStatus} />`;
     case "nodes":
       return html`<${NodesPage} name=${first} />`;
     case "what-if":

@@ -82,7 +82,8 @@ function ColumnHeader({ column, order, onSort }) {
   return html`<th scope="col" class=${column.class} aria-sort=${direction}>${column.sort ? button : column.title}</th>`;
 }
 
-function Pager({ label, page, pages, onPage }) {
+/** The buttons that choose among `pages` pages. The first `page` is 0. */
+export function Pager({ label, page, pages, onPage }) {
   // A button that is really disabled would lose the focus on the first and the last page.
   const button = (text, target) => {
     const exists = target >= 0 && target < pages;

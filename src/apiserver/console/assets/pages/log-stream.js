@@ -54,12 +54,17 @@ class LogBuffer {
   }
 }
 
+/** Makes a line of a log printable. */
+export function printableLine(text) {
+  return printable(text.replace(COLOUR, "").replace(/\r$/, ""));
+}
+
 function parseLine(raw, id) {
   const [prefix = "", seconds, fraction = ""] = TIMESTAMP.exec(raw) ?? [];
-  const text = raw.slice(prefix.length, MAX_LINE_LENGTH).replace(COLOUR, "").replace(/\r$/, "");
+  const text = raw.slice(prefix.length, MAX_LINE_LENGTH);
   // With a fixed width, times compare as strings.
   const time = seconds && `${seconds}.${fraction.padEnd(9, "0")}Z`;
-  return { id, time, text: printable(text) + (raw.length > MAX_LINE_LENGTH ? " … (line cut)" : "") };
+  return { id, time, text: printableLine(text) + (raw.length > MAX_LINE_LENGTH ? " … (line cut)" : "") };
 }
 
 const CONNECTING = { lines: [], phase: "connecting", error: null };

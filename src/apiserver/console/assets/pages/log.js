@@ -27,7 +27,8 @@ export function LogCard({ pod, containers }) {
   const [options, setOptions] = useState({ previous: false, timestamps: false, wrap: true });
   if (!allowed) return null;
 
-  const container = containers.find((one) => one.name === chosen) ?? containers.find((one) => !one.type);
+  const failing = containers.find(({ status }) => status?.restartCount > 0 && !status.ready);
+  const container = containers.find((one) => one.name === chosen) ?? failing ?? containers.find((one) => !one.type);
   const { containerID, restartCount = 0, state } = container.status ?? {};
   const previous = options.previous && restartCount > 0;
   const url = withQuery(path`/api/v1/namespaces/${namespace}/pods/${name}/log`, {

@@ -1,4 +1,4 @@
-// The Overview: how many more failures the control plane survives, what is wrong, and what has happened.
+// The Overview: which applications fail, how many more failures the control plane survives, and what has happened.
 
 import { useClusterStatus } from "../cluster-status.js";
 import { Age, Badge, Card, Empty, Icon, Stat, Table, placeholder } from "../components.js";
@@ -17,6 +17,8 @@ import {
 import { useFetch } from "../live.js";
 import { Plot } from "../plot.js";
 import { html, useEffect } from "../view.js";
+import { Applications, applicationsVerdict } from "./applications.js";
+import { useDiagnosis } from "./diagnosis.js";
 
 const HISTORY_INTERVAL_MS = 5000;
 
@@ -27,21 +29,30 @@ const TIMELINE_TYPES = {
   Upgrade: { tone: "neutral", label: "Upgrade" },
 };
 
-/** The page at `#/`. */
-export function OverviewPage() {
+/** The page at `#/`. A user who may not read the status sees only applications. */
+export function OverviewPage({ mayReadStatus }) {
   const result = useClusterStatus();
-  const status = result.data;
+  const { data: status, stale } = result;
+  // Without a leader, the status of pods is not updated.
+  const polled = useDiagnosis();
+  const diagnosis = { ...polled, stale: polled.stale || Boolean(status && !status.leader) };
+
+  // Nothing at the top is green while an application fails, or while that is not known.
+  const [tone] = applicationsVerdict(diagnosis);
+  const shared = { status, stale, okTone: tone === "ok" || tone === "info" ? "ok" : "neutral" };
+  const applications = html`<${Applications} key="applications" result=${diagnosis} />`;
+  const controlPlane =
+    mayReadStatus &&
+    html`<div key="control-plane" class="stack">
+      ${placeholder(result) ?? html`<${Headline} ...${shared} />`}
+      ${status && status.complete !== false && html`<${Problems} ...${shared} diagnosed=${polled.data?.complete} />`}
+    </div>`;
+  // A problem of the cluster comes first, because it may be why applications fail.
+  const hasProblems = status?.complete !== false && status?.problems.length > 0;
   return html`
     <h1 class="visually-hidden">Overview</h1>
-    ${
-      placeholder(result) ??
-      html`
-        <${Headline} status=${status} stale=${result.stale} />
-        ${status.complete !== false && html`<${Problems} status=${status} stale=${result.stale} />`}
-        <${Masters} status=${status} />
-        <${History} leader=${status.leader} />
-      `
-    }
+    ${hasProblems ? [controlPlane, applications] : [applications, controlPlane]}
+    ${status && html`<${Masters} status=${status} /><${History} leader=${status.leader} />`}
   `;
 }
 
@@ -61,13 +72,13 @@ function verdict({ quorum, leader, problems }, stale) {
   return [tone, `The cluster survives ${plural(failuresTolerated, "more master failure")}`, detail];
 }
 
-function Headline({ status, stale }) {
+function Headline({ status, stale, okTone }) {
   const [tone, title, detail] = verdict(status, stale);
   const tolerated = status.quorum?.failuresTolerated;
   const nodes = status.complete === false ? null : status.nodeCounts;
   const notReady = nodes && nodes.total - nodes.ready;
   return html`
-    <section class="card headline tone-${tone}">
+    <section class="card headline tone-${tone === "ok" ? okTone : tone}">
       <div class="survival">
         <div class="survival-figure" aria-hidden="true">
           <span data-testid="failures-tolerated">${tolerated >= 0 ? tolerated : NONE}</span>
@@ -114,7 +125,7 @@ function withCommands(text) {
     .map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 }
 
-function Problems({ status: { problems, notices, upgrade, workloads, writeCommitted }, stale }) {
+function Problems({ status: { problems, notices, upgrade, workloads, writeCommitted }, stale, okTone, diagnosed }) {
   const rows = [
     ...problems.map((text) => ({ tone: "bad", label: "Problem", text })),
     ...notices.map((text) => ({ tone: "info", label: "Note", text })),
@@ -127,7 +138,7 @@ function Problems({ status: { problems, notices, upgrade, workloads, writeCommit
   ) {
     rows.push({ tone: "info", label: "Upgrade", text: upgrade.summary });
   }
-  if (workloads?.notReady > 0) {
+  if (!diagnosed && workloads?.notReady > 0) {
     const { notReady, total, examples } = workloads;
     const names = examples.join(", ") + (notReady > examples.length ? " and more" : "");
     const text = `Workloads that lack Ready pods: ${number(notReady)} of ${number(total)} (${names})`;
@@ -136,7 +147,7 @@ function Problems({ status: { problems, notices, upgrade, workloads, writeCommit
   if (stale || (problems.length === 0 && !writeCommitted)) {
     rows.unshift({ tone: "warn", label: "Status", text: "The current status of the cluster is not confirmed" });
   } else if (problems.length === 0) {
-    rows.unshift({ tone: "ok", label: "Status", text: "Nothing is wrong with the masters or the nodes" });
+    rows.unshift({ tone: okTone, label: "Status", text: "Nothing is wrong with the masters or the nodes" });
   }
   return html`
     <${Card} title=${problems.length > 0 && plural(problems.length, "problem")} flush data-testid="problems">

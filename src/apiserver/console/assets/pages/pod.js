@@ -8,11 +8,13 @@ import { useFetch, useObject } from "../live.js";
 import { podStatus, stateReason, toneOf } from "../pods.js";
 import { href, workloadHref } from "../router.js";
 import { html, useMemo } from "../view.js";
+import { CauseCard, useDiagnosis } from "./diagnosis.js";
 import { EventsCard } from "./events.js";
 import { LogCard } from "./log.js";
 import { PodTrafficCard } from "./traffic.js";
 import { collectionPath, resourceOfKind } from "./workload-kinds.js";
 import { NodeLink } from "./workload-tables.js";
+import { YamlButton } from "./yaml.js";
 
 const MAX_LISTED_NODES = 3;
 
@@ -20,6 +22,7 @@ const MAX_LISTED_NODES = 3;
 export function PodPage({ namespace, name }) {
   const result = useObject(collectionPath("", namespace, "pods"), name);
   const pod = result.object;
+  const entry = useDiagnosis({ namespace, resource: "pods", name }).data?.items[0];
   const crumbs = [{ label: `Workloads in ${namespace}`, href: href("workloads", namespace) }];
   if (!pod) {
     return html`
@@ -47,7 +50,10 @@ export function PodPage({ namespace, name }) {
       crumbs=${crumbs}
       badge=${html`<${Badge} tone=${tone}>${text}<//>`}
       subtitle=${status.message && sentence(status.message)}
-    />
+    >
+      <${YamlButton} namespace=${namespace} resource="pods" name=${name} />
+    <//>
+    <${CauseCard} entry=${entry && { ...entry, cause: { ...entry.cause, pod: null, log: null } }} />
     <${Card} title="Pod"><${Facts} items=${facts} /><//>
     ${!spec.nodeName && html`<${WhyCard} pod=${pod} />`}
     <${ContainersCard} containers=${containers} />

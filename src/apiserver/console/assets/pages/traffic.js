@@ -11,6 +11,7 @@ import { html, useMemo } from "../view.js";
 const GROUP = "custom.metrics.k8s.io";
 const INTERVAL_MS = 10_000;
 const REQUESTS = "requests_per_second";
+const ERRORS = "errors_per_second";
 const LATENCY = "latency_seconds";
 
 const METRICS = [
@@ -18,6 +19,7 @@ const METRICS = [
   { name: "received_bytes_per_second", title: "Received", format: (value) => `${bytes(value)}/s` },
   { name: "sent_bytes_per_second", title: "Sent", format: (value) => `${bytes(value)}/s` },
   { name: REQUESTS, title: "Ingress requests", format: (value) => `${number(value)}/s` },
+  { name: ERRORS, title: "5xx responses", format: (value) => `${number(value)}/s` },
   { name: LATENCY, title: "Mean Ingress latency", format: (value) => (value ? latency(value * 1000) : NONE) },
 ];
 
@@ -56,7 +58,7 @@ export function ServiceTrafficCard({ namespace }) {
     { title: "Service", class: "wrap", sort: (row) => row.name, cell: (row) => printable(row.name) },
     ...METRICS.map((metric) => ({
       title: metric.title,
-      class: metric.name === REQUESTS || metric.name === LATENCY ? "numeric optional" : "numeric",
+      class: [REQUESTS, ERRORS, LATENCY].includes(metric.name) ? "numeric optional" : "numeric",
       sort: (row) => row[metric.name] ?? 0,
       cell: (row) => formatMetric(metric, row[metric.name]),
     })),

@@ -2,6 +2,7 @@
 
 import { path } from "../api.js";
 import { number, printable } from "../format.js";
+import { causeStatus, needsAttention } from "./diagnosis.js";
 
 /** The kinds of workload, by resource. `revisions` is the resource that holds earlier pod templates. */
 export const WORKLOAD_KINDS = new Map([
@@ -12,14 +13,29 @@ export const WORKLOAD_KINDS = new Map([
   ["cronjobs", { kind: "CronJob", group: "batch" }],
 ]);
 
+/** The kinds that serve a workload, by resource. `nouns` has a short name and, if it is irregular, its plural. */
+export const RELATED_KINDS = new Map([
+  ["ingresses", { kind: "Ingress", group: "networking.k8s.io", nouns: ["Ingress", "Ingresses"] }],
+  ["services", { kind: "Service", group: "", nouns: ["Service"] }],
+  ["persistentvolumeclaims", { kind: "PersistentVolumeClaim", group: "", nouns: ["claim"] }],
+  [
+    "horizontalpodautoscalers",
+    { kind: "HorizontalPodAutoscaler", group: "autoscaling", version: "v2", nouns: ["autoscaler"] },
+  ],
+]);
+
+/** All kinds that have a page, by resource. */
+export const KINDS = new Map([["pods", { kind: "Pod", group: "" }], ...WORKLOAD_KINDS, ...RELATED_KINDS]);
+
 /** Returns the resource of a kind that has a page, or `undefined`. */
 export function resourceOfKind(kind) {
-  return kind === "Pod" ? "pods" : [...WORKLOAD_KINDS].find(([, one]) => one.kind === kind)?.[0];
+  return [...KINDS].find(([, one]) => one.kind === kind)?.[0];
 }
 
-/** Returns the path of a collection of version `v1`. The core group is the empty string. */
+/** Returns the path of a collection. The core group is the empty string. */
 export function collectionPath(group, namespace, resource) {
-  return (group ? `/apis/${group}` : "/api") + path`/v1/namespaces/${namespace}/${resource}`;
+  const version = KINDS.get(resource)?.version ?? "v1";
+  return (group ? `/apis/${group}` : "/api") + path`/${version}/namespaces/${namespace}/${resource}`;
 }
 
 /** Returns whether `owner` controls `object`. */
@@ -48,13 +64,15 @@ export function selectorText({ matchLabels = {}, matchExpressions = [] } = {}) {
 }
 
 /**
- * Summarizes a workload. For a Job, `ready` counts completions. A CronJob has no counts.
+ * Summarizes a workload. For a Job, `ready` counts completions. A CronJob has no counts. `cause` is that of its
+ * diagnosis, if any.
  *
  * @returns {{tone: string, text: string, detail: string, desired?: number, ready?: number, updated?: number}}
  */
-export function workloadStatus(resource, object) {
+export function workloadStatus(resource, object, cause) {
   const summarize = { jobs: jobStatus, cronjobs: cronJobStatus }[resource] ?? rolloutStatus;
   const summary = summarize({ status: {}, ...object }, resource);
+  if (needsAttention(cause)) return { ...summary, ...causeStatus(cause) };
   return object.metadata.deletionTimestamp ? { ...summary, tone: "warn", text: "Terminating" } : summary;
 }
 

@@ -57,10 +57,10 @@ function Truncated() {
   return html`<p class="table-note">Only the first ${number(MAX_OBJECTS)} objects are loaded.</p>`;
 }
 
-/** Lists `rows` of `{resource, object}`. */
+/** Lists `rows` of `{resource, object, cause}`. The cause is optional. */
 export function WorkloadTable({ rows, truncated, empty }) {
   const summarized = useMemo(
-    () => rows.map((row) => ({ ...row, status: workloadStatus(row.resource, row.object) })),
+    () => rows.map((row) => ({ ...row, status: workloadStatus(row.resource, row.object, row.cause) })),
     [rows],
   );
   const kind = ({ resource }) => WORKLOAD_KINDS.get(resource).kind;

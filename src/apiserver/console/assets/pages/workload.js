@@ -5,6 +5,7 @@ import { NONE, number, printable, sentence } from "../format.js";
 import { useObject } from "../live.js";
 import { href } from "../router.js";
 import { html, useMemo } from "../view.js";
+import { CauseCard, useDiagnosis } from "./diagnosis.js";
 import { EventsCard } from "./events.js";
 import { revisionsOf } from "./rollout.js";
 import { PodTrafficCard } from "./traffic.js";
@@ -19,6 +20,7 @@ import {
   workloadStatus,
 } from "./workload-kinds.js";
 import { PodsCard, WorkloadTable, useAllowedList } from "./workload-tables.js";
+import { YamlButton } from "./yaml.js";
 
 /** The page at `#/workloads/NAMESPACE/RESOURCE/NAME`, for a resource of `WORKLOAD_KINDS`. */
 export function WorkloadPage({ namespace, resource, name }) {
@@ -31,6 +33,7 @@ export function WorkloadPage({ namespace, resource, name }) {
     () => (workload && !history.loading && !history.error ? revisionsOf(workload, history.items) : null),
     [workload, history.items],
   );
+  const entry = useDiagnosis({ namespace, resource, name }).data?.items[0];
   const crumbs = [{ label: `Workloads in ${namespace}`, href: href("workloads", namespace) }];
   if (!workload) {
     return html`
@@ -41,11 +44,13 @@ export function WorkloadPage({ namespace, resource, name }) {
     `;
   }
 
-  const status = workloadStatus(resource, workload);
+  const status = workloadStatus(resource, workload, entry?.cause);
   return html`
     <${PageHeader} title=${name} crumbs=${crumbs} badge=${html`<${Badge} tone=${status.tone}>${status.text}<//>`}>
       <${WorkloadActions} resource=${resource} workload=${workload} revisions=${revisions} />
+      <${YamlButton} namespace=${namespace} resource=${resource} name=${name} />
     <//>
+    <${CauseCard} entry=${entry} />
     <${Summary} kind=${kind} workload=${workload} status=${status} labelSelector=${labelSelector} />
     ${
       resource === "cronjobs"

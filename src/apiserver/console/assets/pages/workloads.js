@@ -1,4 +1,4 @@
-// The Workloads section: chooses the namespace, lists what is in it, and leads to the page of one workload or pod.
+// The Workloads section: chooses the namespace, lists what is in it, and leads to the page of one object.
 
 import { useAccess } from "../access.js";
 import { Card, Empty, Forbidden, PageHeader, placeholder } from "../components.js";
@@ -7,11 +7,13 @@ import { useList } from "../live.js";
 import { navigate, redirect } from "../router.js";
 import { session } from "../session.js";
 import { html, useEffect, useMemo, useState } from "../view.js";
+import { useDiagnosis } from "./diagnosis.js";
 import { EventsCard } from "./events.js";
 import { PodPage } from "./pod.js";
+import { RelatedCard, RelatedPage } from "./related.js";
 import { ServiceTrafficCard } from "./traffic.js";
 import { WorkloadPage } from "./workload.js";
-import { WORKLOAD_KINDS } from "./workload-kinds.js";
+import { RELATED_KINDS, WORKLOAD_KINDS } from "./workload-kinds.js";
 import { PodsCard, WorkloadTable, useAllowedList } from "./workload-tables.js";
 
 const LAST_NAMESPACE = "hactl.namespace";
@@ -37,6 +39,9 @@ export function WorkloadsPage({ namespace, resource, name }) {
   if (valid && name && resource === "pods") return html`<${PodPage} key=${key} namespace=${namespace} name=${name} />`;
   if (valid && name && WORKLOAD_KINDS.has(resource)) {
     return html`<${WorkloadPage} key=${key} namespace=${namespace} resource=${resource} name=${name} />`;
+  }
+  if (valid && name && RELATED_KINDS.has(resource)) {
+    return html`<${RelatedPage} key=${key} namespace=${namespace} resource=${resource} name=${name} />`;
   }
   return html`<${PageHeader} title="Page not found" /><${Empty}><a href="#/workloads">Go to Workloads</a><//>`;
 }
@@ -103,10 +108,13 @@ function NamespaceContents({ namespace }) {
     ...useAllowedList(group, namespace, resource),
   }));
   const mayListPods = useAccess({ verb: "list", resource: "pods", namespace });
-  const rows = useMemo(
-    () => lists.flatMap(({ resource, items }) => items.map((object) => ({ resource, object }))),
-    lists.map(({ items }) => items),
-  );
+  const diagnosis = useDiagnosis({ namespace });
+  const rows = useMemo(() => {
+    const causes = new Map(diagnosis.data?.items.map(({ resource, name, cause }) => [`${resource}/${name}`, cause]));
+    return lists.flatMap(({ resource, items }) =>
+      items.map((object) => ({ resource, object, cause: causes.get(`${resource}/${object.metadata.name}`) })),
+    );
+  }, [diagnosis.data, ...lists.map(({ items }) => items)]);
   const allowed = lists.filter((list) => list.allowed !== false);
   if (allowed.length === 0 && mayListPods === false) {
     return html`
@@ -129,6 +137,7 @@ function NamespaceContents({ namespace }) {
         }
       <//>`
     }
+    <${RelatedCard} diagnosis=${diagnosis} />
     <${PodsCard} namespace=${namespace} />
     <${ServiceTrafficCard} namespace=${namespace} />
     <${EventsCard} namespace=${namespace} />
