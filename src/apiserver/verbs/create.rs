@@ -76,6 +76,7 @@ pub async fn create_object(
             if call.kind.is_custom() {
                 call.kind.coerce(&mut object, true);
             }
+            control::object::private::remove(call.kind.resource(), &mut object);
             return Ok(ApiWriteResponse { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
         let preconditions = definition.into_iter().chain([Precondition::absent(put.key.clone())]).collect();

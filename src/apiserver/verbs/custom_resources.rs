@@ -5,6 +5,7 @@
 //! lacks.
 
 use control::backend::Flow;
+use control::object::private;
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion, definition_status};
 use futures::future::BoxFuture;
 use objects::{ServedKindSet, apply, crd, meta};
@@ -108,7 +109,11 @@ pub async fn encode(
     state: &State,
 ) -> Result<EncodedObject> {
     let Some(resource) = call.custom_resource() else {
-        return Ok(EncodedObject { put: write::encode_put(&call.kind, object)?, definition: None });
+        let mut put = write::encode_put(&call.kind, object)?;
+        if private::is_supported(state) {
+            private::hide(&mut put);
+        }
+        return Ok(EncodedObject { put, definition: None });
     };
     check_definition(call, state)?;
     let settings = &call.server.config.settings;

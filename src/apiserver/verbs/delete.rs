@@ -186,7 +186,9 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
     for _ in 0..attempts {
         let state = call.replica().local_state();
         let record = state.get(key).ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
-        if let Some(removal) = try_delete(call, key, &state, record, options).await? {
+        if let Some(mut removal) = try_delete(call, key, &state, record, options).await? {
+            let (ApiDeleteResult::Removed { object } | ApiDeleteResult::Terminating { object }) = &mut removal;
+            control::object::private::remove(call.kind.resource(), object);
             return Ok(removal);
         }
     }

@@ -8,8 +8,8 @@ use state::{Revision, State};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::network;
-use crate::network::ingress::claims::{CLAIMS_ANNOTATION, IngressClaims, OTHER_NAMES, UNRECORDED, claims, recorded};
-use crate::object::{json, record};
+use crate::network::ingress::claims::{IngressClaims, OTHER_NAMES, UNRECORDED, claims, recorded};
+use crate::object::{json, private, record};
 
 /// Maximum total size of the Ingresses that are read to find a namespace's earlier host claims, in bytes.
 const MAX_SEARCHED_BYTES: usize = 2 << 20;
@@ -19,11 +19,11 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
         let old = request.old.map(Ingress::from_json).transpose()?;
         annotation(&Ingress::from_json(request.object)?, old.as_ref(), state)
     } else {
-        request.old.and_then(|old| json::entry(old, "metadata.annotations", CLAIMS_ANNOTATION)).map(str::to_owned)
+        request.old.and_then(|old| json::entry(old, "metadata.annotations", private::CLAIMS)).map(str::to_owned)
     };
     match annotation {
-        Some(text) => json::set_entry(request.object, "metadata.annotations", CLAIMS_ANNOTATION, text.into()),
-        None => json::remove_entry(request.object, "metadata.annotations", CLAIMS_ANNOTATION),
+        Some(text) => json::set_entry(request.object, "metadata.annotations", private::CLAIMS, text.into()),
+        None => json::remove_entry(request.object, "metadata.annotations", private::CLAIMS),
     }
     Ok(())
 }

@@ -55,6 +55,7 @@ pub const ALL: &[Controller] = &[
     storage::attach_detach::CONTROLLER,
     storage::attributes_class::CONTROLLER,
     network::service_addresses::CONTROLLER,
+    core::private_annotations::CONTROLLER,
 ];
 
 /// Returns the keys of all objects of a resource.

@@ -7,6 +7,7 @@ pub mod event;
 pub mod header;
 pub mod json;
 pub mod pod_edit;
+pub mod private;
 pub mod quarantine;
 pub mod query;
 pub mod record;

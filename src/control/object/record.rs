@@ -8,7 +8,7 @@
 //! ```
 //!
 //! No other code builds headers or bodies. The `encryption` module encrypts Secrets between [`put`] and the store, and
-//! decrypts them between the store and [`parse`].
+//! decrypts them between the store and [`parse`]. The `private` module likewise hides hactl's own annotations.
 //!
 //! **Invariant:** `parse_complete(put(object))` equals the object, except for `resourceVersion`, which is the record's
 //! revision, and for zero values, which are stored as Go encodes them.
@@ -24,7 +24,7 @@ use serde_json::{Map, Value};
 use state::{Key, PutObjectOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
 
 use crate::object::header::ObjectHeader;
-use crate::object::{encryption, quarantine};
+use crate::object::{encryption, private, quarantine};
 
 /// Builds the put operation for a complete JSON object, whose `metadata` gives its key. The body excludes
 /// `resourceVersion`, which the store adds, and `managedFields`, which are stored separately.
@@ -119,7 +119,7 @@ pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> 
 
     let _scope = suspect.enter();
     planted::abort_if_marked(&record.body, planted::MASTER_MARKER);
-    Ok(parse(&record.json_without_managers()))
+    Ok(parse(&private::json(record)))
 }
 
 fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
@@ -270,7 +270,7 @@ fn header(kind: &Kind, object: &Value) -> RecordHeader {
 /// name, so that equal objects have equal bytes and rewriting an object changes nothing.
 ///
 /// A custom object keeps its own `apiVersion`. Nulls are omitted only in `metadata`.
-fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
+pub(super) fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(b"{\"apiVersion\":");
     match object.get("apiVersion").filter(|own| kind.is_custom() && own.is_string()) {

@@ -15,7 +15,7 @@ use crate::ReconcileContext;
 use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
 use crate::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
-use crate::object::{json, quarantine, record};
+use crate::object::{json, private, quarantine, record};
 use crate::registry::SCHEMA_HASH_FIELD;
 
 /// The finalizer for foreground deletion, which keeps an owner until its dependents are deleted.
@@ -243,6 +243,14 @@ pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Opt
     rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, _| {})
 }
 
+/// Returns the intent to hide the private annotations of a stored object, or `None` if it shows none.
+pub fn hide_private(key: &Key, current: &Record) -> Option<WriteBatch> {
+    let Record { header, body, split, managed_fields, .. } = current.clone();
+    let mut put = PutObjectOp { key: key.clone(), header, body, split, managed_fields };
+    private::hide(&mut put);
+    put_if_changed(key, Some(current), Ok(put), ObjectWriteCategory::Bookkeeping)
+}
+
 /// Returns the intent to store an object after `edit` has changed it. It is rejected if the record is damaged.
 fn rewrite(
     key: &Key,
@@ -301,6 +309,10 @@ pub(super) fn put_if_changed(
 fn inherit(current: Option<&Record>, mut put: PutObjectOp) -> PutObjectOp {
     let Some(current) = current else { return put };
     put.managed_fields = current.managed_fields.clone();
+    // Only objects in the same form can be compared.
+    if private::has_hidden(current) {
+        private::hide(&mut put);
+    }
     if let Some(hash) = current.header.fields.get(SCHEMA_HASH_FIELD) {
         put.header.fields.insert(SCHEMA_HASH_FIELD, hash);
     }

@@ -1,8 +1,9 @@
 //! Tests of tenant isolation in the network feed: budgets, ownership of Ingress hosts, and extreme objects.
 
 use control::admission::{self, AdmissionOperation};
-use control::network::ingress::claims::{CLAIMS_ANNOTATION, SHARE_ANNOTATION};
+use control::network::ingress::claims::SHARE_ANNOTATION;
 use control::network::{GROUP, INGRESS_CONTROLLER};
+use control::object::private;
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use serde_json::{Value, json};
@@ -53,7 +54,9 @@ impl Fixture {
         object["metadata"]["uid"] =
             format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
         let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
-        self.apply(StoreTransactionOp::put(record::put(kind, &object).expect("complete")));
+        let mut put = record::put(kind, &object).expect("complete");
+        private::hide(&mut put);
+        self.apply(StoreTransactionOp::put(put));
     }
 
     /// Creates or replaces an Ingress as the API does.
@@ -113,7 +116,7 @@ fn a_host_stays_with_the_namespace_that_claimed_it_first() {
         cluster.admit("a/old", rules(&[("own.example", "/")]));
         cluster.admit("b/shop", rules(&[("shop.example", "/"), ("*.wild.example", "/"), ("", "/app")]));
         let mut takeover = rules(&[("own.example", "/"), ("", "/other"), route]);
-        takeover["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"*":0}"#, SHARE_ANNOTATION: "*"});
+        takeover["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"*":0}"#, SHARE_ANNOTATION: "*"});
         takeover["spec"]["tls"] = json!([{"hosts": ["shop.example"], "secretName": "s"}]);
         cluster.admit("a/old", takeover);
         assert_eq!(cluster.routes("a/old"), ["own.example/", "/other"], "{route:?}");
@@ -148,7 +151,7 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
 fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing() {
     let mut cluster = Fixture::new();
     let mut forged = rules(&[("own.example", "/")]);
-    forged["metadata"]["annotations"] = json!({CLAIMS_ANNOTATION: r#"{"shop.example":0}"#});
+    forged["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"shop.example":0}"#});
     cluster.store(GROUP, "ingresses", named("c/old", forged));
     for (name, path) in [("a/shop", "/"), ("b/shop", "/blog")] {
         cluster.store(GROUP, "ingresses", named(name, rules(&[("shop.example", path)])));

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::header::{NodeHeader, PodHeader};
+use control::object::private;
 use control::object::quarantine;
 use control::storage;
 use prost::Message as _;
@@ -251,7 +252,8 @@ impl AssignmentTracker {
             }
             Payload::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?;
-                (record, decrypted.json_without_managers())
+                let _scope = quarantine::suspect(record).enter();
+                (record, private::json(&decrypted))
             }
         };
         let _scope = quarantine::suspect(record).enter();

@@ -13,8 +13,8 @@ use serde_json::Value;
 use state::{Key, PutObjectOp, Record};
 
 use crate::ReconcileContext;
-use crate::object::encryption;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
+use crate::object::{encryption, private};
 
 /// The field manager of the API server's own controllers, and the component name of its writes.
 pub const API_SERVER: &str = "kube-apiserver";
@@ -114,7 +114,9 @@ fn changed_statuses(stored: &Record, put: &PutObjectOp) -> Option<(Value, Value)
 fn whole_objects(stored: &Record, put: &PutObjectOp, cx: &ReconcileContext) -> Option<(Value, Value)> {
     let parse = |version: &Record| {
         let plaintext = encryption::decrypt_record(version, cx.settings.encryptor.as_deref()).ok()?;
-        record::parse(&plaintext).ok()
+        let mut object = record::parse(&plaintext).ok()?;
+        private::remove((&put.key.group, &put.key.resource), &mut object);
+        Some(object)
     };
     parse(stored).zip(parse(&record::from_put(put.clone(), stored.revision)))
 }

@@ -22,7 +22,7 @@ use crate::admission::dynamic::{
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
 use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
-use crate::object::{encryption, event, record};
+use crate::object::{encryption, event, private, record};
 use crate::{ReconcileContext, WriteBatch};
 
 /// The author of a [`WriteBatch`], as whom it is admitted.
@@ -129,7 +129,12 @@ pub async fn admit_intent(
         });
 
         match admitted {
-            Ok(Some(put)) => ops.push(StoreTransactionOp::put(put)),
+            Ok(Some(mut put)) => {
+                if private::is_supported(state) {
+                    private::hide(&mut put);
+                }
+                ops.push(StoreTransactionOp::put(put));
+            }
             Ok(None) => ops.push(StoreTransactionOp::delete(write.key)),
             Err(_) if is_event => {}
             Err(mut error) => {

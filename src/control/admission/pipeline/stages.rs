@@ -16,6 +16,7 @@ use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
 use crate::budget::{self, BudgetExceeded};
+use crate::object::private;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
@@ -138,6 +139,7 @@ impl<'a> WriteUnderAdmission<'a> {
                     let sent = meta::remove(object, MANAGED_FIELDS);
                     kind.prepare_update(object, old, target);
                     set_managed_fields(object, sent);
+                    private::restore(kind.resource(), object, old);
                 }
                 if let Some((manager, subresource)) = client.field_manager {
                     let mut context = apply::FieldManagerContext::new(kind, manager, subresource, now);

@@ -93,7 +93,7 @@ fn restart<T: PodTemplateWorkload>(
         spec.image_pull_secrets = None;
     }
     let named = objects::kinds::pod_references(&template.to_json());
-    // Users can overwrite the annotation. A malformed one counts as absent and is written again.
+    // A new workload may have been created with the annotation. A malformed one counts as absent and is written again.
     let observed = typed::annotation(workload.object.metadata(), OBSERVED_DIGESTS).unwrap_or_default();
     let before: BTreeMap<String, String> = serde_json::from_str(observed).unwrap_or_default();
     let mut now = BTreeMap::new();

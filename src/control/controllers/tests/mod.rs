@@ -12,6 +12,7 @@ mod node_failures;
 mod replacements;
 #[cfg(test)]
 mod reports;
+mod user_objects;
 mod workloads;
 mod wrong_clocks;
 

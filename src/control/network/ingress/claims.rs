@@ -1,8 +1,8 @@
 //! The host names and paths that an Ingress claims, each with the revision since which its namespace has claimed it.
 //!
 //! The creation time of an Ingress cannot order claims, because an old Ingress can be edited to name a new host.
-//! Admission therefore records the revisions in the annotation [`CLAIMS_ANNOTATION`] and discards what a client writes
-//! there. [`super::hosts`] gives each name to the namespace with the earliest claim.
+//! Admission therefore records the revisions in the hidden annotation [`private::CLAIMS`] and discards what a client
+//! writes there. [`super::hosts`] gives each name to the namespace with the earliest claim.
 //!
 //! **Invariant:** a claim without a recorded revision has the revision [`UNRECORDED`], which precedes all others. An
 //! upgrade therefore removes no routes, and an annotation forged before the upgrade cannot take a name from another
@@ -17,14 +17,12 @@ use routing::path::{Reading, normalize};
 use state::Revision;
 
 use super::annotations::Annotations;
+use crate::object::private;
 
-/// Annotation with a JSON object that maps the names an Ingress claims to revisions. The key [`OTHER_NAMES`] stands for
-/// every name that is not listed.
-pub const CLAIMS_ANNOTATION: &str = "hactl.io/claimed-at";
 /// Annotation that lists the namespaces, separated by commas, that may also use the hosts of this Ingress; `*` means
 /// all.
 pub const SHARE_ANNOTATION: &str = "hactl.io/share-hosts-with";
-/// The key in [`CLAIMS_ANNOTATION`] of the names that the Ingress has had from the start.
+/// The key in [`private::CLAIMS`] of the names that the Ingress has had from the start.
 pub const OTHER_NAMES: &str = "*";
 /// The revision of a claim that was made before claims were recorded.
 pub const UNRECORDED: Revision = 0;
@@ -63,7 +61,7 @@ pub fn certificate_name(host: &str) -> String {
 
 /// Returns the revisions that the annotation records. It is empty if there is none or it cannot be parsed.
 pub fn recorded(ingress: &Ingress) -> IngressClaims {
-    let annotation = typed::annotation(&ingress.metadata, CLAIMS_ANNOTATION);
+    let annotation = typed::annotation(&ingress.metadata, private::CLAIMS);
     serde_json::from_str(annotation.unwrap_or_default()).unwrap_or_default()
 }
 

@@ -12,9 +12,9 @@ pub const START_AFTER: &str = "hactl.io/start-after";
 pub const RESTART_ON_CHANGE: &str = "hactl.io/restart-on-change";
 /// Deployment annotation. If `"true"`, a failed rollout is rolled back automatically.
 pub const AUTO_ROLLBACK: &str = "hactl.io/auto-rollback";
-/// Workload annotation written by hactl: the last observed digest of each referenced ConfigMap and Secret.
+/// Private workload annotation: the last observed digest of each referenced ConfigMap and Secret.
 pub const OBSERVED_DIGESTS: &str = "hactl.io/seen";
-/// Pod template annotation written by hactl: identifies the change that triggered the last restart.
+/// Private pod template annotation: identifies the change that triggered the last restart.
 pub const RESTARTED_FOR: &str = "hactl.io/restarted-for";
 
 /// Parses one entry of the [`START_AFTER`] annotation into API group, resource and name.

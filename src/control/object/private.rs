@@ -1,0 +1,143 @@
+//! Private annotations: what hactl must remember about a user's object, without showing it to the user's tools.
+//! Terraform would plan to remove such an annotation, and `kubectl replace` would lose it.
+//!
+//! ```text
+//! write path ─ hide ─▶ record { header: private annotations, body: the rest } ─ bytes ─▶ API clients
+//!                         └─ json ─▶ controllers, admission and kubelets, for which they are ordinary annotations
+//! ```
+//!
+//! They are in the object's own record, so they change atomically with it and need no garbage collection.
+//!
+//! **Invariant:** hiding changes nothing that [`record::parse`] returns. A record that is not hidden is therefore still
+//! correct, and records stay so until every master can read hidden ones.
+
+use objects::kinds::annotations::{FENCING_LEASE_SECONDS, FENCING_OPT_IN};
+use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR};
+use objects::{ServedKindSet, meta};
+use serde_json::{Map, Value};
+use state::{Key, PutObjectOp, Record, State};
+
+use super::record;
+
+/// Ingress annotation with a JSON object that maps the names that it claims to revisions.
+pub const CLAIMS: &str = "hactl.io/claimed-at";
+/// ReplicaSet annotation with the revision under which it was rolled back automatically.
+pub const UNDONE: &str = "hactl.io/undone";
+/// ReplicaSet annotation with the revision that is exempt from automatic rollback.
+pub const KEPT: &str = "hactl.io/kept";
+
+/// The header field with a JSON object of the hidden annotations.
+const FIELD: &str = "private";
+/// The first state version in which every master reads [`FIELD`].
+const MIN_STATE_VERSION: u32 = 10;
+
+/// Returns the private annotations that objects of a group and resource can have.
+fn names(resource: (&str, &str)) -> &'static [&'static str] {
+    match resource {
+        ("", "pods") => &[FENCING_LEASE_SECONDS, FENCING_OPT_IN],
+        ("apps", "deployments" | "statefulsets" | "daemonsets") => &[OBSERVED_DIGESTS, RESTARTED_FOR],
+        ("apps", "replicasets") => &[RESTARTED_FOR, UNDONE, KEPT],
+        ("networking.k8s.io", "ingresses") => &[CLAIMS],
+        _ => &[],
+    }
+}
+
+/// Returns the path of the map that holds an annotation.
+fn parent(name: &str) -> &'static [&'static str] {
+    if name == RESTARTED_FOR { &["spec", "template", "metadata", "annotations"] } else { &["metadata", "annotations"] }
+}
+
+fn path(name: &str) -> Vec<&str> {
+    [parent(name), &[name]].concat()
+}
+
+/// Removes and returns an annotation. A map that it leaves empty is removed too.
+fn take(object: &mut Value, name: &str) -> Option<Value> {
+    let value = meta::remove(object, &path(name))?;
+    if meta::at(object, parent(name)).is_some_and(meta::is_empty) {
+        meta::remove(object, parent(name));
+    }
+    Some(value)
+}
+
+/// Returns whether every master can read hidden annotations.
+pub fn is_supported(state: &State) -> bool {
+    state.version() >= MIN_STATE_VERSION
+}
+
+/// Returns whether a record has annotations that its body does not show.
+pub fn has_hidden(record: &Record) -> bool {
+    record.header.fields.contains_key(FIELD)
+}
+
+/// Returns false if a stored body certainly shows no private annotation. It parses nothing.
+pub fn may_be_visible(key: &Key, body: &[u8]) -> bool {
+    let names = names((&key.group, &key.resource));
+    !names.is_empty() && std::str::from_utf8(body).is_ok_and(|body| names.iter().any(|name| body.contains(name)))
+}
+
+/// Moves the private annotations of an encoded object from its body to its header. A body that cannot be rewritten
+/// stays as it is.
+pub fn hide(put: &mut PutObjectOp) {
+    if !may_be_visible(&put.key, &put.body) {
+        return;
+    }
+    let Some(kind) = ServedKindSet::builtin().by_resource(&put.key.group, &put.key.resource) else { return };
+    let visible = record::from_put(put.clone(), 0);
+    let Ok(mut object) = record::parse(&visible) else { return };
+
+    let mut hidden = Map::new();
+    for &name in names(kind.resource()) {
+        // Only the default duration is private.
+        let is_from_user = name == FENCING_LEASE_SECONDS && record::has_owner(&visible, name);
+        if !is_from_user && let Some(value) = take(&mut object, name) {
+            hidden.insert(name.to_owned(), value);
+        }
+    }
+
+    if !hidden.is_empty()
+        && let Ok((body, split)) = record::body(kind, &object)
+    {
+        put.body = body.into();
+        put.split = split;
+        put.header.fields.insert(FIELD, Value::Object(hidden).to_string());
+    }
+}
+
+/// Returns a record's JSON with its private annotations and without `managedFields`. The result of a damaged record is
+/// no valid JSON, so that its reader reports it.
+pub fn json(record: &Record) -> Vec<u8> {
+    let public = record.json_without_managers();
+    let Some(hidden) = record.header.fields.get(FIELD) else { return public };
+    let Ok(mut object) = serde_json::from_slice::<Value>(&public) else { return public };
+    let Ok(hidden) = serde_json::from_str::<Map<String, Value>>(hidden) else { return Vec::new() };
+
+    for (name, value) in hidden {
+        meta::set(&mut object, &path(&name), value);
+    }
+    object.to_string().into_bytes()
+}
+
+/// Removes the annotations that are always private from a parsed object of a group and resource.
+pub fn remove(resource: (&str, &str), object: &mut Value) {
+    for name in names(resource).iter().filter(|name| **name != FENCING_LEASE_SECONDS) {
+        take(object, name);
+    }
+}
+
+/// Gives a client's update the private annotations of the stored object, in place of any that it has sent. Those of a
+/// pod are left to its admission plugin and validation.
+pub(crate) fn restore(resource: (&str, &str), object: &mut Value, old: &Value) {
+    if resource == ("", "pods") {
+        return;
+    }
+
+    for &name in names(resource) {
+        // Outdated digests would restart a workload that opts in again.
+        let is_obsolete = name == OBSERVED_DIGESTS && meta::annotation(object, RESTART_ON_CHANGE) != "true";
+        match meta::at(old, &path(name)) {
+            Some(value) if !is_obsolete => meta::set(object, &path(name), value.clone()),
+            _ => drop(take(object, name)),
+        }
+    }
+}
