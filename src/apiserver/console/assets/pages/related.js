@@ -117,7 +117,8 @@ const FACTS = {
   horizontalpodautoscalers: (spec, status, namespace) => [
     ["Target", scaleTarget(namespace, spec.scaleTargetRef)],
     ["Range", `${number(spec.minReplicas)} to ${number(spec.maxReplicas)} pods`],
-    ["Pods", `${number(status.currentReplicas ?? 0)}, wants ${number(status.desiredReplicas ?? 0)}`],
+    ["Pods", number(status.currentReplicas ?? 0)],
+    status.desiredReplicas > 0 && ["Desired pods", number(status.desiredReplicas)],
     ...(spec.metrics ?? []).map((metric, index) => metricFact(metric, status.currentMetrics?.[index])),
   ],
 };
