@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1 as core;
-use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER};
+use objects::kinds::LOCAL_DRIVER;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -116,10 +116,10 @@ struct LocalVolume {
 }
 
 impl LocalVolume {
-    fn new(volume: core::PersistentVolume) -> Option<Self> {
+    fn new(volume: core::PersistentVolume, runtime_driver: &str) -> Option<Self> {
         let spec = volume.spec?;
         let driver = spec.csi.as_ref().map(|source| source.driver.as_str());
-        if spec.nfs.is_some() || !matches!(driver, None | Some(LOCAL_DRIVER | DOCKER_DRIVER)) {
+        if spec.nfs.is_some() || driver.is_some_and(|driver| driver != LOCAL_DRIVER && driver != runtime_driver) {
             return None;
         }
 
@@ -159,7 +159,8 @@ struct PartialPodSpec {
 }
 
 /// Lists the volumes of the pods that have not finished, without their usage. It parses every pod.
-pub fn list(store: &Store) -> Vec<PodVolumeStats> {
+/// `runtime_driver` is the driver of the container runtime's volumes.
+pub fn list(store: &Store, runtime_driver: &str) -> Vec<PodVolumeStats> {
     let mut all = Vec::new();
     for object in store.pods() {
         let record = store.pod_checkpoint(&object.uid);
@@ -182,7 +183,7 @@ pub fn list(store: &Store) -> Vec<PodVolumeStats> {
             let Some(plugin) = plugin else { continue };
             let pod_uid = object.uid.clone();
             let namespace = object.namespace.clone();
-            let local = bound.and_then(LocalVolume::new);
+            let local = bound.and_then(|bound| LocalVolume::new(bound, runtime_driver));
             all.push(PodVolumeStats { pod_uid, namespace, name, plugin, claim, is_mounted, usage: None, local });
         }
     }

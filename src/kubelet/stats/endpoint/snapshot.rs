@@ -215,8 +215,9 @@ pub(super) async fn storage(sources: &Arc<StatsSources>) -> Result<Arc<PodStorag
     }
     let store = sources.store.clone();
     let logs_dir = sources.pod_logs_dir.clone();
+    let runtime_driver = sources.runtime.profile().volume_driver;
     let list = move || PodStorageSnapshot {
-        volumes: volumes::list(&store),
+        volumes: volumes::list(&store, runtime_driver),
         logs: logs_dir.map(|dir| measure_logs(&store, &dir)).unwrap_or_default(),
     };
     let mut snapshot = blocking::call(list).await?;
