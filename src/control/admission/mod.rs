@@ -22,6 +22,7 @@ mod pod_security;
 mod pods;
 mod priority_class;
 mod resource_quota;
+mod restarts;
 mod runtime_class;
 mod services;
 mod storage;
@@ -241,6 +242,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         resources: &[PODS],
         operations: &[Create, Update],
         handler: PluginFn::Mutate(pods::at_most_once),
+    },
+    AdmissionPlugin {
+        name: "last restart",
+        resources: &[("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets")],
+        operations: &[Create],
+        handler: PluginFn::Mutate(restarts::inherit_last),
     },
     AdmissionPlugin {
         name: "runtime class",

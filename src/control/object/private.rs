@@ -25,8 +25,11 @@ pub const CLAIMS: &str = "hactl.io/claimed-at";
 pub const UNDONE: &str = "hactl.io/undone";
 /// ReplicaSet annotation with the revision that is exempt from automatic rollback.
 pub const KEPT: &str = "hactl.io/kept";
+/// Annotation of a ReplicaSet whose template must show [`RESTARTED_FOR`], with an empty value if it has none. Helm and
+/// kubectl would otherwise take it for the current one, and `kubectl rollout undo` could not return to it.
+pub const SUPERSEDED: &str = "hactl.io/superseded";
 
-/// The header field with a JSON object of the hidden annotations.
+/// The header field with a JSON object of the hidden annotations. Null stands for one that only clients see.
 const FIELD: &str = "private";
 /// The first state version in which every master reads [`FIELD`].
 const MIN_STATE_VERSION: u32 = 10;
@@ -36,7 +39,7 @@ fn names(resource: (&str, &str)) -> &'static [&'static str] {
     match resource {
         ("", "pods") => &[FENCING_LEASE_SECONDS, FENCING_OPT_IN],
         ("apps", "deployments" | "statefulsets" | "daemonsets") => &[OBSERVED_DIGESTS, RESTARTED_FOR],
-        ("apps", "replicasets") => &[RESTARTED_FOR, UNDONE, KEPT],
+        ("apps", "replicasets") => &[RESTARTED_FOR, UNDONE, KEPT, SUPERSEDED],
         ("networking.k8s.io", "ingresses") => &[CLAIMS],
         _ => &[],
     }
@@ -95,6 +98,11 @@ pub fn hide(put: &mut PutObjectOp) {
         }
     }
 
+    if hidden.contains_key(SUPERSEDED) {
+        let cause = hidden.entry(RESTARTED_FOR).or_insert(Value::Null);
+        meta::set(&mut object, &path(RESTARTED_FOR), cause.as_str().unwrap_or_default().into());
+    }
+
     if !hidden.is_empty()
         && let Ok((body, split)) = record::body(kind, &object)
     {
@@ -113,26 +121,44 @@ pub fn json(record: &Record) -> Vec<u8> {
     let Ok(hidden) = serde_json::from_str::<Map<String, Value>>(hidden) else { return Vec::new() };
 
     for (name, value) in hidden {
-        meta::set(&mut object, &path(&name), value);
+        if value.is_null() {
+            take(&mut object, &name);
+        } else {
+            meta::set(&mut object, &path(&name), value);
+        }
     }
     object.to_string().into_bytes()
 }
 
-/// Removes the annotations that are always private from a parsed object of a group and resource.
+/// Removes the private annotations from a parsed object of a group and resource.
 pub fn remove(resource: (&str, &str), object: &mut Value) {
-    for name in names(resource).iter().filter(|name| **name != FENCING_LEASE_SECONDS) {
-        take(object, name);
+    let lease_field = format!("f:{FENCING_LEASE_SECONDS}");
+    let owns_lease = |entry| meta::at(entry, &["fieldsV1", "f:metadata", "f:annotations", &lease_field]).is_some();
+    let is_lease_from_user = meta::list(object, &["metadata", "managedFields"]).iter().any(owns_lease);
+    for &name in names(resource) {
+        if name != FENCING_LEASE_SECONDS || !is_lease_from_user {
+            take(object, name);
+        }
     }
 }
 
-/// Gives a client's update the private annotations of the stored object, in place of any that it has sent. Those of a
-/// pod are left to its admission plugin and validation.
+/// Gives a client's update the private annotations of the stored object, in place of any that it has sent. Only
+/// [`RESTARTED_FOR`] may be changed, as `kubectl rollout undo` does. Those of a pod are left to its own plugin.
 pub(crate) fn restore(resource: (&str, &str), object: &mut Value, old: &Value) {
     if resource == ("", "pods") {
         return;
     }
 
     for &name in names(resource) {
+        if name == RESTARTED_FOR
+            && let Some(sent) = meta::at(object, &path(name))
+        {
+            if sent == "" {
+                take(object, name);
+            }
+            continue;
+        }
+
         // Outdated digests would restart a workload that opts in again.
         let is_obsolete = name == OBSERVED_DIGESTS && meta::annotation(object, RESTART_ON_CHANGE) != "true";
         match meta::at(old, &path(name)) {

@@ -9,6 +9,7 @@ use crate::admission::{
     self, AdmissionOperation, AdmissionRequest, WriteBatchAuthor, WriteContext, WriteOrigin, WriteUnderAdmission,
 };
 use crate::auth::authorizer::RequestAuthorizer;
+use crate::controllers::apps::template_hash::without_hash_label;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::node::fencing_lease;
 use crate::object::{private, record, write};
@@ -153,40 +154,45 @@ fn a_restart_changes_nothing_that_the_user_manages_and_survives_a_replace() {
         assert_eq!(workload["spec"], spec, "{resource}");
         assert!(!private::may_be_visible(&key, workload.to_string().as_bytes()), "{workload}");
 
-        // `kubectl rollout undo` sends the annotation of an earlier revision.
-        let undone =
-            with(manifest.clone(), "spec.template.metadata.annotations", json!({"hactl.io/restarted-for": "a"}));
-        for manifest in [manifest, undone] {
-            replace(&mut world, ("apps", resource), manifest);
-            world.settle_and_verify();
-            assert_eq!(pod_uids(&world), restarted, "{resource}");
-        }
+        replace(&mut world, ("apps", resource), manifest.clone());
+        world.settle_and_verify();
+        assert_eq!(pod_uids(&world), restarted, "{resource}");
+
+        world.change(&key, "metadata.finalizers", json!([write::ORPHAN_FINALIZER]));
+        world.delete(&key);
+        world.settle();
+        assert!(world.state.get(&key).is_none());
+        replace(&mut world, ("apps", resource), manifest);
+        world.settle_and_verify();
+        assert_eq!(pod_uids(&world), restarted, "{resource} over its orphans");
     }
 }
 
 #[test]
-fn after_a_restart_only_the_current_replica_set_shows_the_current_template() {
-    for auto_rollback in ["false", "true"] {
-        let mut world = ControllerTestHarness::with_nodes(1);
-        let (map, mut manifest) = restarting_workload(&mut world);
-        manifest["metadata"]["annotations"]["hactl.io/auto-rollback"] = auto_rollback.into();
-        for hostname in ["earlier", "current"] {
-            manifest["spec"]["template"]["spec"]["hostname"] = hostname.into();
-            replace(&mut world, ("apps", "deployments"), manifest.clone());
-            world.settle();
-        }
-        world.change(&map, "data.a", "2".into());
-        world.settle_and_verify();
+fn clients_find_the_replica_set_of_a_stuck_restart_and_can_undo_it() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let (map, manifest) = restarting_workload(&mut world);
+    let key = replace(&mut world, ("apps", "deployments"), manifest.clone());
+    world.settle();
+    let (first, _) = world.list("apps", "replicasets", "default").remove(0);
 
-        let mut sets = Vec::new();
-        for (key, _) in world.list("apps", "replicasets", "default") {
-            let spec = served(&world, &key)["spec"].take();
-            assert_eq!(spec["template"]["metadata"].get("annotations"), None);
-            sets.push(format!("{} {}", spec["template"]["spec"]["hostname"], spec["replicas"]));
-        }
-        sets.sort();
-        assert_eq!(sets, [r#""current" 1"#, r#""earlier" 0"#]);
-    }
+    let template =
+        |world: &ControllerTestHarness, key: &Key| without_hash_label(&served(world, key)["spec"]["template"]);
+    let current_sets = |world: &ControllerTestHarness| {
+        let sets = world.list("apps", "replicasets", "default").into_iter().map(|(set, _)| set);
+        Vec::from_iter(sets.filter(|set| template(world, set) == template(world, &key)))
+    };
+    let pods = pod_uids(&world);
+    world.dead_nodes.insert("node-1".into());
+    world.change(&map, "data.a", "2".into());
+    assert!(matches!(&current_sets(&world)[..], [second] if *second != first));
+
+    let undone = with(manifest, "spec.template", template(&world, &first));
+    replace(&mut world, ("apps", "deployments"), undone);
+    world.settle();
+    assert_eq!(current_sets(&world), [first]);
+    assert_eq!(pod_uids(&world), pods);
+    assert_eq!(template(&world, &key)["metadata"].get("annotations"), None);
 }
 
 #[test]
@@ -198,7 +204,9 @@ fn annotations_of_an_earlier_version_are_hidden_without_a_restart() {
     world.change(&map, "data.a", "2".into());
     let pods = pod_uids(&world);
 
-    let keys = [key, world.list("apps", "replicasets", "default").remove(0).0];
+    let mut sets = world.list("apps", "replicasets", "default");
+    sets.retain(|(_, set)| set["spec"]["replicas"] == 1);
+    let keys = [key, sets.remove(0).0];
     let is_visible = |world: &ControllerTestHarness, key| served(world, key)["spec"].to_string().contains("hactl.io");
     for key in &keys {
         world.put(&world.object(key), key);
@@ -231,7 +239,7 @@ fn a_fenced_pod_shows_only_its_own_annotations_and_its_kubelet_gets_the_lease() 
 }
 
 #[test]
-fn the_claims_of_an_ingress_can_be_neither_read_nor_set() {
+fn the_claims_of_an_ingress_are_not_served_and_cannot_be_set() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let mut ingress = named("shop", json!({"ingressClassName": "hactl", "rules": [{"host": "shop.example"}]}));
     ingress["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"*":1}"#});

@@ -223,7 +223,7 @@ fn sync(
     params: &DeploymentRolloutParams,
 ) -> Result<(), DecodeError> {
     let paused = is_paused(deployment);
-    rollback::exempt_finished(deployment, sets);
+    rollback::exempt_if_paused(deployment, sets);
     status::sync_paused_condition(deployment, paused);
     revisions::sync(deployment, sets);
 

@@ -12,7 +12,6 @@ use objects::typed::{self, DecodeError, TypedApiObject, TypedJson};
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::template_hash::{self, HASH_LABEL, without_hash_label};
 use crate::controllers::apps::workload;
-use crate::object::header::WorkloadHeader;
 use crate::object::{private, write};
 
 /// Annotation with the rollout revision of a ReplicaSet or Deployment.
@@ -24,10 +23,11 @@ pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 /// ReplicaSet annotation with the Deployment's replicas plus `maxSurge` when the ReplicaSet was last sized.
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Annotations of a Deployment that are not copied to its ReplicaSets.
-const NOT_COPIED: [&str; 9] = [
+const NOT_COPIED: [&str; 10] = [
     OBSERVED_DIGESTS,
     private::UNDONE,
     private::KEPT,
+    private::SUPERSEDED,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     REVISION_HISTORY,
@@ -84,6 +84,8 @@ fn revision(set: &OwnedReplicaSet) -> i64 {
 
 /// Updates the new ReplicaSet's revision, copied annotations and `minReadySeconds`, and the Deployment's revision.
 pub fn sync(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    mark_superseded(deployment, sets);
+
     let next = sets.old.iter().map(revision).max().unwrap_or(0).saturating_add(1);
     let Some(set) = &mut sets.new else { return };
     for (key, value) in deployment.object.metadata.annotations.iter().flatten() {
@@ -123,39 +125,27 @@ fn history(set: &OwnedReplicaSet, revision: i64) -> String {
     list[list.len() - kept.count()..].join(",")
 }
 
-/// Returns whether two templates differ only in the private annotation of `hactl.io/restart-on-change`.
-pub fn is_restart_of(new: &OwnedReplicaSet, old: &OwnedReplicaSet) -> bool {
-    let templates = [new, old].map(|set| workload::raw_template(set.object.raw()));
-    let [new_restart, old_restart] = templates.map(|template| meta::annotation(template, RESTARTED_FOR));
-    if new_restart == old_restart {
-        return false;
+/// Marks the ReplicaSets whose last restart is not the Deployment's as [`private::SUPERSEDED`].
+fn mark_superseded(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    let last_restart = meta::annotation(deployment.raw_template(), RESTARTED_FOR);
+    for set in sets.all_mut() {
+        let template = set.object.spec.as_ref().and_then(|spec| spec.template.as_ref()?.metadata.as_ref());
+        let restart = template.and_then(|metadata| typed::annotation(metadata, RESTARTED_FOR));
+        if restart.unwrap_or_default() != last_restart {
+            set.set_annotation(private::SUPERSEDED, "true");
+        } else if typed::annotation(&set.object.metadata, private::SUPERSEDED).is_some() {
+            typed::remove_annotation(&mut set.object.edit().metadata, private::SUPERSEDED);
+        }
     }
-
-    let [new, old] = templates.map(|template| {
-        let mut template = without_hash_label(template);
-        meta::set(&mut template, &["metadata", "annotations", RESTARTED_FOR], new_restart.into());
-        template
-    });
-    meta::templates_eq(&new, &old)
 }
 
 /// Deletes empty old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first.
-///
-/// It also deletes those that a restart has replaced. Clients see the current template in them, and Helm and kubectl
-/// take the oldest such ReplicaSet for the current one.
 pub fn clean_up(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets) {
-    let limit = deployment.spec().revision_history_limit.and_then(|limit| usize::try_from(limit).ok());
-    let has_auto_rollback = WorkloadHeader::new(deployment.current).has_auto_rollback();
-    let settled =
-        sets.new.as_ref().filter(|new| !has_auto_rollback || new.annotation(private::KEPT) == new.annotation(REVISION));
-
+    let Some(Ok(limit)) = deployment.spec().revision_history_limit.map(usize::try_from) else { return };
     let mut old = Vec::from_iter(sets.old.iter().filter_map(|set| Some((set, set.record.as_deref()?))));
     old.retain(|(_, record)| record.header.deletion_ms == 0);
     old.sort_by_key(|(set, _)| revision(set));
-    let replaced = Vec::from_iter(old.extract_if(.., |(set, _)| settled.is_some_and(|new| is_restart_of(new, set))));
-    old.truncate(old.len().saturating_sub(limit.unwrap_or(usize::MAX)));
-    old.extend(replaced);
-
+    old.truncate(old.len().saturating_sub(limit));
     old.retain(|(set, record)| {
         let observed = set.object.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
         set.actual == 0 && set.replicas == 0 && set.stored_replicas == 0 && record.header.generation <= observed

@@ -11,7 +11,7 @@ use objects::meta;
 use objects::typed::{self, DecodeError};
 use state::{Key, Record, State};
 
-use super::revisions::{self, REVISION};
+use super::revisions::REVISION;
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, is_paused, status};
 use crate::controllers::apps::{template_hash, workload};
 use crate::object::conditions::{self, Condition};
@@ -73,16 +73,11 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
     Ok(Some(format!("{failing} of its {active} pods keep crashing or lost their readiness")))
 }
 
-/// Exempts a finished rollout from automatic rollback in two cases. Resuming a paused Deployment restarts the progress
-/// deadline. A restart deletes its predecessor, so a rollback would also undo the rollout before it.
-pub fn exempt_finished(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
-    if !WorkloadHeader::new(deployment.current).has_auto_rollback() {
-        return;
-    }
-
-    if let Some(new) = &mut sets.new
-        && status::has_finished(deployment, new)
-        && (is_paused(deployment) || sets.old.iter().any(|old| revisions::is_restart_of(new, old)))
+/// Exempts a finished rollout from automatic rollback when the Deployment is paused, because resuming restarts the
+/// progress deadline.
+pub fn exempt_if_paused(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    let opted_in = WorkloadHeader::new(deployment.current).has_auto_rollback() && is_paused(deployment);
+    if let Some(new) = sets.new.as_mut().filter(|new| opted_in && status::has_finished(deployment, new))
         && let Some(revision) = new.annotation(REVISION)
     {
         new.set_annotation(KEPT, &revision.to_string());

@@ -1,0 +1,31 @@
+//! Lets a workload with `hactl.io/restart-on-change` be created again over its orphaned pods without restarting them.
+//!
+//! That is the usual way to change the `volumeClaimTemplates` of a StatefulSet. The exported manifest lacks the
+//! [private annotation](crate::object::private) of the last restart, so it is taken from the pods.
+
+use objects::kinds::apps::workload::{RESTART_ON_CHANGE, RESTARTED_FOR};
+use objects::meta;
+use objects::selector::LabelSelector;
+use state::State;
+
+use super::{AdmissionError, AdmissionRequest};
+use crate::object::{query, record};
+
+pub(super) fn inherit_last(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let workload = &mut *request.object;
+    if meta::annotation(workload, RESTART_ON_CHANGE) != "true" {
+        return Ok(());
+    }
+
+    let selector = LabelSelector::from_stored(&workload["spec"]["selector"]);
+    let pods = query::selected(state, ("", "pods"), meta::namespace(workload), &selector);
+    let newest = pods.into_iter().map(|(_, pod)| pod).max_by_key(|pod| pod.created);
+    // An unreadable pod costs only a restart.
+    let Some(Ok(newest)) = newest.map(|pod| record::parse(pod)) else { return Ok(()) };
+
+    let cause = meta::annotation(&newest, RESTARTED_FOR);
+    if !cause.is_empty() {
+        meta::set_if_absent(workload, &["spec", "template", "metadata", "annotations", RESTARTED_FOR], cause.into());
+    }
+    Ok(())
+}
