@@ -108,7 +108,7 @@ struct Holder<'a> {
     key: &'a Key,
     address: String,
     usage: Usage,
-    /// Whether the address is from the pool, and the Service requests no other one.
+    /// Whether the address is from the pool, and `spec.loadBalancerIP` names no other one.
     wants_to_stay: bool,
 }
 
@@ -143,8 +143,8 @@ fn requested_address<'s, 'p>(
 
 fn wants_to_stay(service: &Service, pool: &Ipv4Ranges) -> bool {
     let current = address(service);
-    // Earlier versions ignored the annotation, so an unusable one does not take a working address away.
-    let requested = requested_address(service, pool).ok().flatten().unwrap_or(network::requested_address(service));
+    // Earlier versions ignored the annotation, so it takes a working address away only when it can be met.
+    let requested = network::requested_address(service);
     is_from_pool(service) && pool.contains(current) && (requested.is_empty() || requested == current)
 }
 
@@ -212,10 +212,15 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
         }
         let mut service = record::read::<Service>(current)?;
         let allocated = if staying.contains(key) {
-            if let Err(error) = requested_address(&service, &pool) {
+            let held = address(&service).to_owned();
+            let moved = match requested_address(&service, &pool) {
+                Ok(Some(requested)) if requested != held => allocations.allocate(&service, &pool),
+                other => other.map(|_| held.clone()),
+            };
+            if let Err(error) = &moved {
                 plan.writes.extend(event::warn_once(state, service.raw(), FAILED, &error.to_string(), cx));
             }
-            Ok(address(&service).to_owned())
+            Ok(moved.unwrap_or(held))
         } else {
             allocations.allocate(&service, &pool)
         };

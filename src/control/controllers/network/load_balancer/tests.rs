@@ -111,8 +111,9 @@ fn an_edit_that_causes_a_conflict_takes_the_address_only_from_the_edited_service
 fn an_unusable_annotation_leaves_a_service_its_address() {
     let mut world = world();
     let key = world.create("", "services", with(dns("tcp", "TCP"), "spec.loadBalancerIP", json!("")));
+    world.create("", "services", with(dns("other", "TCP"), "spec.loadBalancerIP", json!("192.0.2.11")));
     world.settle_and_verify();
-    for (requested, expected) in [("203.0.113.1", "192.0.2.10"), (SHARED, SHARED)] {
+    for (requested, expected) in [("203.0.113.1", "192.0.2.10"), ("192.0.2.11", "192.0.2.10"), (SHARED, SHARED)] {
         world.change(&key, "metadata.annotations", json!({"metallb.universe.tf/loadBalancerIPs": requested}));
         world.settle_and_verify();
         assert_eq!(address_of(&world, &key), expected);
