@@ -3,9 +3,10 @@
 //! **Invariant:** an entry is shown or counted only if the user may list the objects from which it was derived.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
-use control::diagnosis::{Entry, RequestRate, Severity};
+use control::diagnosis::{Entry, RequestRate, Severity, WORKLOAD_RESOURCES};
 use serde::Serialize;
 
 use crate::context::ApiServer;
@@ -14,8 +15,10 @@ use crate::request::query::QueryParams;
 /// Maximum number of entries in one response.
 const MAX_ITEMS: usize = 500;
 
-/// The groups and resources that an entry reveals in addition to pods and Events, by the entry's resource.
-const REVEALED: [(&str, &[(&str, &str)]); 4] = [
+/// The groups and resources that an entry reveals in addition to pods and Events, by the entry's resource. That of
+/// a workload also reveals its own resource.
+const REVEALED: [(&str, &[(&str, &str)]); 5] = [
+    ("cronjobs", &[("batch", "jobs")]),
     ("services", &[("", "services")]),
     ("ingresses", &[("", "services"), ("networking.k8s.io", "ingresses")]),
     ("persistentvolumeclaims", &[("", "persistentvolumeclaims")]),
@@ -27,6 +30,7 @@ const REVEALED: [(&str, &[(&str, &str)]); 4] = [
 #[serde(rename_all = "camelCase")]
 pub(super) struct Document {
     complete: bool,
+    age_seconds: u64,
     workloads: usize,
     failing_workloads: usize,
     traffic: RequestRate,
@@ -57,18 +61,39 @@ impl<'a> Visibility<'a> {
     /// Returns whether the user may see the entries of a resource. The empty namespace stands for all.
     fn shows(&mut self, namespace: &'a str, resource: &str) -> bool {
         let own = REVEALED.iter().filter(|(of, _)| *of == resource).flat_map(|(_, revealed)| *revealed);
-        let mut revealed = [("", "pods"), ("", "events")].iter().chain(own);
+        let workload = WORKLOAD_RESOURCES.iter().filter(|(_, of)| *of == resource);
+        let mut revealed = [("", "pods"), ("", "events")].iter().chain(own).chain(workload);
         revealed
             .all(|(group, resource)| self.may_list("", group, resource) || self.may_list(namespace, group, resource))
+    }
+
+    fn shows_workloads(&mut self, namespace: &'a str) -> bool {
+        WORKLOAD_RESOURCES.iter().all(|(_, resource)| self.shows(namespace, resource))
+    }
+
+    /// Returns whether the user sees another entry that reports the same failure.
+    fn is_covered(&mut self, entry: &'a Entry) -> bool {
+        match entry.covered_by {
+            Some("pods") => self.shows_workloads(&entry.namespace),
+            Some(other) => self.shows(&entry.namespace, other),
+            None => false,
+        }
     }
 }
 
 /// Selects the entries for a request. The cost is proportional to the number of all entries.
-pub(super) fn document(server: &ApiServer, user: &UserIdentity, query: &QueryParams, entries: &[Entry]) -> Document {
+pub(super) fn document(
+    server: &ApiServer,
+    user: &UserIdentity,
+    query: &QueryParams,
+    entries: &[Entry],
+    age: Duration,
+) -> Document {
     let [namespace, resource, name] = ["namespace", "resource", "name"].map(|parameter| query.get(parameter));
     let mut visibility = Visibility { server, user, decisions: BTreeMap::new() };
-    let complete = REVEALED.iter().all(|(resource, _)| visibility.shows(namespace, resource));
-    let mut document = Document { complete, ..Document::default() };
+    let complete = visibility.shows_workloads(namespace)
+        && REVEALED.iter().all(|(resource, _)| visibility.shows(namespace, resource));
+    let mut document = Document { complete, age_seconds: age.as_secs(), ..Document::default() };
 
     for entry in entries {
         let filters = [(namespace, &entry.namespace), (resource, &entry.resource), (name, &entry.name)];
@@ -86,7 +111,7 @@ pub(super) fn document(server: &ApiServer, user: &UserIdentity, query: &QueryPar
         }
 
         let is_listed = if namespace.is_empty() {
-            entry.cause.is_some() && !entry.covered_by.is_some_and(|other| visibility.shows(&entry.namespace, other))
+            entry.cause.is_some() && !visibility.is_covered(entry)
         } else {
             entry.cause.is_some() || !entry.is_workload()
         };

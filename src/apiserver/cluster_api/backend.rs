@@ -1,6 +1,7 @@
 //! The trait through which a master provides the documents of the cluster API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use control::diagnosis::Entry;
@@ -35,8 +36,8 @@ pub trait ClusterApiBackend: Send + Sync + 'static {
     fn history(&self) -> Bytes;
     /// Streams the summary of all nodes: the current one, and then each that differs from the one before.
     fn watch_nodes(&self) -> ClusterDocumentStream;
-    /// Returns a recent diagnosis of all applications. The caller must remove what the user may not see.
-    async fn diagnosis(&self) -> Arc<[Entry]>;
+    /// Returns a diagnosis of all applications and its age. The caller must remove what the user may not see.
+    async fn diagnosis(&self) -> (Arc<[Entry]>, Duration);
     /// Predicts the effects of the failure of a machine or a zone.
     ///
     /// # Errors

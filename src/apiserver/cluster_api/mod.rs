@@ -66,8 +66,8 @@ pub(crate) async fn serve(
         ("nodes", true) => stream_body(server, backend.watch_nodes()).await?,
         (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),
         ("applications", false) => {
-            let entries = backend.diagnosis().await;
-            let select = async { serde_json::to_vec(&applications::document(server, user, query, &entries)) };
+            let (entries, age) = backend.diagnosis().await;
+            let select = async { serde_json::to_vec(&applications::document(server, user, query, &entries, age)) };
             work.run_on_pool(select).await.map_err(StatusError::internal)?.into()
         }
         ("history", false) => backend.history().into(),

@@ -4,8 +4,9 @@
 //!
 //! **Invariants:** an entry reveals nothing of another namespace, and no content of a Secret. An Event only explains a
 //! failure that the current objects confirm, because it outlives its cause. The body of a steady pod is not parsed,
-//! except for a few of each Service.
+//! except for a few of each Service. Work that can grow faster than the stored objects is charged to a budget.
 
+mod budget;
 mod pods;
 mod report;
 mod routes;
@@ -23,12 +24,16 @@ use objects::typed::{self, DecodeError, items, text};
 use state::{Key, Record, Revision, State};
 
 use self::Severity::{Failing, Waiting, Warning};
+use self::budget::Budget;
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Severity};
+pub use self::workloads::RESOURCES as WORKLOAD_RESOURCES;
 use crate::object::header::{ClaimHeader, EventHeader};
 use crate::object::record;
 
 /// Maximum number of Events that are read about one object.
 const MAX_EVENTS: usize = 32;
+/// Maximum number of characters that are searched in the message of an Event.
+const MAX_EVENT_CHARS: usize = 4096;
 /// Time that a provisioner gets for a volume, and an autoscaler for the first metrics of new pods.
 const CONTROLLER_GRACE_MS: i64 = 60_000;
 
@@ -37,13 +42,15 @@ pub type RequestRates = BTreeMap<Key, RequestRate>;
 
 /// Returns an entry for each workload, pod without a workload, Ingress, Service, claim and autoscaler that is not being
 /// deleted, the most severe first. `now_ms` is Unix time. The cost is proportional to the size of the cluster.
+/// Once a namespace has used up its budget, its remaining objects get the warning `NotDiagnosed`.
 pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> {
     let cluster = Cluster::new(state, now_ms);
     let workloads = workloads::diagnose(&cluster);
     let mut entries = routes::diagnose(&cluster, &workloads, rates);
 
     for (key, claim) in cluster.list("", "persistentvolumeclaims") {
-        let mut entry = or_unreadable(key, diagnose_claim(&cluster, key, claim));
+        let diagnose = || or_unreadable(key, diagnose_claim(&cluster, key, claim));
+        let mut entry = cluster.budget.entry(key, claim.body.len(), diagnose);
         entry.covered_by = workloads.blocking_claims.contains(key).then_some("pods");
         entries.push(entry);
     }
@@ -51,7 +58,8 @@ pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> 
     let failing = workloads.entries.iter().filter(|entry| entry.severity() == Some(Failing));
     let failing = failing.map(|entry| Key::new("apps", &entry.resource, &entry.namespace, &entry.name)).collect();
     for (key, autoscaler) in cluster.list("autoscaling", "horizontalpodautoscalers") {
-        entries.push(or_unreadable(key, diagnose_autoscaler(&cluster, key, autoscaler, &failing)));
+        let diagnose = || or_unreadable(key, diagnose_autoscaler(&cluster, key, autoscaler, &failing));
+        entries.push(cluster.budget.entry(key, autoscaler.body.len(), diagnose));
     }
 
     entries.extend(workloads.entries);
@@ -63,6 +71,7 @@ pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> 
 struct Cluster<'a> {
     state: &'a State,
     now_ms: i64,
+    budget: Budget,
     /// The Events that can explain a failure, newest first, by their namespace and the UID of their object.
     events: BTreeMap<(&'a str, &'a str), Vec<&'a Record>>,
 }
@@ -90,7 +99,7 @@ impl<'a> Cluster<'a> {
             about_one.sort_by_key(|event| Reverse(event.revision));
             about_one.truncate(MAX_EVENTS);
         }
-        Self { state, now_ms, events }
+        Self { state, now_ms, budget: Budget::default(), events }
     }
 
     /// Iterates over the objects of a resource that are not being deleted.
@@ -104,14 +113,15 @@ impl<'a> Cluster<'a> {
         let read = |stored: &&Record| {
             let event = record::typed::<Event>(stored)?;
             Some(Evidence {
-                message: event.message?,
+                message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),
                 last_seen_ms: stored.header.fields.get(event_fields::LAST_SEEN)?.parse().ok()?,
                 revision: stored.revision,
             })
         };
         let all = self.events.get(&(key.namespace.as_str(), object.header.uid.as_str())).into_iter().flatten();
-        all.filter(|event| reasons.contains(&EventHeader::new(event).reason())).filter_map(read).collect()
+        let relevant = all.filter(|event| reasons.contains(&EventHeader::new(event).reason()));
+        relevant.take_while(|event| self.budget.spend(key, event.body.len())).filter_map(read).collect()
     }
 
     fn elapsed_ms(&self, since_ms: i64) -> i64 {

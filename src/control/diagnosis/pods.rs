@@ -16,7 +16,7 @@ const SETUP_GRACE_MS: i64 = 10_000;
 /// Time after its initial delay for which a readiness probe may fail unnoticed.
 const PROBE_GRACE_MS: i64 = 30_000;
 /// A start or a termination that takes longer than this is stuck.
-const SLOW_MS: i64 = 300_000;
+pub(super) const SLOW_MS: i64 = 300_000;
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: [i32; 2] = [137, 143];
 
@@ -32,7 +32,7 @@ pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
 
 /// Returns why the pod does not work, or `None` if it does.
 pub(super) fn cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
-    if is_steady(cluster, stored) {
+    if is_steady(cluster, stored) || !cluster.budget.spend(key, stored.body.len()) {
         return None;
     }
 
@@ -146,8 +146,11 @@ impl Inspection<'_> {
             ("Init container", items(&self.spec.init_containers), items(&self.status.init_container_statuses)),
             ("Container", &self.spec.containers[..], items(&self.status.container_statuses)),
         ];
+        // Each status is looked up among the containers.
+        let container_count = self.spec.containers.len() + items(&self.spec.init_containers).len();
         let causes = groups.into_iter().flat_map(|(noun, specs, statuses)| {
-            statuses.iter().filter_map(move |status| {
+            let affordable = statuses.iter().take_while(|_| self.cluster.budget.spend(self.key, container_count));
+            affordable.filter_map(move |status| {
                 let spec = specs.iter().find(|spec| spec.name == status.name)?;
                 self.container(&format!("{noun} {}", spec.name), spec, status)
             })

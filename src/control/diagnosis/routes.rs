@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service, ServicePort};
 use k8s_openapi::api::networking::v1::Ingress;
@@ -18,6 +19,7 @@ use routing::{PathMatch, Port, Route, Rule};
 use state::{Key, Record};
 
 use super::Severity::{Failing, Waiting, Warning};
+use super::budget::{Budget, not_diagnosed};
 use super::workloads::Workloads;
 use super::{Cause, Cluster, Entry, Evidence, Link, RequestRate, RequestRates, pods, unreadable, worst};
 use crate::controllers::network::endpointslice;
@@ -40,16 +42,31 @@ const FAILING_ERROR_SHARE: f64 = 0.5;
 const REFUSAL_TTL_MS: i64 = 300_000;
 /// The reason of a Service whose pods are reported with their workload.
 const NO_READY_POD: &str = "NoReadyPod";
+/// What the budget is charged for the links of one rule or port, and for compiling one regular expression.
+const CHAIN_COST: usize = 2048;
+const PATTERN_COST: usize = 16_384;
+/// What the budget is charged for a pod of a Service, in addition to its labels.
+const SELECTION_COST: usize = 64;
+/// What the budget is charged for comparing one label of a pod template.
+const COMPARISON_COST: usize = 8;
+
+/// The ports that pods declare, by the pod's UID. All Services that select a pod share them.
+type PortCache<'a> = BTreeMap<&'a str, Rc<[ContainerPort]>>;
 
 pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: &RequestRates) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut services = BTreeMap::new();
+    let mut ports = PortCache::new();
     for (key, stored) in cluster.list("", "services") {
+        if !cluster.budget.spend(key, stored.body.len()) {
+            entries.push(not_diagnosed(key));
+            continue;
+        }
         let Ok(service) = record::decode(stored) else {
             entries.push(Entry::new(key, "", Some(unreadable())));
             continue;
         };
-        services.insert(key, Backend::new(cluster, workloads, key, service, rates.get(key).copied()));
+        services.insert(key, Backend::new(cluster, workloads, &mut ports, key, service, rates.get(key).copied()));
     }
 
     let mut hosts = HostClaims::default();
@@ -59,7 +76,7 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
             entries.push(Entry::new(key, "", Some(unreadable())));
             continue;
         };
-        let Translation { route, errors, .. } = ingress::translate(cluster.state, &ingress);
+        let (route, errors) = translate(cluster, key, stored, &ingress);
         let mut rejection = None;
         if network::is_builtin_ingress(cluster.state, &ingress) {
             hosts.set(key, Some(CompiledIngress::new(&ingress, route.clone(), stored.created)));
@@ -71,12 +88,15 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
 
     let resolved = hosts.resolve();
     let resolved = BTreeMap::from_iter(resolved.iter().map(|one| (&one.key, one)));
-    entries.extend(sites.iter().map(|site| site.entry(&services, resolved.get(site.key).copied())));
+    for site in sites {
+        entries.push(cluster.budget.entry(site.key, 0, || site.entry(&services, resolved.get(site.key).copied())));
+    }
 
-    let reported = entries.iter().filter_map(|entry| Some((entry.namespace.clone(), entry.cause.clone()?.message)));
+    let reported = entries.iter().filter(|entry| entry.resource == "ingresses");
+    let reported = reported.filter_map(|entry| Some((entry.namespace.clone(), entry.cause.clone()?.message)));
     let reported = BTreeSet::from_iter(reported);
     for (key, backend) in services {
-        let mut entry = backend.entry();
+        let mut entry = cluster.budget.entry(key, 0, || backend.entry());
         let is_reported = |cause: &Cause| reported.contains(&(key.namespace.clone(), cause.message.clone()));
         if entry.cause.as_ref().is_some_and(|cause| cause.reason == "ServerErrors" || is_reported(cause)) {
             entry.covered_by.get_or_insert("ingresses");
@@ -84,6 +104,30 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
         entries.push(entry);
     }
     entries
+}
+
+/// Returns the route and the errors of an Ingress. Without budget the route is empty, but the Ingress still claims its
+/// hosts, so that the conflicts of other namespaces are found.
+fn translate(cluster: &Cluster<'_>, key: &Key, stored: &Record, ingress: &Ingress) -> (Route, Vec<String>) {
+    if !cluster.budget.spend(key, stored.body.len()) {
+        return (Route::default(), Vec::new());
+    }
+
+    let Translation { route, errors, .. } = ingress::translate(cluster.state, ingress);
+    // A rejected route no longer shows which of its paths were compiled.
+    let patterns = route.rules.iter().filter(|rule| !errors.is_empty() || matches!(rule.path, PathMatch::Regex(_)));
+    cluster.budget.spend(key, patterns.count() * PATTERN_COST);
+    (route, errors)
+}
+
+/// Returns the active pods that a Service selects.
+fn selected_pods<'a>(cluster: &Cluster<'a>, key: &'a Key, selector: &LabelSelector) -> Vec<(&'a Key, &'a Record)> {
+    let candidates = query::candidates(cluster.state, ("", "pods"), &key.namespace, selector);
+    let cost = |pod: &Record| pod.header.labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+    let affordable =
+        candidates.into_iter().take_while(|(_, pod)| cluster.budget.spend(key, SELECTION_COST + cost(pod)));
+    let selected = affordable.filter(|(_, pod)| query::is_selected(selector, pod) && PodHeader::new(pod).is_active());
+    selected.map(|(key, pod)| (key, &**pod)).collect()
 }
 
 fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
@@ -102,25 +146,29 @@ fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<C
 
 /// A Service with its pods.
 struct Backend<'a> {
+    budget: &'a Budget,
     key: &'a Key,
     service: Service,
     pods: Link,
     ready_addresses: BTreeSet<&'a str>,
     /// The ports that the Ready pods declare.
-    declared: Vec<ContainerPort>,
+    declared: Vec<Rc<[ContainerPort]>>,
     traffic: Option<RequestRate>,
 }
 
 impl<'a> Backend<'a> {
     fn new(
-        cluster: &Cluster<'a>,
+        cluster: &'a Cluster<'a>,
         workloads: &Workloads<'_>,
+        ports: &mut PortCache<'a>,
         key: &'a Key,
         service: Service,
         traffic: Option<RequestRate>,
     ) -> Self {
         let pods = Link::new("Pods", "no selector", None);
-        let mut backend = Self { key, service, pods, ready_addresses: BTreeSet::new(), declared: Vec::new(), traffic };
+        let budget = &cluster.budget;
+        let mut backend =
+            Self { budget, key, service, pods, ready_addresses: BTreeSet::new(), declared: Vec::new(), traffic };
         let Some(selector) = backends::selector_of(&backend.service) else {
             let selector = LabelSelector::from_map([(&endpointslice::SERVICE_NAME.to_owned(), &key.name)]);
             let slices = (endpointslice::GROUP, "endpointslices");
@@ -131,12 +179,10 @@ impl<'a> Backend<'a> {
             return backend;
         };
 
-        let mut selected = query::selected(cluster.state, ("", "pods"), &key.namespace, &selector);
-        selected.retain(|(_, pod)| PodHeader::new(pod).is_active());
-        let ready =
-            Vec::from_iter(selected.iter().map(|(_, pod)| &***pod).filter(|pod| PodHeader::new(pod).is_ready()));
+        let selected = selected_pods(cluster, key, &selector);
+        let ready = Vec::from_iter(selected.iter().map(|(_, pod)| *pod).filter(|pod| PodHeader::new(pod).is_ready()));
         let cause = match selected.first() {
-            None => Some(explain_empty_selection(workloads, key, &selector)),
+            None => Some(explain_empty_selection(budget, workloads, key, &selector)),
             Some((pod_key, pod)) if ready.is_empty() => {
                 pods::cause(cluster, pod_key, pod).map(|cause| no_ready_pod(key, cause))
             }
@@ -145,12 +191,17 @@ impl<'a> Backend<'a> {
 
         backend.pods = Link::new("Pods", format!("{} of {} Ready", ready.len(), selected.len()), cause);
         backend.ready_addresses = ready.iter().map(|pod| PodHeader::new(pod).pod_ip()).collect();
-        backend.declared = declared_ports(&ready);
+        backend.declared = declared_ports(budget, ports, key, &ready);
         backend
     }
 
     /// Returns the links from one port of the Service on. `refusals` are Events about refused connections.
     fn chain(&self, port: &ServicePort, refusals: &[&Evidence]) -> Vec<Link> {
+        let declared_count = self.declared.iter().map(|ports| ports.len()).sum::<usize>();
+        if !self.budget.spend(self.key, CHAIN_COST + declared_count) {
+            return Vec::new();
+        }
+
         let service = Link::new("Service", format!("{}:{}", self.key.name, port.port), None);
         let mut chain = vec![service, self.pods.clone()];
         if self.pods.cause.is_none() {
@@ -172,12 +223,13 @@ impl<'a> Backend<'a> {
         }
 
         let number = target.parse::<i32>().ok();
-        let declared = self.declared.iter().find(|one| Some(one.container_port) == number || text(&one.name) == target);
+        let all = || self.declared.iter().flat_map(|ports| ports.iter());
+        let declared = all().find(|one| Some(one.container_port) == number || text(&one.name) == target);
         let describe = |port: &ContainerPort| match &port.name {
             Some(name) => format!("{} ({name})", port.container_port),
             None => port.container_port.to_string(),
         };
-        let others = BTreeSet::from_iter(self.declared.iter().take(MAX_LISTED_PORTS).map(describe));
+        let others = BTreeSet::from_iter(all().take(MAX_LISTED_PORTS).map(describe));
         let others = if others.is_empty() { "no port".into() } else { Vec::from_iter(others).join(", ") };
         let sends = format!("Service {} sends to targetPort {target}", self.key.name);
         let mismatch = format!("{sends}, but its pods declare {others}");
@@ -191,7 +243,7 @@ impl<'a> Backend<'a> {
         let suffix = format!(":{number}: Connection refused");
         let mut refused = refusals.iter().filter_map(|event| event.message.split_once(&suffix)?.0.rsplit(' ').next());
         let is_refused = refused.any(|address| self.ready_addresses.contains(address));
-        if declared.is_none() && !self.declared.is_empty() {
+        if declared.is_none() && all().next().is_some() {
             // A program may listen on a port that its pod does not declare.
             let severity = if is_refused || self.traffic.is_some() { Failing } else { Warning };
             return Some(severity.because("WrongTargetPort", mismatch));
@@ -237,11 +289,24 @@ impl<'a> Backend<'a> {
     }
 }
 
-fn declared_ports(pods: &[&Record]) -> Vec<ContainerPort> {
+fn declared_ports<'a>(
+    budget: &Budget,
+    cache: &mut PortCache<'a>,
+    service: &Key,
+    pods: &[&'a Record],
+) -> Vec<Rc<[ContainerPort]>> {
     let mut owners = BTreeSet::new();
     let samples = pods.iter().filter(|pod| query::controller_of(pod).is_none_or(|owner| owners.insert(owner)));
-    // As for the endpoint controllers, a damaged pod has no ports.
-    let specs = samples.take(MAX_SAMPLED_PODS).filter_map(|pod| record::typed::<Pod>(pod)?.spec);
+    let ports = samples.take(MAX_SAMPLED_PODS).map(|&pod| {
+        let read = || if budget.spend(service, pod.body.len()) { container_ports(pod) } else { Rc::default() };
+        Rc::clone(cache.entry(&pod.header.uid).or_insert_with(read))
+    });
+    ports.collect()
+}
+
+/// As for the endpoint controllers, a damaged pod has no ports.
+fn container_ports(pod: &Record) -> Rc<[ContainerPort]> {
+    let specs = record::typed::<Pod>(pod).and_then(|pod| pod.spec).into_iter();
     let containers = specs.flat_map(|spec| spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default()));
     containers.flat_map(|container| container.ports.unwrap_or_default()).collect()
 }
@@ -252,15 +317,23 @@ fn no_ready_pod(service: &Key, cause: Cause) -> Cause {
     Cause { severity, reason: NO_READY_POD, message, ..cause }
 }
 
-fn explain_empty_selection(workloads: &Workloads<'_>, service: &Key, selector: &LabelSelector) -> Cause {
-    let mut templates = workloads.templates.get(service.namespace.as_str()).into_iter().flatten();
+fn explain_empty_selection(
+    budget: &Budget,
+    workloads: &Workloads<'_>,
+    service: &Key,
+    selector: &LabelSelector,
+) -> Cause {
+    let templates = workloads.templates.get(service.namespace.as_str()).into_iter().flatten();
+    let mut templates = templates.take_while(|_| budget.spend(service, selector.requirements.len() * COMPARISON_COST));
     let Some(template) = templates.find(|template| selector.matches(&template.labels)) else {
         let message = format!("The selector {selector} of Service {} matches no pod", service.name);
         return Failing.because("NoMatchingPod", message);
     };
 
     match &workloads.entries[template.entry].cause {
-        Some(cause) => no_ready_pod(service, cause.clone()),
+        Some(cause) if cause.pod.is_some() => no_ready_pod(service, cause.clone()),
+        // The reader of a Service may have no permission for the workload's conditions.
+        Some(cause) => no_ready_pod(service, cause.severity.because(cause.reason, "Its workload has no pods")),
         None => Warning.because("ScaledToZero", format!("The workload behind Service {} wants no pods", service.name)),
     }
 }
@@ -305,7 +378,7 @@ impl Site<'_> {
 
         let mut chains = Vec::new();
         let mut rates = BTreeMap::new();
-        for rule in &self.route.rules {
+        for rule in self.route.rules.iter().take_while(|_| self.cluster.budget.spend(self.key, CHAIN_COST)) {
             let lost = conflict.clone().filter(|_| !served.contains(&(&rule.host, rule.path.text())));
             let path = if rule.path == PathMatch::Default { " (default)" } else { rule.path.text() };
             let host = Link::new("Host", format!("{}{path}", host_of(rule)), self.rejection.clone().or(lost));
@@ -336,6 +409,11 @@ impl Site<'_> {
         Entry { traffic, ..entry_of(self.key, hosts.join(", "), chains, found) }
     }
 
+    /// Iterates over the Events, and charges for a search of each.
+    fn search_events(&self) -> impl Iterator<Item = &Evidence> {
+        self.events.iter().take_while(|event| self.cluster.budget.spend(self.key, event.message.len()))
+    }
+
     /// Only proxies read a Secret's content, so their Event about its current version tells whether it is usable.
     fn check_secret(&self, name: &str) -> Option<Cause> {
         let Some(secret) = self.cluster.state.get(&Key::new("", "secrets", &self.key.namespace, name)) else {
@@ -343,8 +421,9 @@ impl Site<'_> {
         };
 
         let complaint = format!("Secret {name:?} cannot be used");
-        let current = self.events.iter().filter(|event| event.revision > secret.revision);
-        let mut problems = current.flat_map(|event| event.message.split("; "));
+        let current = self.search_events().filter(|event| event.revision > secret.revision);
+        let relevant = current.filter(|event| event.message.contains(&complaint));
+        let mut problems = relevant.flat_map(|event| event.message.split("; "));
         let problem = problems.find(|problem| problem.contains(&complaint) && !problem.ends_with("it is missing"))?;
         Some(Failing.because("InvalidSecret", problem))
     }
@@ -362,6 +441,7 @@ impl Site<'_> {
         };
 
         let ports = backends::ports_of(&backend.service);
+        self.cluster.budget.spend(self.key, ports.len());
         let found = ports.iter().find(|one| match port {
             Port::Number(number) => one.port.unsigned_abs() == *number,
             Port::Name(name) => text(&one.name) == name,
@@ -373,7 +453,7 @@ impl Site<'_> {
         };
 
         let is_recent = |event: &Evidence| self.cluster.elapsed_ms(event.last_seen_ms) < REFUSAL_TTL_MS;
-        let refusals = self.events.iter().filter(|event| backend.traffic.is_some() || is_recent(event));
+        let refusals = self.search_events().filter(|event| backend.traffic.is_some() || is_recent(event));
         backend.chain(found, &Vec::from_iter(refusals))
     }
 }

@@ -109,9 +109,14 @@ fn a_quota_explains_every_kind_of_workload() {
     json::remove(&mut spec, "replicas");
     let kinds = ["deployments", "statefulsets", "daemonsets"];
     let mut keys = kinds.map(|resource| world.create("apps", resource, named("web", spec.clone()))).to_vec();
+    keys.push(world.create("apps", "replicasets", named("bare", deployment("bare", 1)["spec"].take())));
+    let legacy = with(deployment("legacy", 1)["spec"].take(), "selector", json!({"app": "legacy"}));
+    keys.push(world.create("", "replicationcontrollers", named("legacy", legacy)));
     keys.push(world.create("batch", "jobs", named("once", job_spec(json!({})))));
     world.settle();
 
+    let entries = diagnose(&world.state, &RequestRates::new(), world.now.as_millisecond());
+    assert_eq!(entries.iter().filter(|entry| entry.resource == "replicasets").count(), 1);
     for key in keys {
         assert_eq!(verdict(&world, &key, 0), "Failing Quota", "{key}");
     }
@@ -229,4 +234,66 @@ fn requests_confirm_or_refute_a_refused_connection() {
         let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: 100.0, errors })];
         assert_eq!(describe(&entry(&world, &ingress, &rates.into(), 600)), expected);
     }
+}
+
+#[test]
+fn no_workload_is_starting_forever() {
+    let mut world = World::with_nodes(1);
+    let after = |object, name: &str| with(object, "metadata.annotations", json!({"hactl.io/start-after": name}));
+    let web = world.create("apps", "deployments", after(deployment("web", 1), "deployment/nope"));
+    let job = world.create("batch", "jobs", after(named("once", job_spec(json!({}))), "deployment/web"));
+    let paused = world.create("apps", "deployments", with(deployment("paused", 1), "spec.paused", json!(true)));
+    world.settle();
+
+    for (key, early, late) in [
+        (web, "Waiting StartOrder", "Failing StartOrder"),
+        (job, "Waiting StartOrder", "Warning StartOrder"),
+        (paused, "Waiting Starting", "Warning SlowStart"),
+    ] {
+        assert_eq!([verdict(&world, &key, 0), verdict(&world, &key, 400)], [early, late], "{key}");
+    }
+}
+
+#[test]
+fn services_share_the_ports_of_a_pod() {
+    let mut world = World::with_nodes(1);
+    let key = world.create("", "pods", pod("wide", json!({})));
+    world.settle();
+    let mut wide = world.object(&key);
+    wide["spec"]["containers"][0]["ports"] = (1..=8000).map(|port| json!({"containerPort": port})).collect();
+    world.put(&wide, &key);
+    let spec = json!({"clusterIP": "None", "selector": {"app": "wide"}, "ports": [{"port": 8000}]});
+    for index in 0..200 {
+        world.create("", "services", named(&format!("s{index}"), spec.clone()));
+    }
+
+    // Parsing the pod for each Service would exceed the budget.
+    assert_eq!(verdict(&world, &Key::new("", "services", "default", "s99"), 0), "");
+}
+
+#[test]
+fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
+    let mut large = site();
+    let paths = &mut large["ingresses"]["spec"]["rules"][0]["http"]["paths"];
+    let path = paths[0].take();
+    *paths = (0..500).map(|index| with(path.clone(), "path", json!(format!("/{index}")))).collect();
+    let (mut world, ingress) = create_site(large);
+    let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));
+    let other = world.create(GROUP, "ingresses", copy);
+
+    for (events, repeats, expected) in [(0..2, 100_000, ""), (2..MAX_EVENTS, MAX_EVENT_CHARS, "Warning NotDiagnosed")] {
+        for index in events {
+            let event = json!({
+                "apiVersion": "v1", "kind": "Event",
+                "metadata": {"name": format!("e{index}"), "namespace": "default"},
+                "type": "Warning", "reason": "NotServed", "message": "; ".repeat(repeats),
+                "lastTimestamp": world.cx().time(),
+                "involvedObject": {"namespace": "default", "uid": world.object(&ingress)["metadata"]["uid"]},
+            });
+            world.create("", "events", event);
+        }
+        assert_eq!(verdict(&world, &ingress, 0), expected);
+    }
+    assert_eq!(verdict(&world, &Key::new("apps", "deployments", "default", "web"), 0), "");
+    assert_eq!(verdict(&world, &other, 0), "Failing HostConflict");
 }

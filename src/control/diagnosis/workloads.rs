@@ -9,13 +9,17 @@ use serde::Deserialize;
 use state::{Key, Record};
 
 use super::Severity::{Failing, Waiting, Warning};
-use super::{Cause, Cluster, Entry, pods, unreadable, worst};
+use super::budget::not_diagnosed;
+use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, pods, unreadable, worst};
+use crate::controllers::apps::start_order::{self, STARTED};
 use crate::object::header::{JobHeader, JobOutcome, PodHeader};
 use crate::object::{query, record};
 
 /// The groups and resources of workloads. An owner precedes what it creates.
-pub(super) const RESOURCES: [(&str, &str); 5] = [
+pub const RESOURCES: [(&str, &str); 7] = [
     ("apps", "deployments"),
+    ("apps", "replicasets"),
+    ("", "replicationcontrollers"),
     ("apps", "statefulsets"),
     ("apps", "daemonsets"),
     ("batch", "cronjobs"),
@@ -76,6 +80,7 @@ struct Status {
 struct Condition {
     r#type: String,
     status: String,
+    reason: String,
     message: String,
 }
 
@@ -95,27 +100,39 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
     let mut owners = BTreeSet::new();
     for (group, resource) in RESOURCES {
         for (key, stored) in cluster.list(group, resource) {
-            owners.insert(stored.header.uid.as_str());
-            if resource == "jobs" && query::controller_of(stored).is_some_and(|owner| owners.contains(owner)) {
+            let is_covered = !owners.insert(stored.header.uid.as_str());
+            let controller = query::controller_of(stored);
+            if is_covered || (resource == "jobs" && controller.is_some_and(|owner| owners.contains(owner))) {
+                continue;
+            }
+            let sets =
+                if resource == "deployments" { children(cluster, stored, ("apps", "replicasets")) } else { Vec::new() };
+            owners.extend(sets.iter().map(|&(_, set)| set.header.uid.as_str()));
+
+            if !cluster.budget.spend(key, stored.body.len()) {
+                all.entries.push(not_diagnosed(key));
                 continue;
             }
             let Some(workload) = record::typed::<Workload>(stored) else {
                 all.entries.push(Entry::new(key, "", Some(unreadable())));
                 continue;
             };
+            // Another controller, such as Argo Rollouts, keeps empty ReplicaSets as its history.
+            if resource == "replicasets" && controller.is_some() && workload.spec.replicas == Some(0) {
+                continue;
+            }
 
-            let entry = match resource {
+            let entry = cluster.budget.entry(key, 0, || match resource {
                 "cronjobs" => Entry::new(key, "", cron_job_cause(cluster, key, stored, &workload)),
                 "jobs" => Entry::new(key, "", job_cause(cluster, key, stored)),
                 _ => {
                     let mut pods = children(cluster, stored, ("", "pods"));
-                    for (_, set) in children(cluster, stored, ("apps", "replicasets")) {
-                        owners.insert(set.header.uid.as_str());
+                    for (_, set) in sets {
                         pods.extend(children(cluster, set, ("", "pods")));
                     }
                     diagnose_replicas(cluster, key, stored, &workload, pods)
                 }
-            };
+            });
             let labels = workload.spec.template.metadata.labels.unwrap_or_default();
             all.templates.entry(&key.namespace).or_default().push(Template { labels, entry: all.entries.len() });
             all.entries.push(entry);
@@ -126,7 +143,7 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
         // Another controller, such as that of a pipeline, keeps finished pods as its history.
         let is_covered = |owner| owners.contains(owner) || PodHeader::new(pod).is_finished();
         if !query::controller_of(pod).is_some_and(is_covered) {
-            all.entries.push(Entry::new(key, "", pods::cause(cluster, key, pod)));
+            all.entries.push(cluster.budget.entry(key, 0, || Entry::new(key, "", pods::cause(cluster, key, pod))));
         }
     }
 
@@ -173,7 +190,30 @@ fn failed_create(cluster: &Cluster<'_>, key: &Key, owner: &Record, created: &Obj
     is_current.then(|| rejection(&event.message))
 }
 
-/// Diagnoses a Deployment, a StatefulSet or a DaemonSet.
+/// Returns what a workload with `hactl.io/start-after` waits for.
+fn start_order_cause(cluster: &Cluster<'_>, stored: &Record, workload: &Workload) -> Option<Cause> {
+    let waiting = workload.status.conditions.iter().find(|one| one.r#type == STARTED && one.status == "False")?;
+    let is_blocked = waiting.reason == start_order::CIRCULAR || waiting.message.contains(start_order::NOT_FOUND);
+    let severity = match cluster.elapsed_ms(stored.header.creation_ms) {
+        age_ms if is_blocked && age_ms > CONTROLLER_GRACE_MS => Failing,
+        age_ms if age_ms > pods::SLOW_MS => Warning,
+        _ => Waiting,
+    };
+    Some(severity.because("StartOrder", &waiting.message))
+}
+
+/// Returns the cause of a workload that lacks pods for no known reason. It is a warning once nothing has happened to
+/// its pods for a long time.
+fn missing_pods(cluster: &Cluster<'_>, stored: &Record, pods: &Objects<'_>) -> Cause {
+    let changes = pods.iter().flat_map(|(_, pod)| {
+        [pod.header.creation_ms, pod.header.deletion_ms, PodHeader::new(pod).ready_since_ms().unwrap_or(0)]
+    });
+    let is_slow = cluster.elapsed_ms(changes.fold(stored.header.creation_ms, i64::max)) > pods::SLOW_MS;
+    let (severity, reason) = if is_slow { (Warning, "SlowStart") } else { (Waiting, pods::STARTING) };
+    severity.because(reason, "Its controller has not created all pods yet")
+}
+
+/// Diagnoses a workload that keeps a number of pods running.
 fn diagnose_replicas(
     cluster: &Cluster<'_>,
     key: &Key,
@@ -190,6 +230,10 @@ fn diagnose_replicas(
     if active < desired {
         causes.extend(failed_create(cluster, key, stored, &pods));
     }
+    if active == 0 && workload.spec.replicas != Some(0) {
+        causes.extend(start_order_cause(cluster, stored, workload));
+    }
+    let unexplained = (ready < desired).then(|| missing_pods(cluster, stored, &pods));
 
     // A pod that was evicted, lost or deleted matters only while it has no replacement.
     let is_stopped = |pod: &Record| pod.header.deletion_ms != 0 && PodHeader::new(pod).is_finished();
@@ -202,10 +246,7 @@ fn diagnose_replicas(
     }
 
     causes.extend(workload.condition("Progressing", "False").map(|message| Failing.because("StuckRollout", message)));
-    if ready < desired {
-        causes.push(Waiting.because(pods::STARTING, "Its controller has not created all pods yet"));
-    }
-    Entry::new(key, format!("{ready} of {desired} pods Ready"), worst(causes))
+    Entry::new(key, format!("{ready} of {desired} pods Ready"), worst(causes).or(unexplained))
 }
 
 fn job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
@@ -228,7 +269,9 @@ fn job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause>
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         return worst_pod(cluster, pods);
     }
-    failed_create(cluster, key, stored, &pods).or_else(|| worst_pod(cluster, pods))
+    let obstacle = start_order_cause(cluster, stored, &job).or_else(|| failed_create(cluster, key, stored, &pods));
+    obstacle
+        .or_else(|| if pods.is_empty() { Some(missing_pods(cluster, stored, &pods)) } else { worst_pod(cluster, pods) })
 }
 
 /// A CronJob fails from a failed run until the next successful one, also while another run is in progress.

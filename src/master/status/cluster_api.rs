@@ -262,7 +262,7 @@ impl ClusterApiBackend for MasterClusterApi {
         documents.filter_map(std::future::ready).boxed()
     }
 
-    async fn diagnosis(&self) -> Arc<[control::diagnosis::Entry]> {
+    async fn diagnosis(&self) -> (Arc<[control::diagnosis::Entry]>, Duration) {
         self.diagnosis.get(&self.local.replica, &*self.usages).await
     }
 

@@ -1,6 +1,6 @@
 //! Keeps the latest diagnosis of all applications, for `/hactl/v1/applications`.
 //!
-//! **Invariant:** all clients share one diagnosis, which is made only on request and uses a limited share of one core.
+//! **Invariant:** all clients share one diagnosis, which is made only on request and reused for longer if it is slow.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,6 +19,8 @@ use tokio::time::Instant;
 /// A diagnosis is reused for this time, or for [`TTL_FACTOR`] times as long as it took if that is longer.
 const MIN_TTL: Duration = Duration::from_secs(2);
 const TTL_FACTOR: u32 = 10;
+/// One slow diagnosis must not hide new failures for long.
+const MAX_TTL: Duration = Duration::from_secs(30);
 /// Request rates are averaged over this time. One report covers 3 s, in which a quiet site has no request.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
 
@@ -29,16 +31,19 @@ pub struct DiagnosisCache(Arc<Mutex<Cached>>);
 #[derive(Default)]
 struct Cached {
     entries: Arc<[Entry]>,
+    started: Option<Instant>,
     expires: Option<Instant>,
     samples: VecDeque<(Instant, RequestRates)>,
 }
 
 impl DiagnosisCache {
-    /// Returns the diagnosis, after making a new one if it has expired.
-    pub async fn get(&self, replica: &Replica, usages: &dyn ResourceUsageSource) -> Arc<[Entry]> {
+    /// Returns the diagnosis and its age, after making a new one if it has expired.
+    pub async fn get(&self, replica: &Replica, usages: &dyn ResourceUsageSource) -> (Arc<[Entry]>, Duration) {
         let mut cached = self.0.clone().lock_owned().await;
-        if cached.expires.is_some_and(|expires| Instant::now() < expires) {
-            return cached.entries.clone();
+        if let Some(started) = cached.started
+            && cached.expires.is_some_and(|expires| Instant::now() < expires)
+        {
+            return (cached.entries.clone(), started.elapsed());
         }
 
         // Without a proxy's report, no Service has a request rate.
@@ -49,8 +54,9 @@ impl DiagnosisCache {
             let started = Instant::now();
             let rates = cached.average(&flows, started);
             cached.entries = diagnosis::diagnose(&state, &rates, Timestamp::now().as_millisecond()).into();
-            cached.expires = Some(Instant::now() + MIN_TTL.max(started.elapsed() * TTL_FACTOR));
-            cached.entries.clone()
+            cached.expires = Some(Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL));
+            cached.started = Some(started);
+            (cached.entries.clone(), started.elapsed())
         })
         .await
     }

@@ -372,12 +372,16 @@ static ROLES: &[DefaultClusterRole] = &[
         rules: &[on("", &["events", "namespaces", "nodes", "pods"], READ)],
         ..DefaultClusterRole::BASE
     },
-    // Not in Kubernetes. It grants the cluster API and what the console's pages about nodes read.
+    // Not in Kubernetes. It grants the cluster API and what the console's Overview and pages about nodes read.
     DefaultClusterRole {
         name: "hactl:cluster-viewer",
         rules: &[
             get(&["/hactl/v1/*"]),
-            on("", &["events", "nodes", "persistentvolumeclaims", "pods", "services"], READ),
+            on("", &["events", "nodes", "persistentvolumeclaims", "pods", "replicationcontrollers", "services"], READ),
+            on("apps", &["daemonsets", "deployments", "replicasets", "statefulsets"], READ),
+            on("autoscaling", &["horizontalpodautoscalers"], READ),
+            on("batch", &["cronjobs", "jobs"], READ),
+            on("networking.k8s.io", &["ingresses"], READ),
             on("metrics.k8s.io", &["nodes", "pods"], READ),
         ],
         ..DefaultClusterRole::BASE

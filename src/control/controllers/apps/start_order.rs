@@ -18,6 +18,10 @@ use crate::object::{event, query, record};
 
 /// The condition type that records whether a workload with `hactl.io/start-after` has started.
 pub const STARTED: &str = "hactl.io/Started";
+/// The condition's reason if the workload waits for itself.
+pub const CIRCULAR: &str = "CircularStartOrder";
+/// Follows the name of a missing predecessor in the condition's message.
+pub const NOT_FOUND: &str = " (not found)";
 /// Interval for polling the predecessors of a waiting workload, because their events do not trigger it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -123,13 +127,13 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
         }
         let started = has_pods || conditions::is_true(conditions, STARTED) || has_started_sibling(state, self.current)?;
         let names = if started { Vec::new() } else { unready_predecessors(state, key)? }.into_iter().map(|key| {
-            let remark = if state.get(&key).is_none() { " (not found)" } else { "" };
+            let remark = if state.get(&key).is_none() { NOT_FOUND } else { "" };
             format!("{}/{}{remark}", key.resource.trim_end_matches('s'), key.name)
         });
         let (status, reason, message) = match Vec::from_iter(names).join(", ") {
             names if names.is_empty() => ("True", "PredecessorsReady", names),
             names if waits_for_itself(state, key)? => {
-                ("False", "CircularStartOrder", format!("{START_AFTER} leads in a circle through {names}"))
+                ("False", CIRCULAR, format!("{START_AFTER} leads in a circle through {names}"))
             }
             names => ("False", "WaitingForPredecessors", format!("{START_AFTER} waits for {names}")),
         };

@@ -2,16 +2,20 @@
 
 import { Card, Stat, placeholder } from "../components.js";
 import { errorRate, number, plural, printable } from "../format.js";
-import { workloadHref } from "../router.js";
+import { href, workloadHref } from "../router.js";
 import { Pager } from "../table.js";
 import { html, useState } from "../view.js";
-import { Cause, CauseBadge, Chain, needsAttention } from "./diagnosis.js";
+import { Cause, CauseBadge, Chain, DiagnosisAge, needsAttention } from "./diagnosis.js";
 import { KINDS, RELATED_KINDS } from "./workload-kinds.js";
 
 /** Each row may read a log. */
 const PAGE_SIZE = 12;
 const LOG_LINES = 5;
 const MAX_NAMED_STARTING = 5;
+const KINDS_WITHOUT_PAGE = new Map([
+  ["replicasets", "ReplicaSet"],
+  ["replicationcontrollers", "ReplicationController"],
+]);
 
 /** Returns the tone and the headline for a result of `useDiagnosis`. */
 export function applicationsVerdict({ data, stale }) {
@@ -56,6 +60,7 @@ export function Applications({ result }) {
           <${RequestStats} traffic=${traffic} />
         </div>
       </div>
+      <${DiagnosisAge} data=${result.data} />
       ${findings.length > 0 && html`<${Findings} entries=${findings} />`}
       ${starting.length > 0 && html`<${Starting} entries=${starting} />`}
       ${omitted > 0 && html`<p class="table-note">${number(omitted)} more are listed only in their namespaces.</p>`}
@@ -76,6 +81,10 @@ export function RequestStats({ traffic }) {
   `;
 }
 
+function entryHref(namespace, resource, name) {
+  return KINDS.has(resource) ? workloadHref(namespace, resource, name) : href("workloads", namespace);
+}
+
 function Findings({ entries }) {
   const [wantedPage, setPage] = useState(0);
   const pages = Math.ceil(entries.length / PAGE_SIZE);
@@ -83,8 +92,8 @@ function Findings({ entries }) {
   const row = ({ namespace, resource, name, summary, cause, chains }) => html`
     <li key="${namespace}/${resource}/${name}" data-testid="finding">
       <div>
-        <a href=${workloadHref(namespace, resource, name)}><strong>${printable(name)}</strong></a>
-        <p class="hint">${KINDS.get(resource)?.kind} in ${namespace}</p>
+        <a href=${entryHref(namespace, resource, name)}><strong>${printable(name)}</strong></a>
+        <p class="hint">${KINDS.get(resource)?.kind ?? KINDS_WITHOUT_PAGE.get(resource)} in ${namespace}</p>
       </div>
       <div>
         <${CauseBadge} cause=${cause} />
@@ -107,7 +116,7 @@ function Findings({ entries }) {
 function Starting({ entries }) {
   const others = entries.length - MAX_NAMED_STARTING;
   const link = ({ namespace, resource, name }, index) =>
-    html`${index > 0 && ", "}<a href=${workloadHref(namespace, resource, name)}>${namespace}/${printable(name)}</a>`;
+    html`${index > 0 && ", "}<a href=${entryHref(namespace, resource, name)}>${namespace}/${printable(name)}</a>`;
   return html`<p class="table-note starting">
     Starting: ${entries.slice(0, MAX_NAMED_STARTING).map(link)}${others > 0 && ` and ${number(others)} more`}
   </p>`;

@@ -2,14 +2,15 @@
 
 import { useAccess } from "../access.js";
 import { path, withQuery } from "../api.js";
-import { Badge, Card, Icon } from "../components.js";
-import { capitalize, printable, sentence } from "../format.js";
+import { Badge, Card, Icon, Notice } from "../components.js";
+import { capitalize, duration, printable, sentence } from "../format.js";
 import { useFetch } from "../live.js";
 import { workloadHref } from "../router.js";
 import { html } from "../view.js";
 import { printableLine } from "./log-stream.js";
 
 const INTERVAL_MS = 2500;
+const STALE_SECONDS = 10;
 const LOG_INTERVAL_MS = 15_000;
 const MAX_LOG_BYTES = 65_536;
 const MAX_LINE_CHARS = 400;
@@ -21,6 +22,12 @@ const LINK_LABELS = { Secret: "TLS Secret", Port: "Target port" };
 /** Polls `/hactl/v1/applications`. `filter` may have a `namespace`, a `resource` and a `name`. */
 export function useDiagnosis(filter = {}) {
   return useFetch(withQuery("/hactl/v1/applications", filter), { intervalMs: INTERVAL_MS });
+}
+
+/** Shows the age of the `data` of `useDiagnosis`. Renders nothing while it is recent. */
+export function DiagnosisAge({ data }) {
+  if ((data?.ageSeconds ?? 0) < STALE_SECONDS) return null;
+  return html`<${Notice} tone="warn">The applications were last checked ${duration(data.ageSeconds)} ago.<//>`;
 }
 
 /** Returns the `tone` and the `text` of a badge for a cause, which is `null` for an object that works. */

@@ -7,7 +7,7 @@ import { useList } from "../live.js";
 import { navigate, redirect } from "../router.js";
 import { session } from "../session.js";
 import { html, useEffect, useMemo, useState } from "../view.js";
-import { useDiagnosis } from "./diagnosis.js";
+import { DiagnosisAge, useDiagnosis } from "./diagnosis.js";
 import { EventsCard } from "./events.js";
 import { PodPage } from "./pod.js";
 import { RelatedCard, RelatedPage } from "./related.js";
@@ -124,6 +124,7 @@ function NamespaceContents({ namespace }) {
     `;
   }
   return html`
+    <${DiagnosisAge} data=${diagnosis.data} />
     ${
       allowed.length > 0 &&
       html`<${Card} title="Workload controllers" flush>

@@ -1,6 +1,7 @@
 //! Tests the authorization of the paths below `/hactl/v1/`, and the termination of their streams.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 use bytes::Bytes;
@@ -35,7 +36,7 @@ impl ClusterApiBackend for FakeDependencies {
         self.watch_status()
     }
 
-    async fn diagnosis(&self) -> Arc<[Entry]> {
+    async fn diagnosis(&self) -> (Arc<[Entry]>, Duration) {
         let cause = Cause { severity: Severity::Failing, reason: "", message: String::new(), pod: None, log: None };
         let entry = |(namespace, resource): (&str, &str)| Entry {
             namespace: namespace.into(),
@@ -44,7 +45,8 @@ impl ClusterApiBackend for FakeDependencies {
             covered_by: (resource == "services").then_some("ingresses"),
             ..Entry::default()
         };
-        [("own", "jobs"), ("own", "services"), ("own", "ingresses"), ("other", "pods")].map(entry).into()
+        let entries = [("own", "jobs"), ("own", "services"), ("own", "ingresses"), ("other", "pods")].map(entry);
+        (entries.into(), Duration::from_secs(20))
     }
 
     async fn what_if(&self, target: FailureTarget) -> Result<WhatIfReport, WhatIfError> {
@@ -154,10 +156,20 @@ async fn applications_are_shown_only_to_those_who_may_list_them() {
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     }
 
+    let defaults = control::auth::rbac::defaults::all();
+    for (user, name) in [("viewer", "system:aggregate-to-view"), ("operator", "hactl:cluster-viewer")] {
+        let (_, role) = defaults.iter().find(|(key, _)| key.name == name).expect("a default role");
+        let created = api.post(&format!("{RBAC}/clusterroles"), role.clone()).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+        bind(&api, "User", user, name).await;
+    }
+
     let named = |name| Some(UserIdentity::authenticated(name, Vec::new()));
     for (user, query, resources, workloads) in [
         (api.user.clone(), "", json!(["jobs", "ingresses", "pods"]), 2),
-        (named("tenant"), "", json!(["jobs", "services"]), 1),
+        (named("tenant"), "", json!(["services"]), 0),
+        (named("viewer"), "", json!(["jobs", "ingresses", "pods"]), 2),
+        (named("operator"), "", json!(["jobs", "ingresses", "pods"]), 2),
         (named("tenant"), "?namespace=other", json!([]), 0),
         (named("stranger"), "", json!([]), 0),
     ] {
@@ -167,6 +179,7 @@ async fn applications_are_shown_only_to_those_who_may_list_them() {
         assert_eq!(json!(Vec::from_iter(listed)), resources);
         assert_eq!(document["workloads"], workloads);
         assert_eq!(document["complete"], workloads == 2);
+        assert_eq!(document["ageSeconds"], 20);
     }
 
     api.user = None;
