@@ -3,6 +3,8 @@
 //!
 //! `HACTL_OBJECTS=100000 cargo test -p control --test memory -- --nocapture` prints the figures for as many objects.
 
+use objects::apply::{FieldManagerContext, track_update};
+use objects::kinds::builtin::POD;
 use objects::{Kind, ServedKindSet};
 use serde_json::{Value, json};
 use state::{Command, CompactHistoryOp, RaftEntryId, State, StoreTransactionOp, op};
@@ -49,6 +51,23 @@ fn pod(i: usize) -> Value {
             "conditions": conditions,
         },
     })
+}
+
+/// Returns [`pod`] with the `managedFields` of its controller and its kubelet.
+fn managed_pod(i: usize) -> Value {
+    static ENTRIES: std::sync::LazyLock<Value> = std::sync::LazyLock::new(|| {
+        let write = |manager, subresource| FieldManagerContext::new(&POD, manager, subresource, Default::default());
+        let mut running = pod(0);
+        let mut created = pod(0);
+        created["status"] = json!({});
+        track_update(None, &mut created, &write("kube-controller-manager", ""));
+        track_update(Some(&created), &mut running, &write("kubelet", "status"));
+        running["metadata"]["managedFields"].take()
+    });
+
+    let mut pod = pod(i);
+    pod["metadata"]["managedFields"] = ENTRIES.clone();
+    pod
 }
 
 /// Returns a ConfigMap of about one kilobyte, with a single value.
@@ -108,7 +127,7 @@ fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
 #[test]
 fn an_object_takes_at_most_two_and_a_half_times_its_bytes() {
     let count = std::env::var("HACTL_OBJECTS").ok().and_then(|text| text.parse().ok()).unwrap_or(10_000);
-    for (resource, make) in [("pods", pod as fn(usize) -> Value), ("configmaps", config_map)] {
+    for (resource, make) in [("pods", pod as fn(usize) -> Value), ("pods", managed_pod), ("configmaps", config_map)] {
         let ratio = ratio(resource, count, make);
         assert!(ratio <= MAX_RATIO, "{resource}: {ratio:.2}");
     }
