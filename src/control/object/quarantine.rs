@@ -79,9 +79,9 @@ pub fn placeholder(kind: &Kind, record: &Record) -> Result<Record, FieldError> {
     Ok(placeholder)
 }
 
-/// Parses a record for display. An unreadable one yields its [`placeholder`], so that no list fails or omits it.
+/// Parses a record for clients. An unreadable one yields its [`placeholder`], so that no list fails or omits it.
 pub fn parse_or_placeholder(kind: &Kind, record: &Record) -> Value {
-    if let Ok(object) = record::parse(record) {
+    if let Some(object) = record::parse_public(record) {
         return object;
     }
 

@@ -112,6 +112,10 @@ pub fn from_put(put: PutObjectOp, revision: u64) -> Record {
 /// # Errors
 /// Fails if the record is quarantined.
 pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> Result<T, Quarantined> {
+    guarded(record, || parse(&private::json(record)))
+}
+
+fn guarded<T>(record: &Record, parse: impl FnOnce() -> T) -> Result<T, Quarantined> {
     let suspect = quarantine::suspect(record);
     if suspect.is_quarantined() {
         return Err(Quarantined(ObjectHeader::new(record).name().to_owned()));
@@ -119,7 +123,13 @@ pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> 
 
     let _scope = suspect.enter();
     planted::abort_if_marked(&record.body, planted::MASTER_MARKER);
-    Ok(parse(&private::json(record)))
+    Ok(parse())
+}
+
+/// Parses a record as API clients see it: with `managedFields`, and without private annotations. Returns `None` if it
+/// is damaged or quarantined.
+pub(super) fn parse_public(record: &Record) -> Option<Value> {
+    guarded(record, || serde_json::from_slice(&record.json()).ok()).ok()?
 }
 
 fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
@@ -139,7 +149,7 @@ pub fn parse(record: &Record) -> Result<Value, DecodeError> {
     }
 }
 
-/// Like [`parse`], with `managedFields`, for the API server and for webhooks.
+/// Like [`parse`], with `managedFields`, as admission sees the object. It is not for responses.
 ///
 /// # Errors
 /// Fails if the record is damaged or quarantined.

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::{DEPLOYMENTS, MAPS, TestApiResponse, TestApiServer};
+use crate::{DEPLOYMENTS, MAPS, PODS, TestApiResponse, TestApiServer};
 
 impl TestApiServer {
     async fn apply(&self, path: &str, query: &str, body: Value) -> TestApiResponse {
@@ -151,4 +151,33 @@ async fn invalid_apply_configurations_are_rejected() {
     assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     let put = api.put(&format!("{MAPS}/forced?force=true"), body).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text);
+}
+
+#[tokio::test]
+async fn no_representation_shows_private_annotations() {
+    let api = TestApiServer::new().await;
+    let raise = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
+    let command = state::Command { ops: vec![state::StoreTransactionOp { kind: Some(raise) }], ..Default::default() };
+    api.replica.propose(command).await.expect("a leader");
+
+    let metadata = json!({"name": "a", "annotations": {"hactl.io/at-most-once": "true"}});
+    let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i:1"}]}});
+    let mut responses = vec![api.post(&format!("{PODS}?dryRun=All"), pod.clone()).await, api.post(PODS, pod).await];
+    for accept in [
+        "application/json",
+        "application/yaml",
+        "application/vnd.kubernetes.protobuf",
+        "application/json;as=Table;v=v1;g=meta.k8s.io",
+        "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
+    ] {
+        responses.push(api.send("GET", PODS, &[("accept", accept)], Vec::new()).await);
+    }
+    let path = format!("{PODS}/a");
+    responses.push(api.patch(&path, "merge-patch+json", json!({"metadata": {"labels": {"a": "b"}}})).await);
+    responses.push(api.delete(&path, Value::Null).await);
+
+    for TestApiResponse { text, .. } in responses {
+        assert!(text.contains("f:hactl.io/at-most-once"), "{text}");
+        assert!(!text.contains("grant-seconds") && !text.contains("fencing-opt-in"), "{text}");
+    }
 }
