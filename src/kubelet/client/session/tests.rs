@@ -340,16 +340,16 @@ async fn usage_is_reported_to_the_next_master() {
     send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
     send(&down, Down::Assignment(assignment(7))).await;
     old.write(&down, "a ready pod", ready).await;
-    // Usage has been sampled by the end of this loop.
-    for _ in 0..6 {
-        // Send a message, because the node leaves a silent master.
-        send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
-        old.until("a heartbeat", |event| match event {
-            ReceivedMessage::Up(Up::Heartbeat(_)) => Some(()),
-            _ => None,
-        })
-        .await;
-    }
+    old.until("the first usage report", |event| match event {
+        ReceivedMessage::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(()),
+        _ => {
+            // The node leaves a silent master.
+            let masters = Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] });
+            down.try_send(Ok(pb::MasterMessage { message: Some(masters) })).expect("the node listens");
+            None
+        }
+    })
+    .await;
     old.task.abort();
     drop((old, down));
     let (down, _) = new.welcome().await;
