@@ -101,7 +101,9 @@ impl DnsRecords {
             return Err(LineError::TooMany);
         }
         // No search list applies to the target of an alias.
-        let is_full_name = is_name(target) && target.contains('.') && !target.ends_with(".svc");
+        let top_level = target.rsplit_once('.').map_or("", |(_, last)| last);
+        // A digit there is more likely a mistyped address, such as `10.0.0.1O`.
+        let is_full_name = is_name(target) && top_level.starts_with(char::is_alphabetic) && top_level != "svc";
         if !is_address(target) && !is_full_name {
             return Err(LineError::Target(target.into()));
         }
@@ -158,6 +160,7 @@ mod tests {
         for (line, expected) in [
             ("10.0.0.1", "at least one name"),
             ("10.0.0.300 a.example", "neither an IP address"),
+            ("10.0.0.1O a.example", "neither an IP address"),
             ("web.default.svc a.example", "full DNS name"),
             ("hosts {", "neither an IP address"),
             ("a.example 10.0.0.1", "the address comes first"),
