@@ -124,7 +124,9 @@ fn render(report: &WhatIfReport) -> String {
     );
     if report.lost_claims() > 0 {
         let claims = pluralize(report.lost_claims(), "claim");
-        text.push_str(&format!("  Data:   {claims} would be lost with the disks; see docs/volume-backup.md\n"));
+        text.push_str(&format!(
+            "  Data:   {claims} would be lost if the disks never return; see docs/volume-backup.md\n"
+        ));
     }
     text.push_str(&render_pods(report));
     if !report.services.is_empty() {
@@ -260,7 +262,7 @@ mod tests {
             "... and 1 more pod with no worse outcome",
             "[1] No room.",
             "n/web 1 none until a pod has moved",
-            "Data: 3 claims would be lost with the disks; see docs/volume-backup.md",
+            "Data: 3 claims would be lost if the disks never return; see docs/volume-backup.md",
             "n/data a 1Gi v",
             "... and 2 more claims",
             "- A note.",

@@ -245,8 +245,10 @@ impl<'a> Backend<'a> {
         let is_refused = refused.any(|address| self.ready_addresses.contains(address));
         if declared.is_none() && all().next().is_some() {
             // A program may listen on a port that its pod does not declare.
-            let severity = if is_refused || self.traffic.is_some() { Failing } else { Warning };
-            return Some(severity.because("WrongTargetPort", mismatch));
+            if !is_refused && self.traffic.is_none() {
+                return Some(Warning.because("UndeclaredPort", mismatch));
+            }
+            return Some(Failing.because("WrongTargetPort", mismatch));
         }
         is_refused.then(|| Failing.because("WrongTargetPort", format!("{sends}, on which its pods refuse connections")))
     }

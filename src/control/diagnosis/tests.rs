@@ -199,7 +199,7 @@ fn the_broken_link_of_an_ingress_is_found() {
         ("deployments.spec.replicas", json!(0), "Pods", "Warning ScaledToZero"),
         ("deployments.spec.template.spec.nodeSelector", json!({"a": "b"}), "Pods", "Failing NoReadyPod"),
         ("services.spec.ports", json!([{"port": 80, "targetPort": "http"}]), "Port", "Failing WrongTargetPort"),
-        ("services.spec.ports", json!([{"port": 80}]), "Port", "Warning WrongTargetPort"),
+        ("services.spec.ports", json!([{"port": 80}]), "Port", "Warning UndeclaredPort"),
     ] {
         let (world, ingress) = create_site(with(site(), path, value));
         let entry = entry(&world, &ingress, &RequestRates::new(), 60);

@@ -68,7 +68,7 @@ export function RelatedPage({ namespace, resource, name }) {
     <//>
     <${CauseCard} entry=${entry} />
     ${entry?.chains.length > 0 && html`<${RoutesCard} entry=${entry} />`}
-    <${Card} title=${kind}><${Facts} items=${[...FACTS[resource](spec, status, namespace), created]} /><//>
+    <${Card} title=${kind}><${Facts} items=${[...FACTS[resource](spec, status, metadata), created]} /><//>
     ${labelSelector && html`<${PodsCard} namespace=${namespace} labelSelector=${labelSelector} />`}
     <${EventsCard} namespace=${namespace} fieldSelector="involvedObject.uid=${metadata.uid}" />
   `;
@@ -106,15 +106,16 @@ const FACTS = {
     ["Ports", list(spec.ports?.map(port))],
     ["Selector", selectorText({ matchLabels: spec.selector }) || NONE],
   ],
-  persistentvolumeclaims: (spec, status) => [
+  persistentvolumeclaims: (spec, status, { annotations }) => [
     ["Phase", printable(status.phase)],
     ["Requested", spec.resources?.requests?.storage],
     ["Capacity", status.capacity?.storage],
     ["Access modes", list(spec.accessModes)],
     ["Storage class", spec.storageClassName],
     ["Volume", printable(spec.volumeName) || NONE],
+    nodeFact(annotations?.["volume.kubernetes.io/selected-node"]),
   ],
-  horizontalpodautoscalers: (spec, status, namespace) => [
+  horizontalpodautoscalers: (spec, status, { namespace }) => [
     ["Target", scaleTarget(namespace, spec.scaleTargetRef)],
     ["Range", `${number(spec.minReplicas)} to ${number(spec.maxReplicas)} pods`],
     ["Pods", number(status.currentReplicas ?? 0)],
@@ -122,6 +123,10 @@ const FACTS = {
     ...(spec.metrics ?? []).map((metric, index) => metricFact(metric, status.currentMetrics?.[index])),
   ],
 };
+
+function nodeFact(name) {
+  return name && ["Provisioned for node", html`<a href=${href("nodes", name)}>${printable(name)}</a>`];
+}
 
 function scaleTarget(namespace, { kind, name }) {
   const resource = resourceOfKind(kind);

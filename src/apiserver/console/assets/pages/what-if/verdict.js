@@ -58,7 +58,7 @@ export function verdictOf(report) {
   const harmful = outcomes.filter((outcome) => !outcome.harmless);
   const lost = lostClaims(report);
   const details = [
-    lost > 0 && `The data of ${plural(lost, "claim")} would be lost with the disks.`,
+    lost > 0 && `The data of ${plural(lost, "claim")} would be lost if the disks never return.`,
     down > 0 && `${plural(down, "Service")} would stay without endpoints.`,
     interrupted > 0 && `${plural(interrupted, "Service")} would have no endpoints until pods have moved.`,
     ...outcomes.filter(({ id }) => id !== "NodeBound").map((outcome) => describeOutcome(outcome, report)),
