@@ -41,6 +41,9 @@ pub struct ProxyLink {
     pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
     pub enforced: Sender<PolicyAck>,
+    /// The UIDs of the pods that the applied rules take for ready endpoints, not knowing of any termination. Written by
+    /// the proxy.
+    pub routed_pods: Sender<BTreeSet<String>>,
     /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
     /// Notified by the kubelet whenever it serves `metrics`. The proxy counts bytes only while they are read.

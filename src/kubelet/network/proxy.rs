@@ -169,6 +169,11 @@ impl ProxyClient {
         })
     }
 
+    /// Returns whether this node's rules still take the pod for a ready endpoint.
+    pub fn is_routed(&self, uid: &str) -> bool {
+        self.0.as_ref().is_some_and(|link| link.routed_pods.borrow().contains(uid))
+    }
+
     /// Removes a pod and its host port claims from the proxy.
     pub fn withdraw(&self, uid: &str) {
         if let Some(link) = &self.0 {

@@ -277,6 +277,8 @@ impl NftablesSyncer {
         let view = self.channels.view.borrow().clone();
         let pods = self.channels.link.pods.borrow().clone();
         let enforced = PolicyAck { revision: view.position.revision, pods: pods.clone() };
+        let is_routed = |address| view.endpoints_at(address).any(|(_, endpoint)| endpoint.ready && !endpoint.draining);
+        let routed = pods.iter().filter(|(_, pod)| is_routed(pod.address)).map(|(uid, _)| uid.clone()).collect();
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }
@@ -298,6 +300,7 @@ impl NftablesSyncer {
             }
         };
         let has_changed = self.commit(rules, inputs).await?;
+        publish(&self.channels.link.routed_pods, routed);
         // Later, the connections of the address's new owner would be deleted too.
         if self.cleanup.has_reused_address(&enforced.pods) {
             self.clean_conntrack().await;

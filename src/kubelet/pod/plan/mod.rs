@@ -74,6 +74,8 @@ pub struct PodSyncFailure {
 pub struct PodWorkerState {
     /// Whether proxies may still send traffic to the pod. Set once the pod is terminating.
     pub draining: Option<bool>,
+    /// The last time at which the deleted pod was still a ready endpoint in this node's rules.
+    pub last_routed: Option<Timestamp>,
     /// Image pull states, by container name.
     pub images: BTreeMap<String, ImagePullState>,
     /// Failed actions, by container name. A sandbox failure is stored under `label::SANDBOX`, a resize failure under

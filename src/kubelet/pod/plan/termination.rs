@@ -7,7 +7,7 @@
 //! **Invariant:** one grace period covers all steps, counted from the decision to terminate. Only the time after the
 //! stop signal has a minimum of its own.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
@@ -96,8 +96,12 @@ impl ContainerKillReason {
 }
 
 /// Delay of the stop signal for a pod behind a Service, in seconds, so that all proxies stop sending traffic to it
-/// first.
+/// first. It counts from the last check at which this node's proxy still did, because busy masters delay all proxies.
 const DRAIN_SECONDS: i64 = 1;
+/// Limit of the whole delay, in seconds. Waiting for the proxy also takes at most a quarter of the grace period.
+const MAX_DRAIN_SECONDS: i64 = 5;
+/// The time between two checks whether the proxy still sends traffic to the pod.
+const DRAIN_POLL_INTERVAL: SignedDuration = SignedDuration::from_millis(250);
 
 /// Plans the ordered termination of all containers except sandboxes. Returns whether none of them is running any more.
 pub(super) fn terminate_all(
@@ -108,10 +112,15 @@ pub(super) fn terminate_all(
 ) -> bool {
     let running: Vec<&RuntimeContainer> =
         inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running && !c.is_sandbox()).collect();
-    let drained = add_seconds(since, DRAIN_SECONDS);
+    let last_routed = inputs.worker_state.last_routed;
+    let limit = add_seconds(since, (grace_seconds / 4).clamp(DRAIN_SECONDS, MAX_DRAIN_SECONDS));
+    let drained = add_seconds(last_routed.unwrap_or(since), DRAIN_SECONDS).min(limit);
     let drains = inputs.worker_state.draining == Some(true) && inputs.now < drained && !running.is_empty();
     if drains {
         plan.requeue_by(drained);
+        if last_routed == Some(inputs.now) {
+            plan.requeue_by(inputs.now.checked_add(DRAIN_POLL_INTERVAL).unwrap_or(drained));
+        }
     }
     for container in &running {
         let waits = drains || running.iter().any(|other| stops_before(other.role(), container.role()));

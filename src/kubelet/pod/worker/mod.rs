@@ -283,6 +283,9 @@ impl PodWorker {
         self.prune_state(&containers);
         self.correct_timestamps(&mut containers, clock);
         if let Some(pod) = &desired.pod {
+            if pod.metadata.deletion_timestamp.is_some() && self.context.proxy.is_routed(&self.uid) {
+                self.state.last_routed = Some(now);
+            }
             self.sync_probes(pod, &containers, desired.desired_state, now);
             if desired.desired_state == PodGoal::Run
                 && let Some(requeue_after) = self.check_admission(pod, &desired.node_fit, &containers)

@@ -41,6 +41,27 @@ fn deleted_pod_is_signalled_killed_and_released() {
 }
 
 #[test]
+fn the_signal_waits_for_the_proxy_within_a_limit() {
+    // The seconds since the deletion and since the pod was last routed, and its grace period.
+    for (deleted, routed, grace_seconds, expected) in [
+        (3, 0, 30, "+0s"),
+        (3, 1, 30, "signal web0, +27s"),
+        (5, 0, 30, "signal web0, +25s"),
+        (2, 0, 8, "signal web0, +6s"),
+    ] {
+        let draining = |state: &mut PodWorkerState| {
+            since(deleted, grace_seconds, |_| {})(state);
+            state.draining = Some(true);
+            state.last_routed = Some(at(NOW - routed));
+        };
+        TestCase::with_sandbox(running_web())
+            .stopping(grace_seconds, NOW - deleted)
+            .with_state(draining)
+            .check(expected);
+    }
+}
+
+#[test]
 fn evicted_pod_stops_with_the_eviction_grace_period() {
     let ended = |memory: &mut PodWorkerState| {
         memory.finished = true;
