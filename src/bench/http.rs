@@ -142,11 +142,22 @@ impl ApiServerConnection {
     /// # Errors
     /// Fails with the status code and the server's message if the response is not a success.
     pub async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Response<Incoming>> {
+        self.request_as("application/json", method, path, body).await
+    }
+
+    /// Like [`Self::request`], with `accept` as the `Accept` header.
+    pub async fn request_as(
+        &self,
+        accept: &str,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>> {
         let body = body.map(|body| body.to_string().into()).unwrap_or_default();
         let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{}{path}", self.address))
-            .header(header::ACCEPT, "application/json")
+            .header(header::ACCEPT, accept)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))?;
         if let Some(authorization) = &self.authorization {

@@ -60,7 +60,8 @@ where
     Ok(SyncDurations { list_s: median(lists).context("nothing was measured")?, watch_s: median(watches) })
 }
 
-fn median(mut seconds: Vec<f64>) -> Option<f64> {
+/// Returns the median, or `None` if there are no values.
+pub fn median(mut seconds: Vec<f64>) -> Option<f64> {
     seconds.sort_by(f64::total_cmp);
     seconds.get(seconds.len() / 2).copied()
 }

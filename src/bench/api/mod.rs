@@ -12,6 +12,7 @@
 
 mod custom_resources;
 mod informer;
+mod list_forms;
 mod requests;
 mod targets;
 
@@ -167,6 +168,7 @@ impl ApiBenchRun<'_> {
         self.informers().await?;
         self.memory().await?;
         self.watch().await?;
+        self.list_forms(&with_token).await?;
         self.reads(&with_token).await?;
         self.creates(&with_token).await?;
         self.store().await?;

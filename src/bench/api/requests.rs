@@ -9,8 +9,9 @@ use anyhow::{Context, Result};
 use hactl::cli::bench::kv;
 use hactl::cli::bench::load::{LoadGeneratorClient, LoadTestResults};
 use hactl::cli::bench::report::summary_json;
-use http::Method;
+use http::{Method, Response};
 use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use super::ApiBenchRun;
@@ -63,14 +64,18 @@ impl LoadGeneratorClient for RequestLoadClient {
                 self.connection.request(Method::POST, &self.path, Some(object)).await
             }
         };
-        // Parsing the response would take CPU time from a server on the same machine.
-        let mut body = response?.into_body();
-        let mut bytes = 0;
-        while let Some(frame) = body.frame().await {
-            bytes += frame?.data_ref().map_or(0, |data| data.len() as u64);
-        }
-        Ok(bytes)
+        discard_body(response?).await
     }
+}
+
+/// Reads a response's body and returns its size in bytes. Parsing would take CPU time from a server on this machine.
+pub async fn discard_body(response: Response<Incoming>) -> Result<u64> {
+    let mut body = response.into_body();
+    let mut bytes = 0;
+    while let Some(frame) = body.frame().await {
+        bytes += frame?.data_ref().map_or(0, |data| data.len() as u64);
+    }
+    Ok(bytes)
 }
 
 fn read_name(number: usize) -> String {

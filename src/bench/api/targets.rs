@@ -9,6 +9,7 @@ use hactl::cli::output::table;
 use serde::Serialize;
 
 use super::informer::SyncDurations;
+use super::list_forms::ListTime;
 use super::requests::READ_OBJECTS;
 use crate::memory::{ResidentMemory, mebibytes};
 
@@ -86,6 +87,8 @@ pub struct ApiBenchResults {
     pub pod_creates: Option<BenchRequestStats>,
     pub reads: Option<BenchRequestStats>,
     pub lists: Option<BenchRequestStats>,
+    /// LISTs as protobuf, metadata and Table.
+    pub list_times: Vec<ListTime>,
     pub store: Option<BenchRequestStats>,
     pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
@@ -153,6 +156,7 @@ impl ApiBenchResults {
             rows.push(self.rate_row("GETs", "reads", reads).at_least(MIN_READS_PER_S, "/s", full));
         }
         rows.extend(self.lists.map(|stats| self.rate_row(&format!("LISTs of {READ_OBJECTS}"), "lists", stats)));
+        rows.extend(self.list_times.iter().map(|time| self.list_time_row(time)));
         if let Some((followed, resource, count)) = &self.informer {
             let counts = *count >= PODS as usize && resource == "pods";
             for (name, seconds) in [("informer, list", Some(followed.list_s)), ("informer, watch", followed.watch_s)] {
@@ -195,6 +199,15 @@ impl ApiBenchResults {
             note += &format!("; {:.1} times the reference", stats.per_s / reference);
         }
         BenchResultRow::new(name, stats.per_s, format!("{:.0}/s", stats.per_s)).note(note)
+    }
+
+    fn list_time_row(&self, time: &ListTime) -> BenchResultRow {
+        let millis = time.seconds * 1000.0;
+        let row = BenchResultRow::new(&time.name, millis, format!("{millis:.1} ms"));
+        match self.reference_rates.get(&time.key) {
+            Some(per_s) => row.note(format!("{:.1} times as fast as the reference", time.seconds.recip() / per_s)),
+            None => row,
+        }
     }
 
     fn custom_resource_rows(&self, stats: &CustomResourceStats) -> [BenchResultRow; 4] {

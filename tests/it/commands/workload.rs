@@ -118,7 +118,10 @@ fn benchmarks_report_figures_and_clean_up() {
     assert!(report["informer"]["list_s"].as_f64() > Some(0.0) && report["informer"]["watch_s"].is_f64(), "{report}");
     let anon_bytes = report["resident_anon_bytes"][0].as_u64();
     assert!(anon_bytes > Some(0) && anon_bytes < report["resident_bytes"][0].as_u64(), "{report}");
-    assert_eq!(report["aims"].as_array().map(Vec::len), Some(14), "{report}");
+    assert_eq!(report["aims"].as_array().map(Vec::len), Some(20), "{report}");
+    for name in ["protobuf_lists_cold", "metadata_lists_warm", "table_lists_cold"] {
+        assert!(report[name]["ops_per_s"].as_f64() > Some(0.0), "{name}: {report}");
+    }
     let printed = bench::ok(&local.kubeconfig(), &["schedule", "--nodes", "12", "--pods", "100"]);
     assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));
