@@ -13,7 +13,7 @@
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
-# make test-peers   run Prometheus and kube-scheduler against a cluster (docs/internals/testing.md)
+# make test-peers   run Prometheus, kube-scheduler and client-go against a cluster (docs/internals/testing.md)
 # make test-applications   run Argo CD, CoreDNS, OpenTofu, Patroni and Vault while masters are killed and frozen; FILTER names one
 # make test-wireguard   send pod traffic through WireGuard, which the kernel must have
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)

@@ -2,6 +2,7 @@
 //!
 //! These tests download programs, so only `make test-peers` runs them.
 
+mod client_go;
 mod prometheus;
 mod scheduler;
 
