@@ -38,7 +38,7 @@ var (
 	kubeconfig = flag.String("kubeconfig", os.Getenv("KUBECONFIG"), "an administrator's kubeconfig")
 	server     = flag.String("server", "", "URL of the API server, instead of the kubeconfig's")
 	timeout    = flag.Duration("timeout", 10*time.Minute, "time limit of the whole run")
-	useGzip    = flag.Bool("gzip", false, "let the server compress its responses")
+	useGzip    = flag.Bool("gzip", true, "let the server compress its responses")
 )
 
 func main() {
