@@ -76,7 +76,9 @@ impl PendingConntrackCleanup {
     /// Returns true when UDP or SCTP flows may be stale, which stay so for as long as their clients send, or when
     /// handshakes wait for a suspect. The rest can wait.
     pub fn is_urgent(&self) -> bool {
-        self.complete || self.has_rerouted || self.frontends.keys().any(|key| key.protocol != Protocol::Tcp)
+        // TCP frontends sort first.
+        let last = self.frontends.keys().next_back();
+        self.complete || self.has_rerouted || last.is_some_and(|key| key.protocol != Protocol::Tcp)
     }
 
     /// Records frontends in their new state. Of two with one address and port, the later counts.

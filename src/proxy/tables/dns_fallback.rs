@@ -43,7 +43,7 @@ fn peers(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs) -> Vec<IpAddr
     let dataplane_ports = network.node.as_str();
     let others =
         view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
-    let ready = others.filter(|(name, node)| node.ready && !view.share_machine(name, dataplane_ports));
+    let ready = others.filter(|(name, node)| node.ready && !node.hollow && !view.share_machine(name, dataplane_ports));
     let mut candidates = Vec::from_iter(ready.take(MAX_PEERS + inputs.suspects.iter().count()));
     inputs.suspects.avoid(&mut candidates, |(name, _)| name);
 

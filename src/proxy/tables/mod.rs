@@ -150,6 +150,29 @@ pub struct NftablesRuleInputs {
     pub suspects: Suspects,
 }
 
+/// Returns whether `name` is a node that is not Ready, and may have left a table on the machine of the node `own`.
+fn is_dead_sibling(view: &NetworkState, own: &str, name: &str) -> bool {
+    name != own && view.node(name).is_some_and(|node| !node.ready && !node.hollow) && view.share_machine(name, own)
+}
+
+/// Returns the Services whose rules on the node `own` may differ because nodes or host conflicts have changed. Another
+/// node matters only to the Services that have an endpoint on it.
+fn affected_by_nodes<'a>(
+    own: &str,
+    inputs: &'a NftablesRuleInputs,
+    old: &NftablesRuleInputs,
+    changes: &ChangedKeys,
+) -> Vec<&'a str> {
+    let view = &inputs.view;
+    if inputs.taken != old.taken || view.node(own) != old.view.node(own) {
+        let dependent = view.services("").filter(|(_, service)| services::depends_on_nodes(service));
+        return dependent.map(|(name, _)| name).collect();
+    }
+
+    let slices = changes.with_prefix("node/").flat_map(|node| view.lookup(ServiceIndexKey::for_node(node)));
+    slices.map(|(name, _)| name).filter(|name| view.service(name).is_some_and(services::depends_on_nodes)).collect()
+}
+
 /// The desired nftables table of one node, which is updated incrementally and rendered as transactions.
 pub struct NftablesRuleSet {
     network: NodeNetworkConfig,
@@ -210,13 +233,10 @@ impl NftablesRuleSet {
             changed.extend(sharers.filter(|(_, service)| service.sharing_is_unchecked).map(|(name, _)| name));
         }
         if changes.any("node/") || self.dead_siblings.is_none() {
-            self.update_nodes(view, changes.with_prefix("node/"));
+            self.update_nodes(view, &old.view, &changes);
         }
-        if changes.any("node/") || inputs.taken != old.taken {
-            changed.extend(
-                view.services("").filter(|(_, service)| services::depends_on_nodes(service)).map(|(name, _)| name),
-            );
-        } else if view.ingresses("").next().is_some() != old.view.ingresses("").next().is_some() {
+        changed.extend(affected_by_nodes(&self.network.node, inputs, &old, &changes));
+        if view.ingresses("").next().is_some() != old.view.ingresses("").next().is_some() {
             changed
                 .extend(view.services("").filter(|(_, one)| one.builtin() == Builtin::Ingress).map(|(name, _)| name));
         }
@@ -344,17 +364,20 @@ impl NftablesRuleSet {
         }
     }
 
-    fn update_nodes<'a>(&mut self, view: &NetworkState, changed: impl Iterator<Item = &'a str>) {
-        for name in changed {
+    fn update_nodes(&mut self, view: &NetworkState, old: &NetworkState, changes: &ChangedKeys) {
+        for name in changes.with_prefix("node/") {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }
         self.table.set_fragment("contacts", base::contacts(&self.network, passive::is_needed(view)));
 
-        let dataplane_ports = &self.network.node;
-        let dead = view
-            .nodes("")
-            .filter(|(name, node)| !node.ready && name != dataplane_ports && view.share_machine(name, dataplane_ports))
-            .count();
+        let own = self.network.node.as_str();
+        let changes_count =
+            |name: &str| name == own || is_dead_sibling(old, own, name) != is_dead_sibling(view, own, name);
+        if self.dead_siblings.is_some() && !changes.with_prefix("node/").any(changes_count) {
+            return;
+        }
+
+        let dead = view.nodes("").filter(|(name, _)| is_dead_sibling(view, own, name)).count();
         if self.dead_siblings.replace(dead) != Some(dead) {
             self.table.set_fragment("base", base::fragment(&self.network, dead, self.counts_bytes));
             self.table.set_fragment("admission", admission::fragment(&self.network, self.dataplane_ports));

@@ -61,6 +61,42 @@ fn backends_are_chosen_as_kube_proxy_does() {
     }
 }
 
+#[test]
+fn a_change_of_another_node_recomputes_only_the_services_with_endpoints_on_it() {
+    let mut old = NftablesRuleInputs::default();
+    for name in ["a/empty", "a/web"] {
+        let service = pb::Service { distribution: "PreferClose".into(), ..service("10.96.0.5") };
+        old.view.set(&format!("service/{name}"), Some(Item::Service(service)));
+    }
+    old.view.set("slice/a/web/1", Some(Item::Slice(slice(std::iter::once("10.244.1.2".into())))));
+
+    for (node, expected) in [("other", ""), ("there", "a/web"), ("here", "a/empty a/web")] {
+        let mut inputs = old.clone();
+        inputs.view.set(&format!("node/{node}"), Some(Item::Node(pb::NodeNetwork::default())));
+        let changes = inputs.view.changes_since(&old.view);
+        assert_eq!(affected_by_nodes("here", &inputs, &old, &changes).join(" "), expected, "{node}");
+    }
+}
+
+#[test]
+fn only_the_death_or_return_of_a_real_node_of_this_machine_replaces_the_table() {
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+    let mut inputs = NftablesRuleInputs::default();
+    for (name, ready, is_replaced) in [
+        ("here", true, true),
+        ("hollow", false, false),
+        ("sibling", true, false),
+        ("sibling", false, true),
+        ("sibling", true, true),
+    ] {
+        let hollow = name == "hollow";
+        let node = pb::NodeNetwork { address: "127.0.0.1".into(), ready, hollow, ..Default::default() };
+        inputs.view.set(&format!("node/{name}"), Some(Item::Node(node)));
+        rules.update(&inputs);
+        assert_eq!(rules.transaction().contains("delete table"), is_replaced, "{name} {ready}");
+    }
+}
+
 /// Makes one random change to a small set of objects that share addresses and groups.
 fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
     let [name, few, more] = [(); 3].map(|()| random.random_range(1..4_u32));
