@@ -83,6 +83,13 @@ impl PrinterColumns {
         });
         std::iter::once(meta::name(object).into()).chain(cells.map(Option::unwrap_or_default)).collect()
     }
+
+    /// Returns false if every path begins in a part of the object that does not contain `managedFields`.
+    pub fn may_read_managed_fields(&self) -> bool {
+        const OTHER_PARTS: &[&str] =
+            &[".spec", ".status", ".metadata.creationTimestamp", ".metadata.labels", ".metadata.annotations"];
+        !self.0.iter().all(|(column, _)| OTHER_PARTS.iter().any(|part| column.json_path.starts_with(part)))
+    }
 }
 
 fn cell(cell_type: &str, value: &Value, now: Timestamp) -> Option<Value> {

@@ -48,8 +48,8 @@ pub use core::event::event_fields;
 pub use core::namespace::validate_finalize as validate_namespace_finalize;
 pub use core::node::node_fields;
 pub use core::node::{AWAITING_BOOT, EVICTABLE_SINCE, EVIDENCE, PODS_UNREACHABLE, RESTARTING};
+pub use core::pod::{PodCells, exempted_pod_fields, pod_fields};
 pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
-pub use core::pod::{exempted_pod_fields, pod_fields};
 pub use core::secret::secret_fields;
 pub use core::service::{service_fields, validate_cluster_ips};
 pub use decode::{decode_builtin_type, decode_error_message};
@@ -659,6 +659,11 @@ impl Kind {
             Some(columns) => std::iter::once(table::NAME).chain(columns.definitions()).collect(),
             None => self.builtin().map_or(table::NAME_AND_CREATED, |builtin| builtin.columns).to_vec(),
         }
+    }
+
+    /// Returns false if [`row`](Self::row) certainly does not read `metadata.managedFields`.
+    pub fn may_print_managed_fields(&self) -> bool {
+        self.custom().and_then(CustomKindDefinition::columns).is_some_and(|columns| columns.may_read_managed_fields())
     }
 
     /// Returns the Table cells of one object, in the order of [`columns`](Self::columns).

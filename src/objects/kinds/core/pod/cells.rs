@@ -1,12 +1,14 @@
 //! The Table row of a pod, matching the output of `kubectl get pods` in Kubernetes.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::spec::lifecycle;
-use super::{condition, is_lost};
+use super::pod_fields;
+use super::printed::{Condition, ContainerStatus, Pod, Terminated};
 use crate::kinds::{TableColumn, table};
 use crate::meta;
 
@@ -61,68 +63,134 @@ struct ContainerRestartSummary {
 }
 
 impl ContainerRestartSummary {
-    fn add(&mut self, status: &Value) {
-        self.count = self.count.saturating_add(meta::int(status, &["restartCount"]).unwrap_or(0));
-        self.last = self.last.max(meta::time(status, &["lastState", "terminated", "finishedAt"]));
+    fn add(&mut self, status: &ContainerStatus<'_>) {
+        self.count = self.count.saturating_add(*status.restart_count);
+        let terminated = status.last_state.terminated.as_ref();
+        self.last = self.last.max(terminated.and_then(|terminated| terminated.finished_at.as_str().parse().ok()));
     }
 }
 
-/// Returns the names of the pod's sidecars, which are init containers with `restartPolicy: Always`.
-fn sidecars(pod: &Value) -> BTreeSet<&str> {
-    let all = meta::list(pod, &["spec", "initContainers"]).iter();
-    all.filter(|one| lifecycle::is_sidecar(one)).map(|one| meta::text(one, &["name"])).collect()
+/// The cells of a pod's Table row, with times instead of ages, so that they stay valid. It is deserialized from the
+/// pod's JSON. Upstream: `printPod`.
+#[derive(Default)]
+pub struct PodCells {
+    name: String,
+    ready: String,
+    status: String,
+    restarts: ContainerRestartSummary,
+    created: Option<Timestamp>,
+    ip: String,
+    node: String,
+    nominated_node: String,
+    readiness_gates: String,
+}
+
+impl<'de> Deserialize<'de> for PodCells {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pod = Pod::deserialize(deserializer)?;
+        let summary = summarize(&pod);
+        let ip = pod.status.pod_ips.first().map_or(&pod.status.pod_ip, |first| &first.ip);
+        Ok(Self {
+            name: pod.metadata.name.as_str().to_owned(),
+            ready: format!("{}/{}", summary.ready, pod.spec.containers.len() + sidecars(&pod).len()),
+            status: summary.reason,
+            restarts: summary.restarts,
+            created: pod.metadata.creation_timestamp.as_str().parse().ok(),
+            ip: ip.as_str().to_owned(),
+            node: pod.spec.node_name.as_str().to_owned(),
+            nominated_node: pod.status.nominated_node_name.as_str().to_owned(),
+            readiness_gates: readiness_gates(&pod),
+        })
+    }
+}
+
+impl PodCells {
+    /// Returns the cells in the order of the columns, with the ages at `now`.
+    pub fn format(&self, now: Timestamp) -> [Cow<'_, str>; 9] {
+        fn or_none(text: &str) -> Cow<'_, str> {
+            Cow::Borrowed(if text.is_empty() { "<none>" } else { text })
+        }
+
+        let age = |time| table::human_duration(now.duration_since(time).as_secs());
+        let restarts = match self.restarts {
+            ContainerRestartSummary { count, last: Some(last) } if count > 0 => format!("{count} ({} ago)", age(last)),
+            ContainerRestartSummary { count, .. } => count.to_string(),
+        };
+        [
+            self.name.as_str().into(),
+            self.ready.as_str().into(),
+            self.status.as_str().into(),
+            restarts.into(),
+            self.created.map_or(Cow::Borrowed("<unknown>"), |created| age(created).into()),
+            or_none(&self.ip),
+            or_none(&self.node),
+            or_none(&self.nominated_node),
+            or_none(&self.readiness_gates),
+        ]
+    }
+
+    /// Returns the memory that the cells take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let Self { name, ready, status, ip, node, nominated_node, readiness_gates, .. } = self;
+        let texts = [name, ready, status, ip, node, nominated_node, readiness_gates];
+        size_of::<Self>() + texts.into_iter().map(String::capacity).sum::<usize>()
+    }
 }
 
 pub(super) fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let summary = summarize(pod);
-    let restarts = match summary.restarts {
-        ContainerRestartSummary { count, last: Some(last) } if count > 0 => {
-            format!("{count} ({} ago)", table::human_duration(now.duration_since(last).as_secs()))
-        }
-        ContainerRestartSummary { count, .. } => count.to_string(),
-    };
-    let text = |path: &[&str]| table::or_none(meta::text(pod, path).to_owned());
-    let gates = meta::list(pod, &["spec", "readinessGates"]);
-    let true_conditions =
-        meta::list(pod, &["status", "conditions"]).iter().filter(|condition| condition["status"] == "True");
-    let true_conditions: BTreeSet<&str> = true_conditions.map(|condition| meta::text(condition, &["type"])).collect();
-    let passed = gates.iter().filter(|gate| true_conditions.contains(meta::text(gate, &["conditionType"]))).count();
-    let ip = match meta::list(pod, &["status", "podIPs"]).first() {
-        Some(ip) => table::or_none(meta::text(ip, &["ip"]).to_owned()),
-        None => text(&["status", "podIP"]),
-    };
-    vec![
-        table::name(pod),
-        format!("{}/{}", summary.ready, meta::list(pod, &["spec", "containers"]).len() + sidecars(pod).len()).into(),
-        summary.reason.into(),
-        restarts.into(),
-        table::age(pod, now),
-        ip,
-        text(&["spec", "nodeName"]),
-        text(&["status", "nominatedNodeName"]),
-        if gates.is_empty() { "<none>".into() } else { format!("{passed}/{}", gates.len()).into() },
-    ]
+    // A pod with a field of the wrong type must not fail the whole Table.
+    let unknown =
+        |_| PodCells { name: meta::name(pod).to_owned(), status: "Unknown".to_owned(), ..PodCells::default() };
+    PodCells::deserialize(pod).unwrap_or_else(unknown).format(now).map(Value::from).into()
 }
 
-fn is_true(pod: &Value, kind: &str) -> bool {
-    condition(pod, kind).is_some_and(|condition| meta::text(condition, &["status"]) == "True")
+/// Returns the names of the pod's sidecars, which are init containers with `restartPolicy: Always`.
+fn sidecars<'a>(pod: &'a Pod<'_>) -> BTreeSet<&'a str> {
+    let all = pod.spec.init_containers.iter();
+    all.filter(|one| one.restart_policy.as_str() == "Always").map(|one| one.name.as_str()).collect()
 }
 
-fn summarize(pod: &Value) -> PodStatusSummary {
-    let phase = meta::text(pod, &["status", "phase"]);
-    let status_reason = meta::text(pod, &["status", "reason"]);
+/// Returns how many readiness gates have passed, such as `1/2`, or nothing if the pod has none.
+fn readiness_gates(pod: &Pod<'_>) -> String {
+    let gates = &pod.spec.readiness_gates;
+    if gates.is_empty() {
+        return String::new();
+    }
+
+    let true_conditions = pod.status.conditions.iter().filter(|condition| condition.status.as_str() == "True");
+    let true_conditions: BTreeSet<&str> = true_conditions.map(|condition| condition.condition_type.as_str()).collect();
+    let passed = gates.iter().filter(|gate| true_conditions.contains(gate.condition_type.as_str())).count();
+    format!("{passed}/{}", gates.len())
+}
+
+fn condition<'a>(pod: &'a Pod<'_>, kind: &str) -> Option<&'a Condition<'a>> {
+    pod.status.conditions.iter().find(|condition| condition.condition_type.as_str() == kind)
+}
+
+fn is_true(pod: &Pod<'_>, kind: &str) -> bool {
+    condition(pod, kind).is_some_and(|condition| condition.status.as_str() == "True")
+}
+
+fn is_lost(pod: &Pod<'_>) -> bool {
+    condition(pod, pod_fields::REPLACING)
+        .is_some_and(|mark| mark.status.as_str() == "True" && mark.reason.as_str() == "NodeFailure")
+}
+
+fn summarize(pod: &Pod<'_>) -> PodStatusSummary {
+    let phase = pod.status.phase.as_str();
+    let status_reason = pod.status.reason.as_str();
     let mut summary = PodStatusSummary {
         reason: if status_reason.is_empty() { phase } else { status_reason }.to_owned(),
         ..PodStatusSummary::default()
     };
-    let gated = |scheduled: &Value| meta::text(scheduled, &["reason"]) == "SchedulingGated";
+    let gated = |scheduled: &Condition<'_>| scheduled.reason.as_str() == "SchedulingGated";
     if condition(pod, "PodScheduled").is_some_and(gated) {
         summary.reason = "SchedulingGated".to_owned();
     }
     let (initializing, sidecar_restarts) = summary.add_init(pod);
     if !initializing || is_true(pod, "Initialized") {
         summary.restarts = sidecar_restarts;
-        for status in meta::list(pod, &["status", "containerStatuses"]).iter().rev() {
+        for status in pod.status.container_statuses.iter().rev() {
             summary.add(status);
         }
         if summary.reason == "Completed" {
@@ -135,7 +203,7 @@ fn summarize(pod: &Value) -> PodStatusSummary {
             .to_owned();
         }
     }
-    if meta::is_deleting(pod) {
+    if pod.metadata.deletion_timestamp.is_some() {
         if status_reason == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(phase, "Succeeded" | "Failed") {
@@ -148,17 +216,17 @@ fn summarize(pod: &Value) -> PodStatusSummary {
 }
 
 impl PodStatusSummary {
-    fn add(&mut self, status: &Value) {
+    fn add(&mut self, status: &ContainerStatus<'_>) {
         self.restarts.add(status);
-        let waiting = meta::text(status, &["state", "waiting", "reason"]);
+        let waiting = status.state.waiting.reason.as_str();
         if !waiting.is_empty() {
             self.reason = waiting.to_owned();
-        } else if let Some(terminated) = meta::at(status, &["state", "terminated"]) {
+        } else if let Some(terminated) = &status.state.terminated {
             self.reason = termination_reason(terminated);
-            if meta::int(terminated, &["exitCode"]).unwrap_or(0) != 0 {
+            if *terminated.exit_code != 0 {
                 self.failure.clone_from(&self.reason);
             }
-        } else if meta::flag(status, &["ready"]) && meta::at(status, &["state", "running"]).is_some() {
+        } else if *status.ready && status.state.running.is_some() {
             self.running = true;
             self.ready += 1;
         }
@@ -166,21 +234,21 @@ impl PodStatusSummary {
 
     /// Adds the init container statuses. Returns whether the pod is still initializing, and the restarts of its
     /// sidecars.
-    fn add_init(&mut self, pod: &Value) -> (bool, ContainerRestartSummary) {
-        let total = meta::list(pod, &["spec", "initContainers"]).len();
+    fn add_init(&mut self, pod: &Pod<'_>) -> (bool, ContainerRestartSummary) {
+        let total = pod.spec.init_containers.len();
         let sidecars = sidecars(pod);
         let mut sidecar_restarts = ContainerRestartSummary::default();
-        for (i, status) in meta::list(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
+        for (i, status) in pod.status.init_container_statuses.iter().enumerate() {
             self.restarts.add(status);
-            let is_sidecar = sidecars.contains(meta::text(status, &["name"]));
+            let is_sidecar = sidecars.contains(status.name.as_str());
             if is_sidecar {
                 sidecar_restarts.add(status);
             }
-            let waiting = meta::text(status, &["state", "waiting", "reason"]);
-            match meta::at(status, &["state", "terminated"]) {
-                Some(terminated) if meta::int(terminated, &["exitCode"]).unwrap_or(0) == 0 => continue,
-                _ if is_sidecar && meta::flag(status, &["started"]) => {
-                    self.ready += usize::from(meta::flag(status, &["ready"]));
+            let waiting = status.state.waiting.reason.as_str();
+            match &status.state.terminated {
+                Some(terminated) if *terminated.exit_code == 0 => continue,
+                _ if is_sidecar && *status.started => {
+                    self.ready += usize::from(*status.ready);
                     continue;
                 }
                 Some(terminated) => self.reason = format!("Init:{}", termination_reason(terminated)),
@@ -194,11 +262,11 @@ impl PodStatusSummary {
 }
 
 /// Returns a terminated container's reason or, if it has none, its signal or exit code.
-fn termination_reason(terminated: &Value) -> String {
-    let reason = meta::text(terminated, &["reason"]);
-    match meta::int(terminated, &["signal"]).unwrap_or(0) {
+fn termination_reason(terminated: &Terminated<'_>) -> String {
+    let reason = terminated.reason.as_str();
+    match *terminated.signal {
         _ if !reason.is_empty() => reason.to_owned(),
-        0 => format!("ExitCode:{}", meta::int(terminated, &["exitCode"]).unwrap_or(0)),
+        0 => format!("ExitCode:{}", *terminated.exit_code),
         signal => format!("Signal:{signal}"),
     }
 }
@@ -207,6 +275,23 @@ fn termination_reason(terminated: &Value) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn ages_are_formatted_on_demand_and_nulls_are_zero_values() {
+        let pod = json!({
+            "metadata": {"name": "p", "creationTimestamp": "1970-01-01T00:00:00Z", "deletionTimestamp": null},
+            "spec": {"containers": null, "nodeName": "n", "readinessGates": [{"conditionType": "a"}, {}]},
+            "status": {
+                "reason": "\"x\"", "phase": null, "podIPs": [{"ip": "10.0.0.1"}],
+                "conditions": [{"type": "a", "status": "True"}],
+            },
+        });
+        let cells: PodCells = serde_json::from_str(&pod.to_string()).expect("a pod");
+        for (seconds, age) in [(5, "5s"), (600, "10m")] {
+            let expected = ["p", "0/0", "\"x\"", "0", age, "10.0.0.1", "n", "<none>", "1/2"];
+            assert_eq!(cells.format(Timestamp::constant(seconds, 0)), expected);
+        }
+    }
 
     #[test]
     fn statuses_and_restarts() {
@@ -278,6 +363,8 @@ mod tests {
             let cells = row(&pod, now);
             assert_eq!(cells[1..4], [json!(ready), json!(reason), json!(restarts)], "{pod}");
             assert_eq!(cells.len(), COLUMNS.len());
+            let borrowed: PodCells = serde_json::from_str(&pod.to_string()).expect("a pod");
+            assert_eq!(json!(borrowed.format(now)), json!(cells));
         }
     }
 }

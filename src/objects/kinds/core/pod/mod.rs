@@ -3,6 +3,7 @@
 pub mod annotations;
 mod cells;
 mod defaults;
+mod printed;
 mod profiles;
 mod references;
 mod requests;
@@ -28,6 +29,7 @@ use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
 use crate::{FieldErrors, FieldRef, meta, names};
 
+pub use cells::PodCells;
 pub(crate) use defaults::default_template;
 pub use references::{PodReferences, pod_references};
 pub use requests::{ResourceQuantities, amounts, pod_amounts};
