@@ -35,9 +35,9 @@ use crate::request::negotiate::{self, NegotiatedMediaType, ResponseEncoding};
 use crate::request::query::{ListOptions, QueryParams};
 use crate::request::route::ResourceRequestInfo;
 use crate::response::encode::ResponseEncoder;
+use crate::response::encodings::Encodings;
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
-use crate::response::watch_cache::EventCache;
 use crate::workers::{WorkerHandle, WorkerPool};
 
 /// The state that all requests to one API server share.
@@ -51,8 +51,8 @@ pub struct ApiServer {
     pub remote_discovery: RemoteDocumentCache<String>,
     /// Limits the requests of each user to each aggregated API server.
     pub proxied_requests: RequestLimiter,
-    /// Recently encoded watch events of large objects, shared by all watches.
-    pub watch_event_cache: EventCache,
+    /// The encoded objects and watch events that all reads share.
+    pub encodings: Encodings,
     /// Enforces the limits on concurrent requests.
     pub limiter: InflightLimiter,
     /// Limits the console's sign-in requests, which are anonymous.
@@ -112,7 +112,7 @@ impl ApiServer {
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
             proxied_requests: RequestLimiter::default(),
-            watch_event_cache: EventCache::default(),
+            encodings: Encodings::default(),
             limiter: InflightLimiter::new(&config.limits),
             sign_in_limiter: SignInLimiter::default(),
             workers: Arc::default(),

@@ -177,6 +177,15 @@ impl WorkerHandle {
         off_thread(step)
     }
 
+    /// Like [`Self::run`], for one of many consecutive steps. Other tasks get their turn between those that run in
+    /// place.
+    pub async fn run_batch<T>(&self, bytes: usize, step: impl FnOnce() -> T) -> T {
+        if (MAX_INLINE_BYTES / 4..=MAX_INLINE_BYTES).contains(&bytes) && !self.is_large() {
+            tokio::task::yield_now().await;
+        }
+        self.run(bytes, step).await
+    }
+
     /// Like [`Self::run`], for a step that waits in between, such as for a webhook. It holds no worker while it waits.
     pub async fn run_future<T>(&self, bytes: usize, step: impl Future<Output = T>) -> T {
         if bytes <= MAX_INLINE_BYTES { step.await } else { self.run_on_pool(step).await }

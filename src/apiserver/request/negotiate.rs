@@ -7,7 +7,7 @@ use crate::codec::protobuf;
 use crate::response::status::{Result, StatusError};
 
 /// The representation of objects in a response, selected by the `as` parameter of the `Accept` header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ResponseRepresentation {
     /// The object or list itself.
     Object,
@@ -18,7 +18,7 @@ pub enum ResponseRepresentation {
 }
 
 /// The serialization format of a response body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ResponseEncoding {
     /// Compact JSON.
     Json,
@@ -39,6 +39,10 @@ pub struct NegotiatedMediaType {
     pub encoding: ResponseEncoding,
 }
 
+/// The one form that custom resources lack.
+const PROTOBUF_OBJECT: NegotiatedMediaType =
+    NegotiatedMediaType { representation: ResponseRepresentation::Object, encoding: ResponseEncoding::Protobuf };
+
 /// Selects the client's most preferred media type that can be served. `printable` allows Tables and metadata-only
 /// responses.
 ///
@@ -56,24 +60,22 @@ pub fn negotiate_response(headers: &HeaderMap, printable: bool) -> Result<Negoti
 /// # Errors
 /// 406 if no accepted media type is supported.
 pub fn negotiate_custom_response(headers: &HeaderMap) -> Result<NegotiatedMediaType> {
-    let unsupported =
-        NegotiatedMediaType { representation: ResponseRepresentation::Object, encoding: ResponseEncoding::Protobuf };
-    first_supported(headers, |clause| clause.to_supported(true).filter(|accepted| *accepted != unsupported))
+    first_supported(headers, |clause| clause.to_supported(true).filter(|accepted| *accepted != PROTOBUF_OBJECT))
         .ok_or_else(|| StatusError::not_acceptable("application/json, application/yaml"))
 }
 
-/// Selects the representation of watch events. Watches are always JSON, which is the stored format and which every
-/// client accepts.
+/// Selects the media type of watch events, which is JSON or protobuf. `is_custom` says whether their kind was defined
+/// at run time.
 ///
 /// # Errors
-/// 406 if the client does not accept JSON.
-pub fn negotiate_watch(headers: &HeaderMap) -> Result<ResponseRepresentation> {
-    let json = |clause: &AcceptHeaderClause<'_>| {
-        clause.to_supported(true).filter(|accepted| accepted.encoding == ResponseEncoding::Json)
+/// 406 if no accepted media type is supported.
+pub fn negotiate_watch(headers: &HeaderMap, is_custom: bool) -> Result<NegotiatedMediaType> {
+    let is_served = |accepted: &NegotiatedMediaType| {
+        accepted.encoding != ResponseEncoding::Yaml && !(is_custom && *accepted == PROTOBUF_OBJECT)
     };
-    first_supported(headers, json)
-        .map(|accepted| accepted.representation)
-        .ok_or_else(|| StatusError::not_acceptable("application/json"))
+    let served = if is_custom { "application/json" } else { "application/json, application/vnd.kubernetes.protobuf" };
+    first_supported(headers, |clause| clause.to_supported(true).filter(is_served))
+        .ok_or_else(|| StatusError::not_acceptable(served))
 }
 
 fn first_supported(
@@ -254,16 +256,19 @@ mod tests {
     }
 
     #[test]
-    fn watches_are_json() {
-        let form = |accept: &'static str| {
+    fn watches_are_json_or_protobuf() {
+        let json = Some(ResponseEncoding::Json);
+        let protobuf = Some(ResponseEncoding::Protobuf);
+        for (accept, builtin, custom) in [
+            ("application/vnd.kubernetes.protobuf;stream=watch,application/json", protobuf, json),
+            ("application/vnd.kubernetes.protobuf", protobuf, None),
+            ("application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1", protobuf, protobuf),
+            ("application/yaml, */*", json, json),
+            ("application/yaml", None, None),
+        ] {
             let headers = HeaderMap::from_iter([(header::ACCEPT, http::HeaderValue::from_static(accept))]);
-            negotiate_watch(&headers).ok()
-        };
-        assert_eq!(
-            form("application/vnd.kubernetes.protobuf;stream=watch,application/json"),
-            Some(ResponseRepresentation::Object)
-        );
-        assert_eq!(form("application/vnd.kubernetes.protobuf, */*"), Some(ResponseRepresentation::Object));
-        assert_eq!(form("application/vnd.kubernetes.protobuf"), None);
+            let encoding = |is_custom| negotiate_watch(&headers, is_custom).ok().map(|accepted| accepted.encoding);
+            assert_eq!([encoding(false), encoding(true)], [builtin, custom], "{accept}");
+        }
     }
 }

@@ -76,11 +76,6 @@ impl CustomObjectReader {
         })
     }
 
-    /// Returns whether the requested version is the storage version.
-    pub fn reads_storage_version(&self) -> bool {
-        self.kind.version == self.resource.storage().version
-    }
-
     /// Returns the records in the requested version, in the same order, with at most one call of a conversion webhook.
     /// An unreadable record is returned as it is.
     ///

@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use axum::body::Body;
 use axum::response::Response;
+use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
@@ -45,9 +46,15 @@ impl ResponseEncoder<'_> {
         }
     }
 
-    pub(super) fn buffered_response(self, status: StatusCode, media: &'static str, bytes: Vec<u8>) -> Result<Response> {
+    pub(super) fn buffered_response(
+        self,
+        status: StatusCode,
+        media: &'static str,
+        bytes: impl Into<Bytes>,
+    ) -> Result<Response> {
+        let bytes: Bytes = bytes.into();
         let gzip = bytes.len() > MIN_GZIP_BYTES && negotiate::accepts_gzip(self.headers);
-        let body = if gzip { compress(&bytes)? } else { bytes };
+        let body = if gzip { compress(&bytes)?.into() } else { bytes };
         Ok(self.build_response(status, media, gzip, Body::from(body)))
     }
 

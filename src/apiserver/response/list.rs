@@ -1,28 +1,36 @@
 //! Encodes list responses, and streams long ones in chunks.
 
+use std::collections::VecDeque;
 use std::io::Write as _;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::object::encryption::SecretEncryptor;
+use bytes::Bytes;
+use control::object::quarantine;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt, stream};
 use http::StatusCode;
 use objects::selector::FieldSelector;
 use state::Record;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::codec::{protobuf, yaml};
+use crate::codec::protobuf::{self, framing};
+use crate::codec::yaml;
 use crate::context::RequestContext;
 use crate::filters::limits::hold_until_sent;
 use crate::request::negotiate::{self, ResponseEncoding};
 use crate::response::custom_objects::CustomObjectReader;
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
+use crate::response::encodings::{COPY_DISCOUNT, RecordEncoder};
 use crate::response::list_cursor::{ObjectBatch, ObjectListCursor};
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
 use crate::workers::WorkerHandle;
+
+/// Maximum size of the items that one protobuf list keeps between measuring and sending them, in bytes.
+const MAX_READ_AHEAD_BYTES: usize = 8 << 20;
 
 impl ResponseEncoder<'_> {
     /// Builds the response for a list, which is streamed unless it is small.
@@ -42,20 +50,24 @@ impl ResponseEncoder<'_> {
             ResponseEncoding::Protobuf => protobuf::MEDIA_TYPE,
         };
         let mut chunks = ListChunkEncoder::new(call, self.encoding, renderer, meta, items).await?;
-        let first = chunks.next().await?;
-        if chunks.items.is_exhausted() {
-            let cost = if first.len() > MIN_GZIP_BYTES { first.len() } else { 0 };
+        // As in Kubernetes, only a long list is compressed. Its larger chunks need fewer turns on the worker pool.
+        let gzip = negotiate::accepts_gzip(self.headers);
+        let min_bytes = if gzip { MIN_GZIP_BYTES } else { 0 };
+        let first = chunks.next(min_bytes).await?;
+        if chunks.is_exhausted() {
+            let cost = if gzip && first.len() > MIN_GZIP_BYTES { first.len() } else { 0 };
             return call.work.run(cost, || self.buffered_response(StatusCode::OK, media, first)).await;
         }
-        let gzip = negotiate::accepts_gzip(self.headers);
+
         chunks.gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
-        let first = call.work.run(if gzip { first.len() } else { 0 }, || chunks.compress(first)).await?;
-        let rest = stream::try_unfold(chunks, |mut chunks| async move {
-            while !chunks.items.is_exhausted() {
-                let chunk = chunks.next().await.map_err(|failure| {
+        let first = chunks.compress(first).await.map_err(StatusError::internal)?;
+        let rest = stream::try_unfold(chunks, move |mut chunks| async move {
+            while !chunks.is_exhausted() {
+                let chunk = chunks.next(min_bytes).await.map_err(|failure| {
                     tracing::warn!(error = %failure.message, "failed to encode a list");
                     std::io::Error::other(failure.message)
                 })?;
+                let chunk = chunks.compress(chunk).await?;
                 if !chunk.is_empty() {
                     return Ok(Some((chunk, chunks)));
                 }
@@ -99,23 +111,14 @@ impl ItemSource {
     }
 }
 
-/// The encoding of a list.
-enum ListResponseEncoding {
-    Json,
-    PrettyJson,
-    Yaml,
-    Protobuf(protobuf::ProtobufListEncoder),
-}
-
-/// Encodes a list one chunk at a time, so that a list of any length needs only one chunk of memory besides the state.
+/// Encodes a list one chunk at a time, so that its memory does not grow with its length.
 struct ListChunkEncoder {
     work: WorkerHandle,
-    encryptor: Option<Arc<dyn SecretEncryptor>>,
-    renderer: ObjectJsonRenderer,
-    encoding: ResponseEncoding,
-    format: ListResponseEncoding,
+    encoder: RecordEncoder,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
+    /// The batches of encoded protobuf items that precede `items`. Only the last one can lack a permit.
+    read_ahead: VecDeque<(Vec<Bytes>, Option<OwnedSemaphorePermit>)>,
     items: ItemSource,
     /// For a custom resource, its reader and the selector on its selectable fields.
     custom: Option<(CustomObjectReader, FieldSelector)>,
@@ -141,115 +144,170 @@ impl ListChunkEncoder {
             list.truncate(list.len().saturating_sub(end.len()));
             list
         };
-        let (format, head) = match encoding {
-            ResponseEncoding::Json => (ListResponseEncoding::Json, head),
-            ResponseEncoding::PrettyJson => (ListResponseEncoding::PrettyJson, without(pretty_print(&head)?, "]\n}")),
-            ResponseEncoding::Yaml => {
-                (ListResponseEncoding::Yaml, without(yaml::from_json(&head).map_err(StatusError::internal)?, " []\n"))
-            }
-            ResponseEncoding::Protobuf => (
-                ListResponseEncoding::Protobuf(
-                    protobuf::ProtobufListEncoder::new(head).map_err(StatusError::internal)?,
-                ),
-                Vec::new(),
-            ),
+        let head = match encoding {
+            ResponseEncoding::Json | ResponseEncoding::Protobuf => head,
+            ResponseEncoding::PrettyJson => without(pretty_print(&head)?, "]\n}"),
+            ResponseEncoding::Yaml => without(yaml::from_json(&head).map_err(StatusError::internal)?, " []\n"),
         };
-        let work = call.work.clone();
-        let encryptor = call.server.config.settings.encryptor.clone();
         let custom = match CustomObjectReader::new(call) {
             Some(reader) => Some((reader, call.list_options(false)?.selectors.selectable_fields)),
             None => None,
         };
-        let mut chunks =
-            Self { work, encryptor, renderer, encoding, format, head, items, custom, has_items: false, gzip: None };
+
+        let mut chunks = Self {
+            work: call.work.clone(),
+            encoder: RecordEncoder::new(call, renderer, encoding),
+            head,
+            read_ahead: VecDeque::new(),
+            items,
+            custom,
+            has_items: false,
+            gzip: None,
+        };
         if encoding == ResponseEncoding::Protobuf {
-            chunks.write_protobuf_head().await?;
+            let json = std::mem::take(&mut chunks.head);
+            let list = protobuf::ProtobufListEncoder::new(json).map_err(StatusError::internal)?;
+            let length = chunks.measure(&call.server.encodings.read_ahead).await?;
+            list.write_head(length, &mut chunks.head).map_err(StatusError::internal)?;
         }
         Ok(chunks)
     }
 
-    /// Writes the protobuf header, which contains the total length of the items. The items are therefore encoded twice:
-    /// once to measure them and once to send them.
-    async fn write_protobuf_head(&mut self) -> Result<()> {
-        let items = self.items.clone();
-        let mut length = 0;
-        while !self.items.is_exhausted() {
-            length += self.next().await?.len();
-        }
-        self.items = items;
-        let ListResponseEncoding::Protobuf(list) = &self.format else { return Ok(()) };
-        list.write_head(length, &mut self.head).map_err(StatusError::internal)
+    fn is_exhausted(&self) -> bool {
+        self.read_ahead.is_empty() && self.items.is_exhausted()
     }
 
-    /// Returns the next encoded chunk. It is the last one if `items` is exhausted afterwards.
-    async fn next(&mut self) -> Result<Vec<u8>> {
-        let work = self.work.clone();
-        let mut batch = self.items.next_batch(&work).await;
+    /// Returns the total length of the protobuf items, which precedes them. The first items are kept within `budget`.
+    /// The others are read again, which encodes only those that the cache does not hold.
+    async fn measure(&mut self, budget: &Arc<Semaphore>) -> Result<usize> {
+        let mut length = 0;
+        let mut rest = None;
+        while !self.items.is_exhausted() {
+            // Cached items wait for nothing, so a long list would keep its thread.
+            tokio::task::coop::consume_budget().await;
+            let items = self.next_protobuf().await?;
+            let bytes: usize = items.iter().map(Bytes::len).sum();
+            length += bytes;
+            if rest.is_some() {
+                continue;
+            }
+
+            let permit = budget.clone().try_acquire_many_owned(bytes as u32).ok();
+            if permit.is_none() || length >= MAX_READ_AHEAD_BYTES {
+                rest = Some(self.items.clone());
+            }
+            self.read_ahead.push_back((items, permit));
+        }
+
+        if let Some(rest) = rest {
+            self.items = rest;
+        }
+        Ok(length)
+    }
+
+    /// Returns the next uncompressed chunk, which has more than `min_bytes` unless it is the last one.
+    async fn next(&mut self, min_bytes: usize) -> Result<Vec<u8>> {
+        let mut out = std::mem::take(&mut self.head);
+        loop {
+            match self.encoder.encoding {
+                ResponseEncoding::Protobuf => self.write_protobuf(&mut out).await?,
+                _ => self.write_text(&mut out).await?,
+            }
+            if self.is_exhausted() {
+                self.write_tail(&mut out);
+                return Ok(out);
+            }
+            if out.len() > min_bytes {
+                return Ok(out);
+            }
+        }
+    }
+
+    /// Returns the next objects in the requested version, and the cost of encoding them.
+    async fn next_batch(&mut self) -> Result<(ObjectBatch, usize)> {
+        let mut batch = self.items.next_batch(&self.work).await;
         if let Some((reader, fields)) = &self.custom {
             batch.records = reader.select(std::mem::take(&mut batch.records), fields).await?;
         }
-        let is_plain = matches!(self.format, ListResponseEncoding::Json) && self.gzip.is_none();
-        let cost = if is_plain { self.renderer.cost(batch.bytes) } else { batch.bytes };
-        work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await
+        let cost = batch.records.iter().map(|record| self.encoder.cost(record)).sum();
+        Ok((batch, cost))
     }
 
-    fn encode(&mut self, batch: &ObjectBatch) -> Result<Vec<u8>> {
-        let mut out = std::mem::take(&mut self.head);
-        if self.renderer.is_verbatim() {
-            out.reserve(batch.bytes + batch.bytes / 8);
-        }
-        for record in &batch.records {
-            let write = |record: &Record| self.write_item(record, &mut out);
-            self.renderer.with_record(record, self.encoding, self.encryptor.as_deref(), write)??;
-            self.has_items = true;
-        }
-        if self.items.is_exhausted() {
-            match (&self.format, self.has_items) {
-                (ListResponseEncoding::Json, _) => self.renderer.write_tail(&mut out),
-                (ListResponseEncoding::PrettyJson, true) => out.extend_from_slice(b"\n  ]\n}"),
-                (ListResponseEncoding::PrettyJson, false) => out.extend_from_slice(b"]\n}"),
-                (ListResponseEncoding::Yaml, true) => out.push(b'\n'),
-                (ListResponseEncoding::Yaml, false) => out.extend_from_slice(b" []\n"),
-                (ListResponseEncoding::Protobuf(_), _) => {}
-            }
-        }
-        Ok(out)
+    async fn next_protobuf(&mut self) -> Result<Vec<Bytes>> {
+        let (batch, cost) = self.next_batch().await?;
+        let encode = |record: &Arc<Record>| {
+            let body = self.encoder.protobuf(record, record.revision)?;
+            framing::list_item(body).ok_or_else(|| StatusError::internal("a protobuf body has no envelope"))
+        };
+        self.work.run_batch(cost, || batch.records.iter().map(encode).collect()).await
     }
 
-    fn write_item(&self, record: &Record, out: &mut Vec<u8>) -> Result<()> {
-        if self.has_items && matches!(self.format, ListResponseEncoding::Json | ListResponseEncoding::PrettyJson) {
+    async fn write_protobuf(&mut self, out: &mut Vec<u8>) -> Result<()> {
+        let items = match self.read_ahead.pop_front() {
+            Some((items, _permit)) => items,
+            None => self.next_protobuf().await?,
+        };
+        let bytes: usize = items.iter().map(Bytes::len).sum();
+        out.reserve(bytes);
+        self.work.run(bytes / COPY_DISCOUNT, || items.iter().for_each(|item| out.extend_from_slice(item))).await;
+        Ok(())
+    }
+
+    async fn write_text(&mut self, out: &mut Vec<u8>) -> Result<()> {
+        let (batch, cost) = self.next_batch().await?;
+        out.reserve(batch.bytes + batch.bytes / 8);
+        let work = self.work.clone();
+        work.run_batch(cost, || batch.records.iter().try_for_each(|record| self.write_text_item(record, out))).await
+    }
+
+    fn write_text_item(&mut self, record: &Arc<Record>, out: &mut Vec<u8>) -> Result<()> {
+        let encoding = self.encoder.encoding;
+        if self.has_items && encoding != ResponseEncoding::Yaml {
             out.push(b',');
         }
-        let json = || {
-            let mut json = Vec::new();
-            self.renderer.write_item(record, &mut json);
-            json
-        };
-        match &self.format {
-            ListResponseEncoding::Json => self.renderer.write_item(record, out),
-            ListResponseEncoding::PrettyJson => {
-                for line in pretty_print(&json())?.split(|byte| *byte == b'\n') {
-                    out.extend_from_slice(b"\n    ");
-                    out.extend_from_slice(line);
-                }
+        self.has_items = true;
+        if encoding == ResponseEncoding::Json {
+            return self.encoder.write_json_item(record, out);
+        }
+
+        let _scope = quarantine::suspect(record).enter();
+        let mut json = Vec::new();
+        self.encoder.write_json_item(record, &mut json)?;
+        if encoding == ResponseEncoding::Yaml {
+            let entry = yaml::from_json(&[&b"["[..], &json, b"]"].concat()).map_err(StatusError::internal)?;
+            out.push(b'\n');
+            out.extend_from_slice(entry.trim_ascii_end());
+        } else {
+            for line in pretty_print(&json)?.split(|byte| *byte == b'\n') {
+                out.extend_from_slice(b"\n    ");
+                out.extend_from_slice(line);
             }
-            ListResponseEncoding::Yaml => {
-                let entry = yaml::from_json(&[&b"["[..], &json(), b"]"].concat()).map_err(StatusError::internal)?;
-                out.push(b'\n');
-                out.extend_from_slice(entry.trim_ascii_end());
-            }
-            ListResponseEncoding::Protobuf(list) => list.write_item(&json(), out).map_err(StatusError::internal)?,
         }
         Ok(())
     }
 
-    /// Passes a chunk through the gzip stream, if there is one. The result may be empty.
-    fn compress(&mut self, chunk: Vec<u8>) -> Result<Vec<u8>> {
-        let Some(encoder) = &mut self.gzip else { return Ok(chunk) };
-        encoder.write_all(&chunk).map_err(StatusError::internal)?;
-        if self.items.is_exhausted() {
-            encoder.try_finish().map_err(StatusError::internal)?;
+    fn write_tail(&self, out: &mut Vec<u8>) {
+        match (self.encoder.encoding, self.has_items) {
+            (ResponseEncoding::Json, _) => self.encoder.renderer.write_tail(out),
+            (ResponseEncoding::PrettyJson, true) => out.extend_from_slice(b"\n  ]\n}"),
+            (ResponseEncoding::PrettyJson, false) => out.extend_from_slice(b"]\n}"),
+            (ResponseEncoding::Yaml, true) => out.push(b'\n'),
+            (ResponseEncoding::Yaml, false) => out.extend_from_slice(b" []\n"),
+            (ResponseEncoding::Protobuf, _) => {}
         }
-        Ok(std::mem::take(encoder.get_mut()))
+    }
+
+    /// Passes a chunk through the gzip stream, if there is one. The result may be empty.
+    async fn compress(&mut self, chunk: Vec<u8>) -> std::io::Result<Vec<u8>> {
+        let is_last = self.is_exhausted();
+        let Some(encoder) = &mut self.gzip else { return Ok(chunk) };
+        let compress = || {
+            encoder.write_all(&chunk)?;
+            if is_last {
+                encoder.try_finish()?;
+            }
+            Ok(std::mem::take(encoder.get_mut()))
+        };
+        self.work.run(chunk.len(), compress).await
     }
 }

@@ -3,12 +3,17 @@
 //! **Invariant:** an `ObjectResponseBuilder` is created before anything is written, so a request that fails content
 //! negotiation has no effect.
 
+use std::sync::Arc;
+
 use axum::response::Response;
+use control::object::quarantine;
 use http::StatusCode;
 use serde_json::Value;
 
+use crate::codec::protobuf;
 use crate::context::RequestContext;
 use crate::request::negotiate::ResponseEncoding;
+use crate::response::encodings::RecordEncoder;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::status::{Result, StatusError};
 
@@ -53,9 +58,19 @@ impl<'a> ObjectResponseBuilder<'a> {
     ///
     /// # Errors
     /// 500 if the object cannot be decrypted or encoded.
-    pub fn record(&self, record: &state::Record) -> Result<Response> {
-        let encryptor = self.call.server.config.settings.encryptor.as_deref();
-        self.renderer.with_record(record, self.encoding, encryptor, |record| self.object(record.json()))?
+    pub fn record(self, record: &Arc<state::Record>) -> Result<Response> {
+        let response = self.call.encoder(self.encoding);
+        let encoder = RecordEncoder::new(self.call, self.renderer, self.encoding);
+        if self.encoding == ResponseEncoding::Protobuf {
+            let body = encoder.protobuf(record, record.revision)?;
+            return response.buffered_response(StatusCode::OK, protobuf::MEDIA_TYPE, body);
+        }
+
+        // YAML and indented JSON parse the object again.
+        let _scope = quarantine::suspect(record).enter();
+        let mut json = Vec::new();
+        encoder.write_json(record, record.revision, true, &mut json)?;
+        response.json(StatusCode::OK, json)
     }
 
     /// Responds with the result of a write.

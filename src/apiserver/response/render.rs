@@ -1,14 +1,16 @@
-//! Renders stored records as full objects (by copying their bytes, without parsing), as Table rows, or as metadata
-//! only.
+//! Renders stored records as JSON: as full objects, as Table rows, or as metadata only.
+//!
+//! Objects and their metadata are copied from the stored bytes. Only a converted or damaged record is parsed whole.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use control::object::encryption::{self, SecretEncryptor};
-use control::object::quarantine;
+use control::object::{quarantine, record};
 use jiff::Timestamp;
-use objects::kinds::scale;
+use objects::kinds::{PodCells, scale};
 use objects::{Kind, NonStorageApiVersion, meta};
+use serde::Serialize;
 use serde_json::{Value, json};
 use state::{Record, Revision};
 
@@ -16,11 +18,8 @@ use crate::context::RequestContext;
 use crate::request::negotiate::{ResponseEncoding, ResponseRepresentation};
 use crate::response::status::{Result, StatusError};
 
-/// Copying an object is taken to be this many times cheaper than parsing it.
-const COPY_DISCOUNT: usize = 16;
-
 /// The `includeObject` parameter, which selects how much of the object a Table row contains besides its cells.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IncludeObjectPolicy {
     /// The row contains only its cells.
     None,
@@ -97,7 +96,12 @@ impl ObjectJsonRenderer {
 
     /// Returns whether objects are written by copying their stored bytes, without conversion.
     pub fn is_verbatim(&self) -> bool {
-        self.representation == ResponseRepresentation::Object && self.served_version.is_none() && !self.scale
+        self.representation == ResponseRepresentation::Object && !self.converts()
+    }
+
+    /// Returns whether objects are converted to another version or to their `Scale`.
+    pub fn converts(&self) -> bool {
+        self.served_version.is_some() || self.scale
     }
 
     /// Calls `write` with a record as a client gets it, and attributes a crash meanwhile to the record. A Secret is
@@ -134,12 +138,6 @@ impl ObjectJsonRenderer {
         record.body.starts_with(format!(r#"{{"apiVersion":"{}""#, self.api_version()).as_bytes())
     }
 
-    /// Returns the cost of writing stored objects of this size as JSON, as bytes of input for the worker pool.
-    pub fn cost(&self, bytes: usize) -> usize {
-        // Secrets are parsed to be decrypted.
-        if self.is_verbatim() && self.kind.resource() != ("", "secrets") { bytes / COPY_DISCOUNT } else { bytes }
-    }
-
     fn api_version(&self) -> String {
         self.served_version.map_or_else(|| self.kind.api_version(), NonStorageApiVersion::api_version)
     }
@@ -149,29 +147,85 @@ impl ObjectJsonRenderer {
     }
 
     /// Writes a single object with `revision` as its resourceVersion. If `columns` is set, a Table includes its column
-    /// definitions.
-    pub fn write_object(&self, record: &Record, revision: Revision, columns: bool, out: &mut Vec<u8>) {
-        if self.is_verbatim() {
-            return record.write_json_at(revision, out);
-        }
-        self.write_parsed(parse_at(&self.kind, record, revision), columns, out);
+    /// definitions. `cells` spares it from parsing a pod.
+    pub fn write_object(
+        &self,
+        record: &Record,
+        revision: Revision,
+        cells: Option<&PodCells>,
+        columns: bool,
+        out: &mut Vec<u8>,
+    ) {
+        let write = |out: &mut Vec<u8>| self.write_record(record, revision, cells, out);
+        self.write_single(revision, columns, out, write);
     }
 
     /// Writes a single parsed object, given in its storage version. If `columns` is set, a Table includes its column
     /// definitions.
     pub fn write_parsed(&self, object: Value, columns: bool, out: &mut Vec<u8>) {
-        let written = match self.representation {
+        let revision = meta::resource_version(&object).to_owned();
+        self.write_single(revision, columns, out, |out| write_value(&self.represent(object), out));
+    }
+
+    /// Calls `write`, and puts a Table around the result if that is a row.
+    fn write_single(
+        &self,
+        revision: impl ToString,
+        columns: bool,
+        out: &mut Vec<u8>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let ResponseRepresentation::Table(version) = self.representation else { return write(out) };
+        write_meta_type("Table", version, out);
+        write_value(&json!({"resourceVersion": revision.to_string()}), out);
+        out.extend_from_slice(b",\"columnDefinitions\":");
+        write_value(&columns.then(|| self.columns()), out);
+        out.extend_from_slice(b",\"rows\":[");
+        write(out);
+        self.write_tail(out);
+    }
+
+    /// Writes the object, the metadata or the Table row of a record.
+    fn write_record(&self, record: &Record, revision: Revision, cells: Option<&PodCells>, out: &mut Vec<u8>) {
+        let start = out.len();
+        if self.converts() || self.copy(record, revision, cells, out).is_none() {
+            out.truncate(start);
+            write_value(&self.represent(parse_at(&self.kind, record, revision)), out);
+        }
+    }
+
+    /// Like [`Self::represent`], from the stored bytes. Returns `None` if the whole record must be parsed instead.
+    fn copy(&self, record: &Record, revision: Revision, cells: Option<&PodCells>, out: &mut Vec<u8>) -> Option<()> {
+        match self.representation {
+            ResponseRepresentation::Object => record.write_json_at(revision, out),
+            ResponseRepresentation::Metadata(version) => copy_metadata(record, revision, version, out)?,
+            ResponseRepresentation::Table(version) => {
+                out.extend_from_slice(b"{\"cells\":");
+                match cells {
+                    Some(cells) => write_value(&cells.format(self.now), out),
+                    None if self.kind.may_print_managed_fields() => return None,
+                    None => write_value(&self.kind.row(&record::parse_public_body(record)?, self.now), out),
+                }
+
+                out.extend_from_slice(b",\"object\":");
+                match self.include {
+                    IncludeObjectPolicy::None => out.extend_from_slice(b"null"),
+                    IncludeObjectPolicy::Metadata => copy_metadata(record, revision, version, out)?,
+                    IncludeObjectPolicy::Object => record.write_json_at(revision, out),
+                }
+                out.push(b'}');
+            }
+        }
+        Some(())
+    }
+
+    /// Returns a parsed object in the requested version, or its metadata, or its Table row.
+    fn represent(&self, object: Value) -> Value {
+        match self.representation {
             ResponseRepresentation::Object => self.convert(object),
             ResponseRepresentation::Metadata(version) => partial_object_metadata(&self.convert(object), version),
-            ResponseRepresentation::Table(version) => json!({
-                "kind": "Table",
-                "apiVersion": format!("meta.k8s.io/{version}"),
-                "metadata": {"resourceVersion": meta::resource_version(&object)},
-                "columnDefinitions": if columns { self.columns() } else { Value::Null },
-                "rows": [self.row(object, version)],
-            }),
-        };
-        write_value(&written, out);
+            ResponseRepresentation::Table(version) => self.row(object, version),
+        }
     }
 
     /// Writes the object of a BOOKMARK event, which has only a kind and a revision. `initial_end` marks the end of the
@@ -237,7 +291,7 @@ impl ObjectJsonRenderer {
     }
 
     /// Writes one item of a list, or one row of a Table. Only the items of a custom resource have a kind and version.
-    pub fn write_item(&self, record: &Record, out: &mut Vec<u8>) {
+    pub fn write_item(&self, record: &Record, cells: Option<&PodCells>, out: &mut Vec<u8>) {
         match self.representation {
             ResponseRepresentation::Object if self.is_verbatim() && self.kind.is_custom() => record.write_json(out),
             ResponseRepresentation::Object if self.is_verbatim() => record.write_json_without_type(out),
@@ -247,18 +301,7 @@ impl ObjectJsonRenderer {
                 meta::remove(&mut object, &["kind"]);
                 write_value(&object, out);
             }
-            ResponseRepresentation::Metadata(version) => {
-                write_value(
-                    &partial_object_metadata(
-                        &self.convert(quarantine::parse_or_placeholder(&self.kind, record)),
-                        version,
-                    ),
-                    out,
-                );
-            }
-            ResponseRepresentation::Table(version) => {
-                write_value(&self.row(quarantine::parse_or_placeholder(&self.kind, record), version), out)
-            }
+            _ => self.write_record(record, record.revision, cells, out),
         }
     }
 
@@ -319,8 +362,23 @@ fn partial_object_metadata(object: &Value, version: &str) -> Value {
     })
 }
 
-fn write_value(value: &Value, out: &mut Vec<u8>) {
-    // Writing a `Value` into memory cannot fail.
+/// Like [`partial_object_metadata`], from the stored bytes. Returns `None` if they are damaged.
+fn copy_metadata(record: &Record, revision: Revision, version: &str, out: &mut Vec<u8>) -> Option<()> {
+    write_meta_type("PartialObjectMetadata", version, out);
+    record::write_metadata(record, revision, out)?;
+    out.push(b'}');
+    Some(())
+}
+
+/// Writes the start of an object of the group `meta.k8s.io`, up to the value of its `metadata`.
+fn write_meta_type(kind: &str, version: &str, out: &mut Vec<u8>) {
+    for part in [r#"{"kind":""#, kind, r#"","apiVersion":"meta.k8s.io/"#, version, r#"","metadata":"#] {
+        out.extend_from_slice(part.as_bytes());
+    }
+}
+
+fn write_value(value: &impl Serialize, out: &mut Vec<u8>) {
+    // Writing JSON values into memory cannot fail.
     let _ = serde_json::to_writer(out, value);
 }
 

@@ -43,7 +43,7 @@ pub async fn serve(call: &RequestContext) -> Result<Response> {
             let named = |component: &&Arc<Record>| ObjectHeader::new(component).name() == resource.name;
             let component = all.iter().find(named).ok_or_else(|| StatusError::not_found(&call.kind, &resource.name))?;
             let mut json = Vec::new();
-            renderer.write_object(component, revision, true, &mut json);
+            renderer.write_object(component, revision, None, true, &mut json);
             call.encoder(accepted.encoding).json(StatusCode::OK, json)
         }
         _ => Err(StatusError::method_not_allowed()),

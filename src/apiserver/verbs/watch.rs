@@ -1,4 +1,4 @@
-//! The watch verb: streams the changes after a revision that match a filter, as JSON watch events.
+//! The watch verb: streams the changes after a revision that match a filter, as JSON or protobuf events.
 //!
 //! ```text
 //! initial objects (ADDED) ─▶ [BOOKMARK initial-events-end] ─▶ changes, periodic BOOKMARKs ────▶ end of stream
@@ -21,31 +21,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::ws::Message;
 use axum::response::Response;
 use bytes::Bytes;
-use control::object::encryption::SecretEncryptor;
 use futures::{Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, header};
 use replica::watch::{StoreWatchCursor, WatchFilter};
-use state::{ChangeEvent, CompactedError, Record, Revision};
+use state::{ChangeEvent, CompactedError, Revision};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::codec::protobuf::framing;
 use crate::context::RequestContext;
 use crate::filters::request_metrics::WatchGuard;
 use crate::request::negotiate;
 use crate::request::negotiate::ResponseEncoding;
 use crate::request::query::{ListSelectors, ReadConsistency};
 use crate::response::custom_objects::CustomObjectReader;
+use crate::response::encodings::{MIN_SHARED_EVENT_BYTES, ObjectEvent, RecordEncoder};
 use crate::response::list_cursor::ObjectListCursor;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::response::watch_cache::EventCache;
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 use crate::verbs::{custom_resources, read};
-use crate::workers::{WorkerHandle, record_bytes};
+use crate::workers::WorkerHandle;
 
 /// A watch without `timeoutSeconds` ends after a random time between this and twice this, so that clients do not all
 /// reconnect at once.
@@ -55,18 +56,16 @@ const MAX_TIMEOUT_SECONDS: u64 = 365 * 24 * 3600;
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// A final bookmark is sent this long before a watch times out, so that the client can resume from it.
 const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
-/// Minimum object size for which a watch event is encoded once and shared by all watches. Smaller objects are cheaper
-/// to copy than to look up.
-const MIN_CACHED_EVENT_BYTES: usize = 16 * 1024;
 
 /// Serves a watch request, over HTTP or a WebSocket.
 ///
 /// # Errors
 /// Fails for invalid options, an unsupported media type, or if the requested revision cannot be read.
 pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
-    let representation = negotiate::negotiate_watch(&call.headers)?;
+    let accepted = negotiate::negotiate_watch(&call.headers, call.kind.is_custom())?;
     let options = call.list_options(true)?;
-    let renderer = ObjectJsonRenderer::new(&call, representation)?;
+    let renderer = ObjectJsonRenderer::new(&call, accepted.representation)?;
+    let encoder = RecordEncoder::new(&call, renderer, accepted.encoding);
     let state = read::state_for_request(&call, options.consistency).await?;
     let start = match options.consistency {
         ReadConsistency::NotOlderThan(revision) | ReadConsistency::Exact(revision)
@@ -80,8 +79,9 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         // Send the error as an event: some clients relist only on an ERROR event, and would retry an HTTP error
         // forever.
         let mut out = Vec::new();
-        write_error_event(&expired(CompactedError { requested: start, compacted: state.compacted() }), &mut out);
-        return stream_response(&call, parts, stream::once(std::future::ready(Ok(Bytes::from(out))))).await;
+        encoder.write_error(&expired(CompactedError { requested: start, compacted: state.compacted() }), &mut out);
+        let body = stream::once(std::future::ready(Ok(Bytes::from(out))));
+        return stream_response(&call, parts, accepted.encoding, body).await;
     }
     let initial = match (options.initial_events, options.consistency) {
         (Some(initial), _) => initial,
@@ -121,14 +121,12 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         end_revision: None,
         work: call.work.clone(),
         ready: VecDeque::new(),
-        cache: call.server.watch_event_cache.clone(),
         initial_end: (options.initial_events == Some(true) && options.bookmarks).then_some(start),
-        encryptor: call.server.config.settings.encryptor.clone(),
         selectors: options.selectors,
         bookmarks: options.bookmarks,
         next_bookmark: bookmark_time(now, end),
         needs_columns: true,
-        renderer,
+        encoder,
         deadline: end,
         done: false,
         _gauge: WatchGuard::new(&call.kinds, &call.resource),
@@ -137,25 +135,30 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         let chunk = frames.next().await?;
         Some((Ok::<_, Infallible>(chunk), frames))
     });
-    stream_response(&call, parts, body).await
+    stream_response(&call, parts, accepted.encoding, body).await
 }
 
 /// Sends watch events as a streaming HTTP body, or as WebSocket messages.
 async fn stream_response(
     call: &RequestContext,
     parts: Parts,
+    encoding: ResponseEncoding,
     frames: impl Stream<Item = std::result::Result<Bytes, Infallible>> + Send + 'static,
 ) -> Result<Response> {
     if let Some((upgrade, _)) = PendingProtocolUpgrade::negotiate_send_only(call, parts, &[]).await? {
-        return Ok(upgrade.accept(|upgraded| async {
+        return Ok(upgrade.accept(move |upgraded| async move {
             let UpgradedConnection::WebSocket(socket) = upgraded else { return };
-            let messages =
-                frames.flat_map(|Ok(chunk)| stream::iter(messages::line_messages(&chunk)).map(Ok::<_, Infallible>));
+            let split = move |chunk: Bytes| match encoding {
+                ResponseEncoding::Protobuf => framing::split_frames(chunk).map(Message::Binary).collect(),
+                _ => messages::line_messages(&chunk),
+            };
+            let messages = frames.flat_map(|Ok(chunk)| stream::iter(split(chunk)).map(Ok::<_, Infallible>));
             messages::send(socket, messages).await;
         }));
     }
+    let media = if encoding == ResponseEncoding::Protobuf { framing::WATCH_MEDIA_TYPE } else { "application/json" };
     let mut response = Response::new(Body::from_stream(frames));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     Ok(response)
 }
@@ -199,16 +202,14 @@ struct WatchEventStream {
     definition_changed: futures::future::BoxFuture<'static, Revision>,
     /// The watch ends once it has sent all events up to this revision.
     end_revision: Option<Revision>,
-    encryptor: Option<Arc<dyn SecretEncryptor>>,
     selectors: ListSelectors,
-    renderer: ObjectJsonRenderer,
+    encoder: RecordEncoder,
     initial: ObjectListCursor,
     /// Held while `initial` keeps its state in memory.
     initial_guard: Option<DropGuard>,
     work: WorkerHandle,
     /// Encoded chunks that have not been sent yet. A large event is a chunk of its own.
     ready: VecDeque<Bytes>,
-    cache: EventCache,
     /// The revision of the bookmark that must follow the initial events, until it is sent.
     initial_end: Option<Revision>,
     bookmarks: bool,
@@ -226,10 +227,13 @@ impl WatchEventStream {
         if let Some(chunk) = self.ready.pop_front() {
             return Some(chunk);
         }
-        let mut out = self.next_initial().await;
+        let mut out = Vec::new();
         // Selectable fields can leave a batch empty.
-        while out.is_empty() && !self.initial.is_exhausted() {
-            out = self.next_initial().await;
+        while out.is_empty() && (!self.initial.is_exhausted() || self.initial_end.is_some()) {
+            // With the box, a watch needs no memory for this step afterwards.
+            if let Err(error) = Box::pin(self.write_initial(&mut out)).await {
+                self.fail(&error, &mut out);
+            }
         }
         while out.is_empty() && self.ready.is_empty() {
             if self.done || self.end_revision.is_some_and(|end| self.watcher.advance_if_idle() >= end) {
@@ -243,16 +247,18 @@ impl WatchEventStream {
                 () = tokio::time::sleep_until(self.deadline) => return None,
                 () = tokio::time::sleep_until(self.next_bookmark), if self.bookmarks => {
                     self.next_bookmark = bookmark_time(Instant::now(), self.deadline);
-                    self.write_bookmark(&mut out);
+                    if let Err(error) = self.encoder.write_bookmark(self.watcher.advance_if_idle(), false, &mut out) {
+                        self.fail(&error, &mut out);
+                    }
                 }
                 batch = self.watcher.next() => {
-                    self.renderer.now = (self.now)();
-                    match batch {
+                    self.encoder.renderer.now = (self.now)();
+                    let written = match batch {
                         Ok(batch) => self.write_changes(&batch.events, &mut out).await,
-                        Err(compacted) => {
-                            self.done = true;
-                            write_error_event(&expired(compacted), &mut out);
-                        }
+                        Err(compacted) => Err(expired(compacted)),
+                    };
+                    if let Err(error) = written {
+                        self.fail(&error, &mut out);
                     }
                 }
             }
@@ -263,129 +269,90 @@ impl WatchEventStream {
         self.ready.pop_front()
     }
 
-    async fn next_initial(&mut self) -> Vec<u8> {
-        let mut out = Vec::new();
+    /// Writes the next batch of initial events, and after the last one the bookmark that marks their end.
+    async fn write_initial(&mut self, out: &mut Vec<u8>) -> Result<()> {
         let mut batch = self.initial.next_batch(&self.work).await;
         if let Some(reader) = &self.custom {
-            match reader.select(std::mem::take(&mut batch.records), &self.selectors.selectable_fields).await {
-                Ok(records) => batch.records = records,
-                Err(error) => {
-                    self.fail(&error, &mut out);
-                    return out;
-                }
-            }
+            batch.records = reader.select(batch.records, &self.selectors.selectable_fields).await?;
         }
         self.initial_guard.take_if(|_| self.initial.is_exhausted());
-        let renderer = &self.renderer;
-        let columns = &mut self.needs_columns;
-        let encryptor = self.encryptor.as_deref();
+
+        let cost = batch.records.iter().map(|record| self.encoder.cost(record)).sum();
+        out.reserve(batch.bytes + batch.bytes / 8);
         let write = || -> Result<()> {
             for record in &batch.records {
-                let columns = std::mem::take(columns);
-                renderer.with_record(record, ResponseEncoding::Json, encryptor, |record| {
-                    write_event("ADDED", &mut out, |out| renderer.write_object(record, record.revision, columns, out));
-                })?;
+                let has_columns = std::mem::take(&mut self.needs_columns);
+                let event = ObjectEvent { event_type: "ADDED", record, revision: record.revision, has_columns };
+                self.encoder.write_event(&event, out)?;
             }
             Ok(())
         };
-        let decrypt_error = self.work.run(renderer.cost(batch.bytes), write).await.err();
-        if let Some(error) = decrypt_error {
-            self.fail(&error, &mut out);
-            return out;
-        }
+        self.work.run_batch(cost, write).await?;
+
         if self.initial.is_exhausted()
             && let Some(revision) = self.initial_end.take()
         {
-            write_event("BOOKMARK", &mut out, |out| self.renderer.write_bookmark(revision, true, out));
+            self.encoder.write_bookmark(revision, true, out)?;
         }
-        out
+        Ok(())
     }
 
-    async fn write_changes(&mut self, events: &[Arc<ChangeEvent>], out: &mut Vec<u8>) {
+    async fn write_changes(&mut self, events: &[Arc<ChangeEvent>], out: &mut Vec<u8>) -> Result<()> {
         // The definition may have changed just before these events.
         let reader = self.custom.as_ref();
         self.end_revision = self.end_revision.or_else(|| reader.and_then(CustomObjectReader::last_readable_revision));
         let end = self.end_revision.unwrap_or(Revision::MAX);
         let (events, later) = events.split_at(events.partition_point(|event| event.revision <= end));
         self.done |= !later.is_empty();
-        let selected = match &self.custom {
-            Some(reader) => reader.select_events(events, &self.selectors).await.map(Some),
-            None => Ok(None),
+        let converted = match &self.custom {
+            // With the box, an idle watch needs no memory for a conversion.
+            Some(reader) => Some(Box::pin(reader.select_events(events, &self.selectors)).await?),
+            None => None,
         };
-        let events = match &selected {
-            Ok(selected) => selected.as_deref().unwrap_or(events),
-            Err(error) => return self.fail(error, out),
-        };
-        let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
-        let bytes: usize = records.map(|record| record_bytes(record)).sum();
+
         let work = self.work.clone();
-        let cost = self.renderer.cost(bytes).max(self.selectors.cost);
-        work.run(cost, || events.iter().for_each(|event| self.write_change(event, out))).await;
+        let events = converted.as_deref().unwrap_or(events);
+        let cost = self.selectors.cost;
+        let selected: Vec<_> = work.run(cost, || events.iter().filter_map(|event| self.select(event)).collect()).await;
+        let cost = selected.iter().map(|event| self.encoder.event_cost(event)).sum();
+        work.run(cost, || selected.iter().try_for_each(|event| self.write_change(event, out))).await
     }
 
-    /// Writes the event for one change. An object that starts or stops matching the selectors is reported as ADDED or
+    /// Returns the event for one change. An object that starts or stops matching the selectors is reported as ADDED or
     /// DELETED.
-    fn write_change(&mut self, event: &ChangeEvent, out: &mut Vec<u8>) {
-        let old = event.old.as_ref().filter(|record| self.selectors.matches(record));
-        let new = event.new.as_ref().filter(|record| self.selectors.matches(record));
-        match (old, new) {
-            (None, Some(new)) => self.write_object_event("ADDED", new, event.revision, out),
-            (Some(_), Some(new)) => self.write_object_event("MODIFIED", new, event.revision, out),
-            (Some(old), None) => self.write_object_event("DELETED", old, event.revision, out),
-            (None, None) => {}
-        }
+    fn select<'a>(&mut self, change: &'a ChangeEvent) -> Option<ObjectEvent<'a>> {
+        let old = change.old.as_ref().filter(|record| self.selectors.matches(record));
+        let new = change.new.as_ref().filter(|record| self.selectors.matches(record));
+        let (event_type, record) = match (old, new) {
+            (None, Some(new)) => ("ADDED", new),
+            (Some(_), Some(new)) => ("MODIFIED", new),
+            (Some(old), None) => ("DELETED", old),
+            (None, None) => return None,
+        };
+        let has_columns = std::mem::take(&mut self.needs_columns);
+        Some(ObjectEvent { event_type, record, revision: change.revision, has_columns })
     }
 
-    /// Ends the watch with an ERROR event after a failure to decrypt or convert. The client then reconnects, perhaps to
-    /// a master that has the key.
+    fn write_change(&mut self, event: &ObjectEvent<'_>, out: &mut Vec<u8>) -> Result<()> {
+        match self.encoder.shared_event(event)? {
+            None => self.encoder.write_event(event, out)?,
+            Some(frame) if frame.len() < MIN_SHARED_EVENT_BYTES => out.extend_from_slice(&frame),
+            Some(frame) => {
+                if !out.is_empty() {
+                    self.ready.push_back(std::mem::take(out).into());
+                }
+                self.ready.push_back(frame);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the watch with an ERROR event. After a failure to decrypt, the client may reconnect to a master that has
+    /// the key.
     fn fail(&mut self, error: &StatusError, out: &mut Vec<u8>) {
         self.done = true;
-        self.initial = ObjectListCursor::empty(self.renderer.kind.clone(), self.selectors.clone());
+        self.initial = ObjectListCursor::empty(self.encoder.renderer.kind.clone(), self.selectors.clone());
         self.initial_end = None;
-        write_error_event(error, out);
+        self.encoder.write_error(error, out);
     }
-
-    fn write_object_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
-        let encryptor = self.encryptor.clone();
-        let renderer = self.renderer.clone();
-        let write = |record: &Record| self.write_served_event(kind, record, revision, out);
-        if let Err(error) = renderer.with_record(record, ResponseEncoding::Json, encryptor.as_deref(), write) {
-            self.fail(&error, out);
-        }
-    }
-
-    fn write_served_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
-        let columns = std::mem::take(&mut self.needs_columns);
-        let renderer = &self.renderer;
-        let write =
-            |out: &mut Vec<u8>| write_event(kind, out, |out| renderer.write_object(record, revision, columns, out));
-        // The cache holds one encoding of each change.
-        let is_converted = self.custom.as_ref().is_some_and(|reader| !reader.reads_storage_version());
-        if !renderer.is_verbatim() || is_converted || record.body.len() < MIN_CACHED_EVENT_BYTES {
-            return write(out);
-        }
-        let frame = self.cache.get_or_encode(revision, kind, write);
-        if !out.is_empty() {
-            self.ready.push_back(std::mem::take(out).into());
-        }
-        self.ready.push_back(frame);
-    }
-
-    /// Writes a bookmark at the latest revision up to which all changes have been sent.
-    fn write_bookmark(&mut self, out: &mut Vec<u8>) {
-        let revision = self.watcher.advance_if_idle();
-        write_event("BOOKMARK", out, |out| self.renderer.write_bookmark(revision, false, out));
-    }
-}
-
-fn write_event(kind: &str, out: &mut Vec<u8>, object: impl FnOnce(&mut Vec<u8>)) {
-    out.extend_from_slice(b"{\"type\":\"");
-    out.extend_from_slice(kind.as_bytes());
-    out.extend_from_slice(b"\",\"object\":");
-    object(out);
-    out.extend_from_slice(b"}\n");
-}
-
-fn write_error_event(status: &StatusError, out: &mut Vec<u8>) {
-    write_event("ERROR", out, |out| out.extend_from_slice(status.to_status().to_string().as_bytes()));
 }

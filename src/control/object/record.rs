@@ -19,7 +19,7 @@ use objects::schema::QuantityNormalization;
 use objects::size::MAX_STORED_DEPTH;
 use objects::typed::{DecodeError, TypedApiObject, TypedJson};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
 use state::{Key, PutObjectOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
 
@@ -130,6 +130,40 @@ fn guarded<T>(record: &Record, parse: impl FnOnce() -> T) -> Result<T, Quarantin
 /// is damaged or quarantined.
 pub(super) fn parse_public(record: &Record) -> Option<Value> {
     guarded(record, || serde_json::from_slice(&record.json()).ok()).ok()?
+}
+
+/// Deserializes a record as API clients see it, but without `managedFields`. Returns `None` if it is damaged, is
+/// quarantined or does not match the type.
+pub fn parse_public_body<T: DeserializeOwned>(record: &Record) -> Option<T> {
+    guarded(record, || serde_json::from_slice(&record.json_without_managers()).ok()).ok()?
+}
+
+/// Appends the JSON of a record's `metadata` as API clients see it, with `revision` as its resourceVersion. It reads
+/// nothing after the metadata. Returns `None`, and appends nothing, if the metadata is damaged.
+pub fn write_metadata(record: &Record, revision: u64, out: &mut Vec<u8>) -> Option<()> {
+    let members = record.body.get(record.split as usize..)?;
+    let mut rest = members;
+    while !rest.starts_with(b"}") {
+        let after_name = skip_value(rest.strip_prefix(b",")?)?;
+        rest = skip_value(after_name.strip_prefix(b":")?)?;
+    }
+
+    out.extend_from_slice(b"{\"resourceVersion\":\"");
+    out.extend_from_slice(revision.to_string().as_bytes());
+    out.push(b'"');
+    if !record.managed_fields.is_empty() {
+        out.extend_from_slice(b",\"managedFields\":");
+        out.extend_from_slice(&record.managed_fields);
+    }
+    out.extend_from_slice(&members[..=members.len() - rest.len()]);
+    Some(())
+}
+
+/// Returns what follows the JSON value at the start of `json`, or `None` if that is malformed.
+fn skip_value(json: &[u8]) -> Option<&[u8]> {
+    let mut values = serde_json::Deserializer::from_slice(json).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    json.get(values.byte_offset()..)
 }
 
 fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {

@@ -14,6 +14,7 @@
 
 mod decode;
 mod encode;
+pub(crate) mod framing;
 mod scalar;
 mod wire;
 

@@ -10,6 +10,7 @@ mod custom_kinds;
 mod definitions;
 mod deletion;
 mod discovery;
+mod encodings;
 mod hostile;
 mod large_requests;
 mod protobuf;

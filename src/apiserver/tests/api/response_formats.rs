@@ -11,7 +11,7 @@ const TYPED: &str = "application/vnd.kubernetes.protobuf,application/json";
 
 impl TestApiServer {
     /// Sends a request and decodes the protobuf response, like a typed client-go client.
-    async fn request_protobuf(&self, method: &str, path: &str, accept: &str, body: Value) -> Value {
+    pub(super) async fn request_protobuf(&self, method: &str, path: &str, accept: &str, body: Value) -> Value {
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
         let response = self.raw(method, path, &[("accept", accept)], body).await;
         assert_eq!(response.headers()["content-type"], protobuf::MEDIA_TYPE, "{method} {path}");
@@ -40,16 +40,10 @@ async fn protobuf_is_served_when_preferred() {
     assert_eq!(api.request_protobuf("POST", path, TYPED, review).await["status"]["allowed"], true);
     assert_eq!(api.request_protobuf("DELETE", &one, TYPED, json!(null)).await["status"], "Success");
 
-    // Tables and watches fall back to JSON.
+    // Tables fall back to JSON.
     let table =
         "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1;g=meta.k8s.io";
     assert_eq!(api.send("GET", MAPS, &[("accept", table)], Vec::new()).await.body["kind"], "Table");
-    let watch = format!("{MAPS}?watch=true&timeoutSeconds=1");
-    let watch = api.raw("GET", &watch, &[("accept", TYPED)], Vec::new()).await;
-    assert_eq!(
-        (watch.status(), &watch.headers()["content-type"]),
-        (StatusCode::OK, &"application/json".parse().expect("text"))
-    );
 }
 
 #[tokio::test]
