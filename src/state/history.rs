@@ -1,13 +1,14 @@
 //! Reads of the change history: events after a revision, and objects as of a past revision.
 //!
-//! An event holds the previous version of its object. The version at a past revision is therefore the `old` of the
-//! key's first event after that revision, or the current version if there is no such event.
+//! An event holds the previous version of its object, and a version's revision names the event that wrote it. The
+//! versions of an object therefore form a chain, which starts at the current version or at an entry of the deletion
+//! index. A read at a past revision follows only the chains of the keys that it passes.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::index::history_size;
+use crate::key::SharedKey;
 use crate::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic, visits};
 
 impl State {
@@ -52,7 +53,9 @@ impl State {
         })
     }
 
-    /// Lists a resource's objects as they were at `revision`, in key order. A future revision yields the current list.
+    /// Iterates like [`list_after`](Self::list_after) over the objects as they were at `revision`. A future revision
+    /// yields the current objects. The cost depends only on the range of keys that the caller consumes: on its objects,
+    /// their changes since `revision`, and its deletions that have not been compacted.
     ///
     /// # Errors
     /// Fails if `revision` has been compacted.
@@ -61,28 +64,59 @@ impl State {
         group: &str,
         resource: &str,
         namespace: Option<&str>,
+        after: Option<&Key>,
         revision: Revision,
-    ) -> Result<Vec<(&'a Key, &'a Arc<Record>)>, CompactedError> {
-        let topic = match namespace {
-            Some(namespace) if !namespace.is_empty() => WatchTopic::namespace(group, resource, namespace),
-            _ => WatchTopic::resource(group, resource),
-        };
-        let mut past_versions: BTreeMap<&Key, Option<&Arc<Record>>> = BTreeMap::new();
-        for event in self.events_on(topic, revision)? {
-            let key = &event.key;
-            let in_namespace = namespace.is_none_or(|namespace| key.namespace == namespace);
-            if in_namespace && key.group == group && key.resource == resource {
-                past_versions.entry(key).or_insert(event.old.as_ref());
+    ) -> Result<impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a>, CompactedError> {
+        self.check_not_compacted(revision)?;
+        let mut current = self.list_after(group, resource, namespace, after).peekable();
+        let deletions = (revision < self.revision).then(|| self.deletions_after(group, resource, namespace, after));
+        let mut deletions = deletions.into_iter().flatten().peekable();
+
+        // A key that was deleted and created again has several chains, but at most one has a version at `revision`.
+        // Chains are filtered after the merge, so that neither side reads ahead of the caller.
+        Ok(std::iter::from_fn(move || {
+            loop {
+                let next_key = current.peek().map(|(key, _)| *key);
+                let (key, newest) = match deletions.next_if(|event| next_key.is_none_or(|key| event.key < *key)) {
+                    Some(event) if event.revision <= revision => continue,
+                    Some(event) => (&event.key, event.old.as_ref()),
+                    None => current.next().map(|(key, record)| (key, Some(record)))?,
+                };
+                if let Some(record) = newest.and_then(|newest| self.version_at(newest, revision)) {
+                    return Some((key, record));
+                }
             }
+        }))
+    }
+
+    /// Iterates in key order over the deletions in the range of keys that [`list_after`](Self::list_after) covers.
+    fn deletions_after<'a>(
+        &'a self,
+        group: &str,
+        resource: &str,
+        namespace: Option<&str>,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = &'a ChangeEvent> + use<'a> {
+        let first = Key::new(group, resource, namespace.unwrap_or(""), "");
+        let is_one_namespace = namespace.is_some();
+        let start = SharedKey::new(after.map_or(&first, |after| after.max(&first)).clone());
+        let entries = self.deletions.range((start, Revision::MAX)..).inspect(|_| visits::increment());
+        entries.map(|(_, event)| &**event).take_while(move |ChangeEvent { key, .. }| {
+            let is_in_namespace = !is_one_namespace || key.namespace == first.namespace;
+            key.group == first.group && key.resource == first.resource && is_in_namespace
+        })
+    }
+
+    /// Follows an object's versions from `record` back to `revision`. Returns `None` if it was created later.
+    fn version_at<'a>(&'a self, mut record: &'a Arc<Record>, revision: Revision) -> Option<&'a Arc<Record>> {
+        if record.created > revision {
+            return None;
         }
-        let mut list: Vec<_> =
-            self.list(group, resource, namespace).filter(|(key, _)| !past_versions.contains_key(key)).collect();
-        if !past_versions.is_empty() {
-            let old = past_versions.into_iter().filter_map(|(key, record)| Some((key, record?)));
-            list.extend(old);
-            list.sort_unstable_by_key(|(key, _)| *key);
+        while record.revision > revision {
+            visits::increment();
+            record = self.events.get(&record.revision)?.old.as_ref()?;
         }
-        Ok(list)
+        Some(record)
     }
 
     /// Returns the lowest revision to compact to so that the remaining history takes at most `bytes`. The cost is

@@ -34,6 +34,9 @@ impl State {
         self.add_to_hashes(key, hash_of(new).wrapping_sub(hash_of(old)));
         let old = old.map(|record| &record.header);
         let new = new.map(|record| &record.header);
+        if old.is_some() != new.is_some() {
+            self.update_collection_sizes(key, new.is_some());
+        }
         if !key.namespace.is_empty() {
             if old.is_some() != new.is_some() {
                 self.update_object_count(&key.namespace, new.is_some());
@@ -92,10 +95,26 @@ impl State {
         }
     }
 
+    fn update_collection_sizes(&mut self, key: &Key, one_more: bool) {
+        let Key { group, resource, namespace, .. } = key;
+        let in_namespace = (!namespace.is_empty()).then(|| WatchTopic::namespace(group, resource, namespace));
+        for topic in in_namespace.into_iter().chain([WatchTopic::resource(group, resource)]) {
+            match (one_more, self.collection_sizes.get_mut(&topic)) {
+                (true, Some(size)) => *size += 1,
+                (true, None) => drop(self.collection_sizes.insert(topic, 1)),
+                (false, None | Some(1)) => drop(self.collection_sizes.remove(&topic)),
+                (false, Some(size)) => *size -= 1,
+            }
+        }
+    }
+
     /// Appends an applied change to the history.
     pub(crate) fn append_to_history(&mut self, event: &Arc<ChangeEvent>) {
         for topic in event.topics() {
             self.topics.insert((topic, event.revision));
+        }
+        if event.new.is_none() {
+            self.deletions.insert((SharedKey::new(event.key.clone()), event.revision), event.clone());
         }
         self.history_bytes += history_size(event);
         self.events.insert(event.revision, event.clone());
@@ -105,6 +124,9 @@ impl State {
     pub(crate) fn remove_from_history(&mut self, event: &ChangeEvent) {
         for topic in event.topics() {
             self.topics.remove(&(topic, event.revision));
+        }
+        if event.new.is_none() {
+            self.deletions.remove(&(SharedKey::new(event.key.clone()), event.revision));
         }
         self.history_bytes -= history_size(event);
         self.events.remove(&event.revision);

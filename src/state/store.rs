@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::index::{SecondaryIndex, SecondaryIndexKey, keys};
+use crate::index::{SecondaryIndex, SecondaryIndexKey, keys, keys_from};
 use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
 use crate::outcomes::{OutcomeIndex, OutcomeTable};
@@ -55,10 +55,14 @@ pub struct State {
     pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
     /// Index of the change history by watch topic.
     pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
+    /// Index of the deletions in the change history by object key.
+    pub(crate) deletions: OrdMap<(SharedKey, Revision), Arc<ChangeEvent>>,
     pub(crate) index: SecondaryIndex,
     pub(crate) allocations: OrdMap<Arc<str>, SharedKey>,
     /// Number of objects in each non-empty namespace.
     pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
+    /// Number of objects of each resource, in total and in each namespace, if there are any. Derived and never stored.
+    pub(crate) collection_sizes: OrdMap<WatchTopic, usize>,
     /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
     pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
     /// The hash of each resource's objects, for the resources that have any. Derived and never stored.
@@ -85,9 +89,11 @@ impl Default for State {
             objects: OrdMap::new(),
             events: OrdMap::new(),
             topics: OrdSet::new(),
+            deletions: OrdMap::new(),
             index: SecondaryIndex::new(),
             allocations: OrdMap::new(),
             namespace_object_counts: OrdMap::new(),
+            collection_sizes: OrdMap::new(),
             namespace_bytes: OrdMap::new(),
             resource_hashes: OrdMap::new(),
             quota_usage: QuotaUsageTotals::new(),
@@ -212,7 +218,7 @@ impl State {
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a> {
         let want = Key::new(group, resource, namespace.unwrap_or(""), "");
         let one = namespace.is_some();
-        let start = match after {
+        let start = match after.filter(|after| **after >= want) {
             Some(after) => Bound::Excluded(BorrowedObjectKey::new(after)),
             None => Bound::Included(BorrowedObjectKey::new(&want)),
         };
@@ -220,6 +226,16 @@ impl State {
         from.map(|(key, record)| (&**key, record)).take_while(move |(key, _)| {
             key.group == want.group && key.resource == want.resource && (!one || key.namespace == want.namespace)
         })
+    }
+
+    /// Returns the number of objects that [`list`](Self::list) yields, without visiting them. It is too high if two
+    /// [`WatchTopic`]s collide, so use it only as an estimate.
+    pub fn collection_size(&self, group: &str, resource: &str, namespace: Option<&str>) -> usize {
+        let topic = match namespace {
+            Some(namespace) if !namespace.is_empty() => WatchTopic::namespace(group, resource, namespace),
+            _ => WatchTopic::resource(group, resource),
+        };
+        self.collection_sizes.get(&topic).copied().unwrap_or(0)
     }
 
     /// Returns the key of the object with this UID.
@@ -246,7 +262,7 @@ impl State {
         resource: &'a str,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
         let start = SharedKey::new(Key::new(group, resource, "", ""));
-        crate::index::keys_from(&self.index, SecondaryIndexKey::owner(uid), start)
+        keys_from(&self.index, SecondaryIndexKey::owner(uid), start)
             .take_while(move |key| key.group == group && key.resource == resource)
             .filter_map(|key| Some((key, self.get(key)?)))
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
@@ -268,28 +284,36 @@ impl State {
         namespace: &'a str,
         labels: &[(&str, &str)],
     ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        let of_label =
-            |label: &(&str, &str)| keys(&self.index, SecondaryIndexKey::label(group, resource, namespace, *label));
-        let mut sets: Vec<_> = labels.iter().map(|label| (of_label(label), Vec::new())).collect();
-        // Advance all index scans in lockstep and stop when the shortest one ends.
-        let rarest = 'shortest: {
-            while !sets.is_empty() {
-                for (keys, seen) in &mut sets {
-                    match keys.next() {
-                        Some(key) => seen.push(key),
-                        None => break 'shortest std::mem::take(seen),
-                    }
-                }
+        self.list_by_labels_after(group, resource, namespace, labels, None).collect()
+    }
+
+    /// Iterates over the result of [`list_by_labels`](Self::list_by_labels), starting after the key `after`.
+    pub fn list_by_labels_after<'a>(
+        &'a self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        labels: &[(&str, &str)],
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+        let start = after.cloned().map_or_else(SharedKey::first, SharedKey::new);
+        let entries = labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, *label));
+        let mut scans: Vec<_> = entries.map(|entry| keys_from(&self.index, entry, start.clone())).collect();
+
+        // Advance all index scans in lockstep until the shortest one ends. A key that is in all of them is the greatest
+        // key of the step in which the first scan reaches it.
+        let candidates = std::iter::from_fn(move || {
+            let mut greatest = None;
+            for scan in &mut scans {
+                greatest = greatest.max(Some(scan.next()?));
             }
-            Vec::new()
-        };
-        let is_of = |key: &Key| key.group == group && key.resource == resource && key.namespace == namespace;
-        rarest
-            .into_iter()
-            .filter(|key| is_of(key))
+            greatest
+        });
+        candidates
+            .filter(move |key| key.group == group && key.resource == resource && key.namespace == namespace)
+            .filter(move |key| Some(*key) != after)
             .filter_map(|key| Some((key, self.get(key)?)))
             .filter(|(_, record)| labels.iter().all(|(name, value)| record.header.labels.get(name) == Some(value)))
-            .collect()
     }
 
     /// Returns a resource's objects in a namespace whose selector may match these labels, in key order. Their

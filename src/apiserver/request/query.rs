@@ -272,12 +272,18 @@ pub struct ContinueToken {
     pub namespace: String,
     /// The name of the last object returned.
     pub name: String,
+    /// The number of objects after the last one returned, if it is known. A client can forge it, so nothing but
+    /// `remainingItemCount` may depend on it.
+    pub remaining: Option<u32>,
 }
 
 impl ContinueToken {
     /// Encodes the continue token as URL-safe base64 of JSON.
     pub fn encode(&self) -> String {
-        let json = serde_json::json!({"v": 1, "rv": self.revision, "ns": self.namespace, "name": self.name});
+        let mut json = serde_json::json!({"v": 1, "rv": self.revision, "ns": self.namespace, "name": self.name});
+        if let Some(remaining) = self.remaining {
+            json["remaining"] = remaining.into();
+        }
         base64::Engine::encode(&base64::engine::general_purpose::URL_SAFE_NO_PAD, json.to_string())
     }
 
@@ -294,7 +300,9 @@ impl ContinueToken {
             return Err(bad());
         }
         let text = |key: &str| value[key].as_str().map(str::to_owned).ok_or_else(bad);
-        Ok(Self { revision: value["rv"].as_u64().ok_or_else(bad)?, namespace: text("ns")?, name: text("name")? })
+        let revision = value["rv"].as_u64().ok_or_else(bad)?;
+        let remaining = value["remaining"].as_u64().and_then(|count| u32::try_from(count).ok());
+        Ok(Self { revision, namespace: text("ns")?, name: text("name")?, remaining })
     }
 }
 
@@ -417,7 +425,7 @@ mod tests {
 
     #[test]
     fn continue_tokens_round_trip_and_invalid_ones_are_rejected() {
-        let token = ContinueToken { revision: 7, namespace: "a".into(), name: "b".into() };
+        let token = ContinueToken { revision: 7, namespace: "a".into(), name: "b".into(), remaining: Some(3) };
         assert_eq!(ContinueToken::decode(&token.encode()).ok(), Some(token));
         for text in ["x", "e30", "%%%"] {
             assert_eq!(ContinueToken::decode(text).map_err(|e| e.code), Err(400), "{text}");

@@ -9,6 +9,7 @@ pub(crate) mod delete_collection;
 mod delete_quarantined;
 pub(crate) mod get;
 pub(crate) mod list;
+mod pager;
 pub(crate) mod read;
 pub(crate) mod subresources;
 pub(crate) mod update;

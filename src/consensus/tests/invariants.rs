@@ -164,7 +164,7 @@ async fn check_random_history(seed: u64) {
         let stored = rows(&cluster.sims[&id], &cluster.data_dir(id));
         assert!(stored[1..] == codec::dump(&expected)[1..], "seed {seed}: what {id} stored is not what the log gives");
         for (revision, was) in &then {
-            let now = roots[&id].list_at("", "things", None, *revision);
+            let now = roots[&id].list_at("", "things", None, None, *revision).map(Vec::from_iter);
             match now {
                 Ok(list) => assert_eq!(
                     list,

@@ -15,8 +15,8 @@ fn seeded_state() -> State {
 }
 
 fn list(state: &State, revision: u64) -> Result<String, CompactedError> {
-    let list = state.list_at("", "pods", Some("a"), revision)?;
-    Ok(list.iter().map(|(key, record)| format!("{}@{}", key.name, record.revision)).collect::<Vec<_>>().join(" "))
+    let list = state.list_at("", "pods", Some("a"), None, revision)?;
+    Ok(list.map(|(key, record)| format!("{}@{}", key.name, record.revision)).collect::<Vec<_>>().join(" "))
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn lists_at_every_revision() {
     for (revision, expected) in expected {
         assert_eq!(list(&state, revision).as_deref(), Ok(expected));
         assert_eq!(
-            state.list_at("", "pods", None, revision).map(|list| list.len()),
+            state.list_at("", "pods", None, None, revision).map(Iterator::count),
             Ok(expected.split(' ').filter(|x| !x.is_empty()).count())
         );
     }

@@ -151,9 +151,13 @@ proptest! {
         for then in roots {
             for namespace in [None, Some("a")] {
                 let was: Vec<_> = then.list("", "pods", namespace).collect();
-                match state.list_at("", "pods", namespace, then.revision()) {
-                    Ok(list) => prop_assert_eq!(list, was),
-                    Err(_) => prop_assert!(then.revision() < state.compacted()),
+                prop_assert_eq!(then.collection_size("", "pods", namespace), was.len());
+                for after in [None, Some("0/x"), Some("a/x"), Some("a/y"), Some("b/x")].map(|short| short.map(key)) {
+                    let rest = was.iter().copied().filter(|(key, _)| Some(*key) > after.as_ref());
+                    match state.list_at("", "pods", namespace, after.as_ref(), then.revision()) {
+                        Ok(list) => prop_assert_eq!(Vec::from_iter(list), Vec::from_iter(rest)),
+                        Err(_) => prop_assert!(then.revision() < state.compacted()),
+                    }
                 }
             }
             for short in ["a/x", "@a", "n1"].map(key) {
@@ -185,8 +189,14 @@ proptest! {
             let has = |record: &crate::Record| labels.iter().all(|(name, value)| record.header.labels.get(name) == Some(value));
             let found: Vec<_> = state.list_by_labels("", "pods", "a", labels).into_iter().map(|(key, _)| key).collect();
             let all = state.list("", "pods", Some("a")).filter(|(_, record)| has(record)).map(|(key, _)| key);
-            prop_assert_eq!(found, all.collect::<Vec<_>>());
+            prop_assert_eq!(&found, &all.collect::<Vec<_>>());
+            for (position, after) in found.iter().enumerate() {
+                let rest = state.list_by_labels_after("", "pods", "a", labels, Some(after)).map(|(key, _)| key);
+                prop_assert_eq!(Vec::from_iter(rest), &found[position + 1..]);
+            }
         }
+        prop_assert_eq!(&state.collection_sizes, &fresh.collection_sizes);
+        prop_assert_eq!(state.deletions.len(), state.events.values().filter(|event| event.new.is_none()).count());
         prop_assert_eq!(&state.allocations, &fresh.allocations);
         prop_assert_eq!(&state.namespace_object_counts, &fresh.namespace_object_counts);
         prop_assert_eq!(&state.namespace_bytes, &fresh.namespace_bytes);
