@@ -61,52 +61,86 @@ pub struct ProtobufMessageDescriptor {
 }
 
 /// The members of a message's JSON form, including those of inlined messages.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct JsonFieldIndex {
-    /// The [`name_digest`] of each member, and the position of its field or of the inlined message that has it.
-    positions: Vec<(u32, u32)>,
+    /// A hash table with linear probing: the name of each member, and the position of its field or of the inlined
+    /// message that has it. Its length is a power of two, and at least half of it is empty.
+    slots: Vec<Option<(&'static str, usize)>>,
     /// The names of the members that Go encodes even if they are empty.
     always_encoded: Vec<&'static str>,
 }
 
-/// Returns a number in which most field names of a message differ.
-fn name_digest(name: &str) -> u32 {
-    let byte = |byte: Option<&u8>| byte.copied().unwrap_or(0);
-    u32::from_le_bytes([name.len() as u8, byte(name.as_bytes().first()), byte(name.as_bytes().last()), 0])
+impl JsonFieldIndex {
+    fn new(fields: &[ProtobufFieldDescriptor]) -> Self {
+        let mut members = Vec::new();
+        let mut always_encoded = Vec::new();
+        for (position, field) in fields.iter().enumerate() {
+            if field.mode != ProtobufFieldCardinality::Inline {
+                members.push((field.name, position));
+                if matches!(field.zero, ZeroValueEncoding::Present | ZeroValueEncoding::Null) {
+                    always_encoded.push(field.name);
+                }
+            } else if let Some(inner) = field.struct_type().map(ProtobufMessageDescriptor::json_index) {
+                members.extend(inner.slots.iter().flatten().map(|(name, _)| (*name, position)));
+                always_encoded.extend(&inner.always_encoded);
+            }
+        }
+
+        let mut index = Self { slots: vec![None; (2 * members.len()).next_power_of_two()], always_encoded };
+        for (name, position) in members {
+            let slot = index.find_slot(name);
+            index.slots[slot].get_or_insert((name, position));
+        }
+        index
+    }
+
+    /// Returns the slot that holds `name`, or else the empty slot in which it belongs.
+    #[inline]
+    fn find_slot(&self, name: &str) -> usize {
+        // Most field names of a message differ in their length, their first byte or their last byte.
+        let byte = |byte: Option<&u8>| usize::from(byte.copied().unwrap_or(0));
+        let hash = name.len() + 7 * byte(name.as_bytes().first()) + 29 * byte(name.as_bytes().last());
+
+        let mask = self.slots.len() - 1;
+        let mut slot = hash & mask;
+        while self.slots[slot].is_some_and(|(known, _)| known != name) {
+            slot = (slot + 1) & mask;
+        }
+        slot
+    }
 }
 
 impl ProtobufMessageDescriptor {
     /// Returns the field with the given protobuf tag.
+    #[inline]
     pub fn field(&self, tag: u32) -> Option<&ProtobufFieldDescriptor> {
-        self.fields.binary_search_by_key(&tag, |field| field.tag).ok().map(|index| &self.fields[index])
+        // Most messages number their fields from 1 without gaps.
+        match self.fields.get(tag.checked_sub(1)? as usize) {
+            Some(field) if field.tag == tag => Some(field),
+            _ => self.fields.binary_search_by_key(&tag, |field| field.tag).ok().map(|index| &self.fields[index]),
+        }
     }
 
     /// Returns the field with the given JSON name, which may belong to an inlined message.
     pub fn json_field(&self, name: &str) -> Option<&ProtobufFieldDescriptor> {
-        let digest = name_digest(name);
-        let candidates = self.json_index().positions.iter().filter(|(known, _)| *known == digest);
-        candidates.map(|(_, position)| &self.fields[*position as usize]).find_map(|field| match field.mode {
+        let field = self.enclosing_field(name)?;
+        match field.mode {
             ProtobufFieldCardinality::Inline => field.struct_type()?.json_field(name),
-            _ => (field.name == name).then_some(field),
-        })
+            _ => Some(field),
+        }
     }
 
+    /// Returns this message's own field that holds the JSON member `name`: the field of that name, or the inlined
+    /// message that has the member.
+    #[inline]
+    pub fn enclosing_field(&self, name: &str) -> Option<&ProtobufFieldDescriptor> {
+        let index = self.json_index();
+        index.slots[index.find_slot(name)].map(|(_, position)| &self.fields[position])
+    }
+
+    #[inline]
     fn json_index(&self) -> &JsonFieldIndex {
-        self.json_index.get_or_init(|| {
-            let mut index = JsonFieldIndex::default();
-            for (position, field) in (0..).zip(&self.fields) {
-                if field.mode != ProtobufFieldCardinality::Inline {
-                    index.positions.push((name_digest(field.name), position));
-                    if matches!(field.zero, ZeroValueEncoding::Present | ZeroValueEncoding::Null) {
-                        index.always_encoded.push(field.name);
-                    }
-                } else if let Some(inner) = field.struct_type().map(Self::json_index) {
-                    index.positions.extend(inner.positions.iter().map(|(digest, _)| (*digest, position)));
-                    index.always_encoded.extend(&inner.always_encoded);
-                }
-            }
-            index
-        })
+        self.json_index.get_or_init(|| JsonFieldIndex::new(&self.fields))
     }
 }
 
@@ -171,6 +205,7 @@ pub struct ProtobufMessageId(usize);
 
 impl ProtobufMessageId {
     /// Returns the descriptor of the referenced message.
+    #[inline]
     pub fn descriptor(self) -> &'static ProtobufMessageDescriptor {
         &SCHEMA.messages[self.0]
     }
