@@ -88,18 +88,19 @@ fn decode_fields(
             }
             (ProtobufFieldCardinality::Map, kind, ProtobufWireValue::Bytes(entry)) => {
                 let (key, value) = decode_map_entry(kind, entry, budget)?;
-                if let Some(Value::Object(map)) =
-                    Some(out.entry(field.name).or_insert_with(|| Value::Object(Map::new())))
-                {
-                    map.insert(key, value);
+                match find_member(out, field.name) {
+                    Some(Value::Object(map)) => drop(map.insert(key, value)),
+                    _ => drop(out.insert(field.name.into(), Value::from_iter([(key, value)]))),
                 }
             }
-            (ProtobufFieldCardinality::Repeated, kind, wire) => {
-                let items = decode_repeated(kind, wire, budget)?;
-                if let Value::Array(array) = out.entry(field.name).or_insert_with(|| Value::Array(Vec::new())) {
-                    array.extend(items);
+            (ProtobufFieldCardinality::Repeated, kind, wire) => match find_member(out, field.name) {
+                Some(Value::Array(items)) => decode_repeated(kind, wire, items, budget)?,
+                _ => {
+                    let mut items = Vec::with_capacity(1);
+                    decode_repeated(kind, wire, &mut items, budget)?;
+                    out.insert(field.name.into(), Value::Array(items));
                 }
-            }
+            },
             (_, _, wire) => {
                 if let Some(value) = decode_singular(field, wire, budget)? {
                     out.insert(field.name.into(), value);
@@ -108,6 +109,13 @@ fn decode_fields(
         }
     }
     Ok(())
+}
+
+/// Returns a member of an object that is being decoded. Encoders write the items of a list or map together, so it is
+/// usually the last member, and is found without hashing.
+fn find_member<'a>(object: &'a mut Map<String, Value>, name: &str) -> Option<&'a mut Value> {
+    let is_last = object.keys().next_back()? == name;
+    if is_last { object.values_mut().next_back() } else { object.get_mut(name) }
 }
 
 fn decode_singular(
@@ -126,21 +134,24 @@ fn decode_singular(
     if empty { Ok(None) } else { decode_value(field.kind, wire, budget) }
 }
 
+/// Appends one item of a repeated field to `out`, or all items of a packed one.
 fn decode_repeated(
     kind: ProtobufFieldType,
     wire: ProtobufWireValue<'_>,
+    out: &mut Vec<Value>,
     budget: ProtobufDecodeBudget<'_>,
-) -> Result<Vec<Value>, ProtobufDecodeError> {
+) -> Result<(), ProtobufDecodeError> {
     if let (ProtobufFieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
         let mut reader = ProtobufFieldReader::new(packed);
-        let mut out = Vec::new();
         while !reader.is_empty() {
             budget.count_value()?;
             out.push((reader.varint()? as i64).into());
         }
-        return Ok(out);
+        return Ok(());
     }
-    Ok(decode_value(kind, wire, budget)?.into_iter().collect())
+    // An unset item keeps its position, such as the null in the `enum` of a schema.
+    out.push(decode_value(kind, wire, budget)?.unwrap_or(Value::Null));
+    Ok(())
 }
 
 fn decode_map_entry(
@@ -155,7 +166,7 @@ fn decode_map_entry(
     while let Some((tag, wire)) = reader.next()? {
         match (tag, wire) {
             (1, ProtobufWireValue::Bytes(text)) => key = utf8(text)?,
-            (2, wire) => found = decode_value(kind, wire, budget)?,
+            (2, wire) => found = Some(decode_value(kind, wire, budget)?.unwrap_or(Value::Null)),
             _ => {}
         }
     }
@@ -192,6 +203,11 @@ fn decode_message(
     bytes: &[u8],
     budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
+    if !message.is_opaque {
+        let mut object = Map::new();
+        decode_fields(message, bytes, &mut object, budget)?;
+        return Ok(Some(Value::Object(object)));
+    }
     if message.name == "runtime.RawExtension" {
         let raw = bytes_of(bytes, 1)?;
         if raw.starts_with(MAGIC) {

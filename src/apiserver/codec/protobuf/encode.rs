@@ -4,19 +4,18 @@
 //! JSON inlines into its parent is written as a separate nested message; protobuf decoders merge these.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use objects::schema::{
     self, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor,
 };
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::Value;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use serde::de::Error;
 
+use super::json_reader::JsonReader;
 use super::scalar;
-use super::wire::{MAGIC, write_bytes, write_varint};
+use super::wire::{MAGIC, write_bytes, write_double, write_nested, write_varint};
 
 /// The result of encoding JSON as protobuf.
 pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
@@ -26,13 +25,15 @@ pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
 /// # Errors
 /// Fails if the kind has no protobuf message or a value does not match the schema.
 pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
-    let JsonTypeMeta { kind, api_version } = serde_json::from_slice(json)?;
-    let mut object = Vec::new();
+    let mut reader = JsonReader::new(json)?;
+    let TypeMeta { kind, api_version } = TypeMeta::read(&mut reader)?;
     let message = find_message(&api_version, &kind)?;
-    write_fields(message, json, &mut object)?;
-    let mut out = Vec::with_capacity(object.len() + 64);
-    write_envelope(&api_version, &kind, object.len(), &mut out);
-    out.extend_from_slice(&object);
+    reader.rewind();
+
+    let mut out = Vec::with_capacity(json.len());
+    write_type_meta(&api_version, &kind, &mut out);
+    write_nested(OBJECT_TAG, &mut out, |out| write_fields(message, &mut reader, out))?;
+    reader.finish()?;
     Ok(out)
 }
 
@@ -52,11 +53,11 @@ impl ProtobufListEncoder {
     /// # Errors
     /// Fails if the JSON does not name a list kind that has a protobuf message.
     pub fn new(head: Vec<u8>) -> Result<Self> {
-        let JsonTypeMeta { kind, api_version } = serde_json::from_slice(&head)?;
+        let TypeMeta { kind, api_version } = TypeMeta::read(&mut JsonReader::new(&head)?)?;
         let kind = kind.into_owned();
         let api_version = api_version.into_owned();
         let message = find_message(&api_version, &kind)?;
-        let items = message.fields.iter().find(|field| field.name == "items");
+        let items = message.json_field("items");
         let items = items.ok_or_else(|| serde_json::Error::custom(format!("{kind} is not a list kind")))?;
         Ok(Self { head, api_version, kind, message, items })
     }
@@ -67,8 +68,10 @@ impl ProtobufListEncoder {
     /// Fails if the list metadata does not match the schema.
     pub fn write_head(&self, items_length: usize, out: &mut Vec<u8>) -> Result<()> {
         let mut object = Vec::new();
-        write_fields(self.message, &self.head, &mut object)?;
-        write_envelope(&self.api_version, &self.kind, object.len() + items_length, out);
+        write_fields(self.message, &mut JsonReader::new(&self.head)?, &mut object)?;
+        write_type_meta(&self.api_version, &self.kind, out);
+        encode_key(OBJECT_TAG, WireType::LengthDelimited, out);
+        encode_varint((object.len() + items_length) as u64, out);
         out.extend_from_slice(&object);
         Ok(())
     }
@@ -78,30 +81,42 @@ impl ProtobufListEncoder {
     /// # Errors
     /// Fails if the item does not match the schema.
     pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        let item = ProtobufFieldVisitor {
-            tag: self.items.tag,
-            kind: self.items.kind,
-            shape: ProtobufFieldCardinality::Singular,
-            out,
-        };
-        item.deserialize(&mut serde_json::Deserializer::from_slice(json))
+        let mut reader = JsonReader::new(json)?;
+        out.reserve(json.len());
+        write_value(self.items.tag, self.items.kind, &mut reader, out)?;
+        reader.finish()
     }
 }
 
-/// The key of a JSON object member. It is borrowed from the input unless it contains escapes.
-#[derive(Deserialize)]
-struct JsonMemberName<'a>(#[serde(borrow)] Cow<'a, str>);
-
 /// The `kind` and `apiVersion` of a JSON document.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct JsonTypeMeta<'a> {
-    #[serde(borrow)]
+struct TypeMeta<'a> {
     kind: Cow<'a, str>,
-    #[serde(borrow)]
     api_version: Cow<'a, str>,
 }
 
+impl<'a> TypeMeta<'a> {
+    /// Reads members until it has found both fields. They are the first two members of a stored object.
+    fn read(reader: &mut JsonReader<'a>) -> Result<Self> {
+        let mut meta = Self { kind: Cow::default(), api_version: Cow::default() };
+        reader.require(b'{')?;
+        loop {
+            let name = reader.string()?;
+            reader.require(b':')?;
+            match &*name {
+                "kind" => meta.kind = reader.string()?,
+                "apiVersion" => meta.api_version = reader.string()?,
+                _ => reader.raw().map(drop)?,
+            }
+            if !meta.kind.is_empty() && !meta.api_version.is_empty() {
+                return Ok(meta);
+            }
+            reader.require(b',').map_err(|_| reader.error("expected `kind` and `apiVersion`"))?;
+        }
+    }
+}
+
+/// The field of the `runtime.Unknown` envelope that holds the object.
+const OBJECT_TAG: u32 = 2;
 /// The message of a schema's `additionalProperties`. Its first field is the boolean, which is true for a schema.
 const SCHEMA_OR_BOOL: &str = "apiextensions/v1.JsonSchemaPropsOrBool";
 
@@ -110,244 +125,125 @@ fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessag
     found.ok_or_else(|| Error::custom(format!("{kind} of {api_version} has no protobuf form")))
 }
 
-/// Writes the magic bytes, the type metadata and the length prefix of the object. The object's bytes must follow.
-fn write_envelope(api_version: &str, kind: &str, length: usize, out: &mut Vec<u8>) {
+/// Writes the start of the envelope: the magic bytes and the type metadata.
+fn write_type_meta(api_version: &str, kind: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(MAGIC);
     write_nested(1, out, |out| {
         write_bytes(1, api_version.as_bytes(), out);
         write_bytes(2, kind.as_bytes(), out);
     });
-    encode_key(2, WireType::LengthDelimited, out);
-    encode_varint(length as u64, out);
 }
 
-fn write_fields(message: &'static ProtobufMessageDescriptor, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    serde_json::Deserializer::from_slice(json).deserialize_map(ProtobufMessageVisitor { message, out })
+/// Encodes the members of a JSON object as the fields of a message.
+fn write_fields(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    reader.object(|reader, name| if reader.accept_null() { Ok(()) } else { write_member(message, name, reader, out) })
 }
 
-/// Writes a length-delimited field whose length is known only after its content has been written.
-fn write_nested<T>(tag: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
-    encode_key(tag, WireType::LengthDelimited, out);
-    let start = out.len();
-    let done = write(out);
-    let length = (out.len() - start) as u64;
-    encode_varint(length, out);
-    out[start..].rotate_right(encoded_len_varint(length));
-    done
-}
-
-/// A serde visitor that encodes the members of a JSON object as the fields of a protobuf message.
-struct ProtobufMessageVisitor<'o> {
-    message: &'static ProtobufMessageDescriptor,
-    out: &'o mut Vec<u8>,
-}
-
-impl<'de> Visitor<'de> for ProtobufMessageVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "an object for {}", self.message.name)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some(JsonMemberName(name)) = map.next_key()? {
-            if !write_member(self.message, &name, &mut map, self.out)? {
-                // Skip members without a field, such as `kind` and `apiVersion`, which the envelope or the list
-                // carries.
-                map.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Encodes one JSON member if the message, or a message inlined into it, has a field with that name. Returns whether it
-/// did.
-fn write_member<'de, A: MapAccess<'de>>(
-    message: &'static ProtobufMessageDescriptor,
+/// Encodes the value of the JSON member `name`, which is not null.
+fn write_member(
+    message: &ProtobufMessageDescriptor,
     name: &str,
-    map: &mut A,
+    reader: &mut JsonReader<'_>,
     out: &mut Vec<u8>,
-) -> Result<bool, A::Error> {
-    for field in &message.fields {
-        match (field.mode, field.kind) {
-            (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner))
-                if inner.descriptor().json_field(name).is_some() =>
-            {
-                return write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, map, out));
-            }
-            (ProtobufFieldCardinality::Inline, _) => {}
-            (shape, kind) if field.name == name => {
-                map.next_value_seed(ProtobufFieldVisitor { tag: field.tag, kind, shape, out })?;
-                return Ok(true);
-            }
-            _ => {}
+) -> Result<()> {
+    // Skip members without a field, such as `kind` and `apiVersion`, which the envelope or the list carries.
+    let Some(field) = message.enclosing_field(name) else { return reader.raw().map(drop) };
+    match (field.mode, field.kind) {
+        (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner)) => {
+            write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, reader, out))
         }
-    }
-    Ok(false)
-}
-
-/// A serde visitor that encodes one JSON value as a protobuf field.
-struct ProtobufFieldVisitor<'o> {
-    tag: u32,
-    kind: ProtobufFieldType,
-    shape: ProtobufFieldCardinality,
-    out: &'o mut Vec<u8>,
-}
-
-impl ProtobufFieldVisitor<'_> {
-    fn message(&self) -> Option<&'static ProtobufMessageDescriptor> {
-        match self.kind {
-            ProtobufFieldType::Message(id) => Some(id.descriptor()),
-            _ => None,
-        }
-    }
-
-    fn type_error<E: Error>(&self, found: &str) -> E {
-        E::custom(format!(
-            "{found} where protobuf has {:?}",
-            self.message().map_or("another type", |message| message.name)
-        ))
+        (ProtobufFieldCardinality::Repeated, _) => write_list(field, reader, out),
+        (ProtobufFieldCardinality::Map, _) => write_map(field, reader, out),
+        _ => write_value(field.tag, field.kind, reader, out),
     }
 }
 
-impl<'de> DeserializeSeed<'de> for ProtobufFieldVisitor<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        if self.shape != ProtobufFieldCardinality::Repeated
-            && self.message().is_some_and(|message| scalar::is_raw(message.name))
-        {
-            let json = Value::deserialize(deserializer)?;
-            if !json.is_null() {
-                write_nested(self.tag, self.out, |out| write_bytes(1, json.to_string().as_bytes(), out));
-            }
-            return Ok(());
-        }
-        deserializer.deserialize_any(self)
-    }
+fn write_list(field: &ProtobufFieldDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    reader.array(|reader| write_element(field.tag, field.kind, reader, out))
 }
 
-impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON value")
-    }
-
-    /// A null value is encoded as an absent field.
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
-        match self.kind {
-            ProtobufFieldType::Bool => write_varint(self.tag, value.into(), self.out),
-            ProtobufFieldType::Message(id) if id.descriptor().name == SCHEMA_OR_BOOL => {
-                write_nested(self.tag, self.out, |out| write_varint(1, value.into(), out));
-            }
-            _ => return Err(self.type_error("a boolean")),
-        }
-        Ok(())
-    }
-
-    fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        match self.kind {
-            // A negative integer takes ten bytes, whatever the width of the field.
-            ProtobufFieldType::Integer => write_varint(self.tag, value as u64, self.out),
-            ProtobufFieldType::Double => return self.visit_f64(value as f64),
-            ProtobufFieldType::Message(_)
-                if self.message().is_some_and(|message| message.name == scalar::INT_OR_STRING) =>
-            {
-                write_nested(self.tag, self.out, |out| write_varint(2, value as u64, out));
-            }
-            _ => return Err(self.type_error("an integer")),
-        }
-        Ok(())
-    }
-
-    fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        match self.kind {
-            ProtobufFieldType::Double => self.visit_f64(value as f64),
-            _ => self.visit_i64(value as i64),
-        }
-    }
-
-    fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        let ProtobufFieldType::Double = self.kind else { return Err(self.type_error("a number")) };
-        encode_key(self.tag, WireType::SixtyFourBit, self.out);
-        self.out.extend_from_slice(&value.to_le_bytes());
-        Ok(())
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        match (self.kind, self.message()) {
-            (ProtobufFieldType::String, _) => write_bytes(self.tag, text.as_bytes(), self.out),
-            (ProtobufFieldType::Bytes, _) => {
-                let decoded = base64::engine::general_purpose::STANDARD.decode(text).map_err(E::custom)?;
-                write_bytes(self.tag, &decoded, self.out);
-            }
-            (_, Some(message)) => {
-                let written = write_nested(self.tag, self.out, |out| scalar::write(message.name, text, out));
-                written.map_err(|reason| E::custom(format!("{text:?} is not a valid {}: {reason}", message.name)))?;
-            }
-            _ => return Err(self.type_error("a string")),
-        }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        if self.shape == ProtobufFieldCardinality::Repeated {
-            let ProtobufFieldVisitor { tag, kind, out, .. } = self;
-            while items
-                .next_element_seed(ProtobufFieldVisitor {
-                    tag,
-                    kind,
-                    shape: ProtobufFieldCardinality::Singular,
-                    out: &mut *out,
-                })?
-                .is_some()
-            {}
-            return Ok(());
-        }
-        // A named Go slice type, which protobuf wraps in a message with one repeated field.
-        let Some(field) = self
-            .message()
-            .and_then(|message| message.fields.first())
-            .filter(|f| f.mode == ProtobufFieldCardinality::Repeated)
-        else {
-            return Err(self.type_error("a list"));
-        };
-        write_nested(self.tag, self.out, |out| {
-            let list = ProtobufFieldVisitor { tag: field.tag, kind: field.kind, shape: field.mode, out };
-            list.visit_seq(items)
+fn write_map(field: &ProtobufFieldDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    reader.object(|reader, key| {
+        write_nested(field.tag, out, |out| {
+            write_bytes(1, key.as_bytes(), out);
+            write_element(2, field.kind, reader, out)
         })
-    }
+    })
+}
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        if self.shape == ProtobufFieldCardinality::Map {
-            while let Some(JsonMemberName(key)) = map.next_key()? {
-                write_nested(self.tag, self.out, |out| {
-                    write_bytes(1, key.as_bytes(), out);
-                    map.next_value_seed(ProtobufFieldVisitor {
-                        tag: 2,
-                        kind: self.kind,
-                        shape: ProtobufFieldCardinality::Singular,
-                        out,
-                    })
-                })?;
-            }
-            return Ok(());
+/// Encodes an item of a list or a value of a map. Go reads null there as the zero value.
+fn write_element(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    if !reader.accept_null() {
+        return write_value(tag, kind, reader, out);
+    }
+    match kind {
+        ProtobufFieldType::Integer | ProtobufFieldType::Bool => write_varint(tag, 0, out),
+        ProtobufFieldType::Double => write_double(tag, 0.0, out),
+        _ => write_bytes(tag, &[], out),
+    }
+    Ok(())
+}
+
+/// Encodes one JSON value as one field. A zero value is written too, because the field may be a pointer in Go.
+fn write_value(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    match kind {
+        ProtobufFieldType::String => write_bytes(tag, reader.string()?.as_bytes(), out),
+        ProtobufFieldType::Bool => write_varint(tag, reader.boolean()?.into(), out),
+        ProtobufFieldType::Integer => {
+            let number = reader.number()?;
+            // A negative integer takes ten bytes, whatever the width of the field.
+            let bits = number.as_u64().or_else(|| number.as_i64().map(|negative| negative as u64));
+            write_varint(tag, bits.ok_or_else(|| reader.error("expected an integer"))?, out);
         }
-        let Some(message) = self.message() else { return Err(self.type_error("an object")) };
+        ProtobufFieldType::Double => {
+            let number = reader.number()?.as_f64();
+            write_double(tag, number.ok_or_else(|| reader.error("expected a finite number"))?, out);
+        }
+        ProtobufFieldType::Bytes => {
+            let text = reader.string()?;
+            let decoded = write_nested(tag, out, |out| STANDARD.decode_vec(text.as_bytes(), out));
+            decoded.map_err(|error| reader.error(error))?;
+        }
+        ProtobufFieldType::Message(id) => {
+            let message = id.descriptor();
+            write_nested(tag, out, |out| {
+                if message.is_opaque { write_opaque(message, reader, out) } else { write_fields(message, reader, out) }
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the fields of a message whose JSON form is not an object with these fields.
+fn write_opaque(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+    let name = message.name;
+    let type_error = |reader: &JsonReader<'_>| reader.error(format_args!("expected a {name}"));
+    match reader.peek() {
+        _ if scalar::is_raw(name) => write_bytes(1, reader.raw()?.as_bytes(), out),
+        Some(b'"') => {
+            let text = reader.string()?;
+            let written = scalar::write(name, &text, out);
+            written.map_err(|reason| reader.error(format_args!("{text:?} is not a valid {name}: {reason}")))?;
+        }
+        // Named Go slice types and the union types of JSON Schema hold a list in their last field.
+        Some(b'[') => {
+            let list = message.fields.last().filter(|field| field.mode == ProtobufFieldCardinality::Repeated);
+            write_list(list.ok_or_else(|| type_error(reader))?, reader, out)?;
+        }
         // The union types of JSON Schema hold an object in their field `schema`.
-        let union_field = message.json_field("schema").filter(|_| message.is_opaque);
-        write_nested(self.tag, self.out, |out| {
-            let Some(field) = union_field else { return ProtobufMessageVisitor { message, out }.visit_map(map) };
-            if message.name == SCHEMA_OR_BOOL {
+        Some(b'{') => {
+            let schema = message.json_field("schema").ok_or_else(|| type_error(reader))?;
+            if name == SCHEMA_OR_BOOL {
                 write_varint(1, 1, out);
             }
-            ProtobufFieldVisitor { tag: field.tag, kind: field.kind, shape: field.mode, out }.visit_map(map)
-        })
+            write_value(schema.tag, schema.kind, reader, out)?;
+        }
+        _ => match name {
+            SCHEMA_OR_BOOL => write_value(1, ProtobufFieldType::Bool, reader, out)?,
+            scalar::INT_OR_STRING => write_value(2, ProtobufFieldType::Integer, reader, out)?,
+            scalar::QUANTITY => write_bytes(1, reader.number()?.to_string().as_bytes(), out),
+            _ => return Err(type_error(reader)),
+        },
     }
+    Ok(())
 }

@@ -15,6 +15,7 @@
 mod decode;
 mod encode;
 pub(crate) mod framing;
+mod json_reader;
 mod scalar;
 mod wire;
 

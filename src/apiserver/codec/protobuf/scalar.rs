@@ -9,6 +9,8 @@ use crate::codec::json::parse_json_with_budget;
 
 /// The schema name of the `IntOrString` message.
 pub const INT_OR_STRING: &str = "intstr.IntOrString";
+/// The schema name of the `Quantity` message.
+pub const QUANTITY: &str = "resource.Quantity";
 
 /// Returns whether a protobuf message holds raw JSON bytes.
 pub fn is_raw(message: &str) -> bool {
@@ -45,7 +47,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarE
             let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ScalarError::DurationTooLong)?;
             wire::write_varint(1, nanos as u64, out);
         }
-        "resource.Quantity" => wire::write_bytes(1, text.as_bytes(), out),
+        QUANTITY => wire::write_bytes(1, text.as_bytes(), out),
         INT_OR_STRING => {
             wire::write_varint(1, 1, out);
             wire::write_bytes(3, text.as_bytes(), out);
@@ -66,7 +68,7 @@ pub fn decode_scalar(
         "meta/v1.Time" => time(bytes, false),
         "meta/v1.MicroTime" => time(bytes, true),
         "meta/v1.Duration" => numbers(bytes).map(|n| Some(Value::String(go_duration::format(n[0])))),
-        "resource.Quantity" => string(bytes, 1).map(|s| Some(Value::String(if s.is_empty() { "0".into() } else { s }))),
+        QUANTITY => string(bytes, 1).map(|s| Some(Value::String(if s.is_empty() { "0".into() } else { s }))),
         INT_OR_STRING => int_or_string(bytes),
         _ if is_raw(message) => bytes_of(bytes, 1).and_then(|raw| json(raw, budget)),
         _ => return None,

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+use prost::encoding::{WireType, decode_key, decode_varint, encode_varint, encoded_len_varint};
 
 use crate::codec::json;
 
@@ -137,14 +137,55 @@ impl<'a> ProtobufFieldReader<'a> {
 }
 
 /// Writes a length-delimited protobuf field.
+#[inline]
 pub fn write_bytes(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    encode_key(tag, WireType::LengthDelimited, out);
-    encode_varint(bytes.len() as u64, out);
+    push_key(tag, WireType::LengthDelimited, out);
+    push_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
 /// Writes a varint protobuf field.
+#[inline]
 pub fn write_varint(tag: u32, number: u64, out: &mut Vec<u8>) {
-    encode_key(tag, WireType::Varint, out);
-    encode_varint(number, out);
+    push_key(tag, WireType::Varint, out);
+    push_varint(number, out);
+}
+
+/// Writes a protobuf field of the type `double`.
+pub fn write_double(tag: u32, number: f64, out: &mut Vec<u8>) {
+    push_key(tag, WireType::SixtyFourBit, out);
+    out.extend_from_slice(&number.to_le_bytes());
+}
+
+/// Writes a length-delimited field whose content `write` appends. One byte is reserved for the length, so only content
+/// of 128 bytes or more has to be moved.
+#[inline]
+pub fn write_nested<T>(tag: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+    push_key(tag, WireType::LengthDelimited, out);
+    out.push(0);
+    let start = out.len();
+    let result = write(out);
+
+    let end = out.len();
+    let length = (end - start) as u64;
+    if length < 0x80 {
+        out[start - 1] = length as u8;
+    } else {
+        let shift = encoded_len_varint(length) - 1;
+        out.resize(end + shift, 0);
+        out.copy_within(start..end, start + shift);
+        encode_varint(length, &mut &mut out[start - 1..]);
+    }
+    result
+}
+
+#[inline]
+fn push_key(tag: u32, wire: WireType, out: &mut Vec<u8>) {
+    push_varint(u64::from(tag) << 3 | wire as u64, out);
+}
+
+/// Appends a varint. Most keys and lengths take one byte.
+#[inline]
+fn push_varint(number: u64, out: &mut Vec<u8>) {
+    if number < 0x80 { out.push(number as u8) } else { encode_varint(number, out) }
 }

@@ -130,6 +130,76 @@ fn other_decoders_read_lists_written_item_by_item() {
     assert_eq!((name, volume.optional), (Some("m"), Some(false)));
 }
 
+/// Encodes an object, and decodes it with the code that is generated from Kubernetes' `.proto` files.
+fn transcode<M: prost::Message + Default>(object: &Value) -> M {
+    let bytes = encode(object.to_string().as_bytes()).expect("an object that fits its schema");
+    let unknown = k8s_pb::apimachinery::pkg::runtime::Unknown::decode(&bytes[4..]).expect("an envelope");
+    M::decode(unknown.raw.expect("an object").as_slice()).expect("a message")
+}
+
+#[test]
+fn nulls_and_zero_values_keep_their_meaning_in_go() {
+    let fields = json!({r#"k:{"name":"}\\"}"#: {".": {}}, "f:é": {}});
+    let pod: core::Pod = transcode(&json!({
+        "metadata": {
+            "creationTimestamp": "1970-01-01T00:00:00Z", "deletionTimestamp": null, "unknown": [{"name": "]"}],
+            "annotations": {"null": null, "\"": "\n\u{1}😀"}, "managedFields": [{"fieldsV1": fields}],
+        },
+        "spec": {
+            "priority": 0, "hostUsers": false, "runtimeClassName": "", "affinity": {}, "os": null,
+            "overhead": {"cpu": 2}, "containers": [{"args": ["", null, "c"]}],
+        },
+        "kind": "Pod", "apiVersion": "v1",
+    }));
+
+    let metadata = pod.metadata.expect("metadata");
+    // Go reads an empty message as the year 1.
+    assert_eq!(metadata.creation_timestamp.and_then(|time| time.seconds), Some(0));
+    assert_eq!(metadata.deletion_timestamp, None);
+    assert_eq!(json!(metadata.annotations), json!({"null": "", "\"": "\n\u{1}😀"}));
+    let raw = metadata.managed_fields[0].fields_v1.clone().and_then(|fields| fields.raw);
+    assert_eq!(raw, Some(fields.to_string().into_bytes()));
+
+    let spec = pod.spec.expect("a spec");
+    assert_eq!((spec.priority, spec.host_users, spec.runtime_class_name.as_deref()), (Some(0), Some(false), Some("")));
+    assert_eq!((spec.affinity, spec.os), (Some(core::Affinity::default()), None));
+    assert_eq!(spec.overhead["cpu"].string.as_deref(), Some("2"));
+    assert_eq!(spec.containers[0].args, ["", "", "c"]);
+}
+
+#[test]
+fn length_prefixes_of_every_width_are_correct() {
+    for length in (0..2).chain(115..130).chain(16_370..16_386) {
+        let bytes: Vec<u8> = (0..length).map(|index| index as u8).collect();
+        let text = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &bytes);
+        let secret: core::Secret = transcode(&json!({"kind": "Secret", "apiVersion": "v1", "data": {"k": text}}));
+        assert_eq!(secret.data["k"], bytes);
+    }
+}
+
+#[test]
+fn unusual_values_round_trip() {
+    let schema = json!({
+        "enum": ["a", null, [], 1.5], "items": [{"type": "string"}], "additionalProperties": true,
+        "dependencies": {"a": ["b"], "c": {"minimum": -0.5}}, "default": "",
+    });
+    for object in [
+        json!({
+            "kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1",
+            "spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]},
+        }),
+        json!({
+            "kind": "PodDisruptionBudget", "apiVersion": "policy/v1",
+            "spec": {"minAvailable": 0, "maxUnavailable": ""}, "status": {"disruptedPods": {"a": null}},
+        }),
+        json!({"kind": "Event", "apiVersion": "v1", "eventTime": "1969-12-31T23:59:58.250000Z"}),
+        json!({"kind": "ControllerRevision", "apiVersion": "apps/v1", "data": {"a": null}, "revision": i64::MIN}),
+    ] {
+        let bytes = encode(object.to_string().as_bytes()).expect("an object that fits its schema");
+        assert_eq!(decode(&bytes), Ok(object));
+    }
+}
+
 #[test]
 fn json_that_does_not_match_the_schema_is_an_error() {
     for wrong in [
