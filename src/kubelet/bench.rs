@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
+use crate::client::uplink::{self, ConnectError, IncomingMasterMessages, MasterConnector};
 use crate::config::Config;
 use crate::dependencies::{KubeletDependencies, Options};
 use crate::fencing::guard;
@@ -30,11 +30,11 @@ use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 use crate::{Error, run_with_certificates};
 
-/// Maximum number of sessions that the hollow nodes of one process open at a time. They share the same CPUs, and would
-/// otherwise all time out together.
-const MAX_HANDSHAKES: usize = 64;
-/// Time that a hollow node waits for its turn to open a session, before it backs off.
-const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of TLS handshakes that the hollow nodes of one process run at a time. They share one thread, and
+/// would otherwise all time out together. A node that waits for its master's Welcome does not count.
+const MAX_HANDSHAKES: usize = 128;
+/// Time that a hollow node waits for its turn, before it starts over so that its welcome timeout does too.
+const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A hollow node may have to wait for thousands of others before it applies an assignment.
 const MAX_QUEUED_ASSIGNMENTS: usize = 1024;
 /// The usage that a hollow node reports for each container: a tenth of a core and 1 MiB.
@@ -147,8 +147,12 @@ impl MasterConnector for HollowConnector {
     ) -> Result<(String, IncomingMasterMessages), ConnectError> {
         static HANDSHAKE_PERMITS: Semaphore = Semaphore::const_new(MAX_HANDSHAKES);
         let turn = tokio::time::timeout(HANDSHAKE_QUEUE_TIMEOUT, HANDSHAKE_PERMITS.acquire()).await;
-        let _turn = turn.map_err(|_| ConnectError::Throttled)?;
-        let (address, down) = self.0.open(up).await?;
+        let turn = turn.map_err(|_| ConnectError::Throttled)?;
+        let masters = self.0.client().ok_or_else(|| rpc::client::MastersUnreachable(Vec::new()))?;
+        let (address, channel) = uplink::connect(&masters).await?;
+        drop(turn);
+
+        let (address, down) = uplink::start_session(address, channel, up).await?;
         Ok((address, down.map_ok(replace_pod_cidr).boxed()))
     }
 

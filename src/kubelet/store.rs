@@ -126,6 +126,17 @@ impl Store {
         (state.checkpoint.epoch, state.checkpoint.revision)
     }
 
+    /// Returns the epoch of the last applied assignment, and all objects that the masters have assigned in it.
+    pub fn assigned_objects(&self) -> (u64, Vec<CachedObject>) {
+        let state = self.state();
+        // After a start in a new epoch, the objects are those of the old one until an assignment has been applied.
+        if state.checkpoint.revision == 0 {
+            return (state.checkpoint.epoch, Vec::new());
+        }
+        let assigned = state.objects.values().filter(|object| object.resource != STATIC_PODS);
+        (state.checkpoint.epoch, assigned.cloned().collect())
+    }
+
     /// Returns the assigned objects of one resource, such as `pods`.
     pub fn objects_of(&self, resource: &str) -> Vec<CachedObject> {
         let state = self.state();

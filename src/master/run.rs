@@ -398,7 +398,7 @@ fn spawn_monitoring(
     tasks.restarting("cluster-api", move || cluster_api.clone().run());
 }
 
-/// Starts the tasks that publish readiness, and that move clients away from masters that lack it.
+/// Starts the tasks that publish readiness, and that move clients away from masters that lack it or have too many.
 fn spawn_shedding(tasks: &Supervisor, store: &Store, services: &Services, operations: &Operations) {
     let checks = operations.checks.clone();
     tasks.restarting("publish-readiness", move || checks.clone().publish());
@@ -409,6 +409,10 @@ fn spawn_shedding(tasks: &Supervisor, store: &Store, services: &Services, operat
         sessions: services.sessions.clone(),
     };
     tasks.restarting("probe-masters", move || monitor.clone().run());
+
+    let sessions = services.sessions.clone();
+    let members = store.members.clone();
+    tasks.restarting("balance-sessions", move || sessions.clone().balance(members.clone()));
 }
 
 async fn shut_down(store: &Store, tasks: Tasks, peer_tasks: Tasks, audit: Option<Arc<FileAuditLog>>) {

@@ -124,6 +124,20 @@ impl FailoverClient {
         self.failover_rotation.store(rand::random::<u16>().into(), Ordering::Relaxed);
     }
 
+    /// Returns whether `address` is a known master that accepts a connection before [`Self::connect`] tries another.
+    pub async fn is_reachable(&self, address: &str) -> bool {
+        let is_known = self.addresses().iter().any(|known| known == address);
+        is_known && matches!(tokio::time::timeout(ATTEMPT_DELAY, self.connect_to(address)).await, Ok(Ok(_)))
+    }
+
+    /// Makes the next connection start with the master at `address`, if it is known.
+    pub fn prefer(&self, address: &str) {
+        if let Some(position) = self.addresses().iter().position(|known| known == address) {
+            self.next.store(position, Ordering::Relaxed);
+            self.avoids_last.store(false, Ordering::Relaxed);
+        }
+    }
+
     /// Connects to the first master that accepts, starting with the one that last worked, and returns its address and
     /// channel. The attempts overlap; see [`base::dial`].
     ///

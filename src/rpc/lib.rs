@@ -50,6 +50,7 @@ pub mod node_problems;
 pub mod peer;
 pub mod pki;
 pub mod readiness;
+pub mod resume;
 pub mod routes;
 pub mod service_cost;
 pub mod streams;

@@ -10,6 +10,7 @@ use rpc::pb::node_session_client::NodeSessionClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::transport::Channel;
 
 /// Maximum size of a message from a master, in bytes. The largest is a full assignment with its Secrets and ConfigMaps.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
@@ -69,17 +70,31 @@ pub trait MasterConnector: Send + Sync + 'static {
     fn client(&self) -> Option<FailoverClient>;
 }
 
+/// Opens the connection for a session, and returns it with the master's address.
+pub(crate) async fn connect(masters: &FailoverClient) -> Result<(String, Channel), MastersUnreachable> {
+    masters.with_ping_interval(PING_INTERVAL).connect().await
+}
+
+/// Starts a session on the result of [`connect`], as [`MasterConnector::open`] does.
+pub(crate) async fn start_session(
+    address: String,
+    channel: Channel,
+    up: mpsc::Receiver<pb::NodeMessage>,
+) -> Result<(String, IncomingMasterMessages), ConnectError> {
+    let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let session = client.session(ReceiverStream::new(up)).await;
+    let response = session.map_err(|status| ConnectError::rejected(&address, &status))?;
+    Ok((address, response.into_inner().boxed()))
+}
+
 #[async_trait]
 impl MasterConnector for FailoverClient {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
     ) -> Result<(String, IncomingMasterMessages), ConnectError> {
-        let (address, channel) = self.with_ping_interval(PING_INTERVAL).connect().await?;
-        let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let session = client.session(ReceiverStream::new(up)).await;
-        let response = session.map_err(|status| ConnectError::rejected(&address, &status))?;
-        Ok((address, response.into_inner().boxed()))
+        let (address, channel) = connect(self).await?;
+        start_session(address, channel, up).await
     }
 
     fn switch_master(&self) {

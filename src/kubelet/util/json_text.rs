@@ -28,6 +28,11 @@ impl JsonText {
     pub fn get(&self) -> &str {
         &self.0
     }
+
+    /// Returns the text without copying it.
+    pub fn to_bytes(&self) -> bytes::Bytes {
+        bytes::Bytes::from_owner(Arc::<[u8]>::from(self.0.clone()))
+    }
 }
 
 #[cfg(test)]

@@ -188,6 +188,15 @@ impl Peer for PeerService {
         Ok(Response::new(self.sessions.session_silence(&request.get_ref().node)))
     }
 
+    async fn session_load(
+        &self,
+        request: Request<pb::SessionLoadRequest>,
+    ) -> Result<Response<pb::SessionLoadResponse>, Status> {
+        self.require_member(&request)?;
+        let is_ready = *self.config.ready.borrow();
+        Ok(Response::new(self.sessions.load(is_ready, self.reporter.incarnation)))
+    }
+
     async fn report_unready(
         &self,
         request: Request<pb::ReportUnreadyRequest>,

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use control::Services;
 use control::network::dns_records::{self, DnsRecords};
 use control::network::ingress::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
@@ -16,8 +15,6 @@ use control::network::{self, GROUP, SYSTEM_NAMESPACE};
 use control::object::header::PodHeader;
 use control::object::{encryption, record};
 use control::object::{quarantine, query};
-use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use routing::pattern::Pattern;
@@ -29,6 +26,7 @@ use state::{ChangeEvent, Key, Record, Revision, State};
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
+use super::snapshot::FeedSnapshot;
 use crate::leader::catch_panic;
 
 /// Fixed cost of each path and TLS entry of an Ingress in addition to its encoded size, in bytes.
@@ -47,39 +45,6 @@ const SOURCES: [(&str, &str); 5] = [
     (GROUP, "networkpolicies"),
     (GROUP, "ingresses"),
 ];
-
-/// One version of the network feed: all encoded items and their digest. `Clone` is O(1).
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct FeedSnapshot {
-    /// The protobuf-encoded items, keyed by a path such as `service/<namespace>/<name>`.
-    pub by_key: OrdMap<Arc<str>, Bytes>,
-    /// The XOR of the digests of all items, which identifies this version across masters.
-    pub digest: u64,
-}
-
-impl FeedSnapshot {
-    fn set(&mut self, key: &str, item: Option<Item>) {
-        let new = item.map(|item| Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec()));
-        let old = self.by_key.get(key);
-        if old == new.as_ref() {
-            return;
-        }
-        self.digest = old.into_iter().chain(&new).fold(self.digest, |all, bytes| all ^ items::digest(key, bytes));
-        match new {
-            Some(new) => self.by_key.insert(key.into(), new),
-            None => self.by_key.remove(key),
-        };
-    }
-
-    /// Returns the entries that turn the version `old` into this one. An entry without data is a deletion.
-    pub fn diff_from(&self, old: &FeedSnapshot) -> Vec<pb::FeedEntry> {
-        let entries = old.by_key.diff(&self.by_key).map(|change| match change {
-            DiffItem::Add(key, item) | DiffItem::Update { new: (key, item), .. } => (key, item.clone()),
-            DiffItem::Remove(key, _) => (key, Bytes::new()),
-        });
-        entries.map(|(key, item)| pb::FeedEntry { key: key.to_string(), item }).collect()
-    }
-}
 
 /// A Warning Event about an object that the network feed does not serve as written.
 #[derive(Debug)]
@@ -373,7 +338,9 @@ impl FeedCompiler {
         let old = self.slices.remove(key);
         if let Some((service, count)) = &old {
             recount(&mut self.endpoints, service, |total| total - count);
-            self.items.set(&slice_key(key, service), None);
+            if new.as_ref().is_none_or(|(owner, _)| owner != service) {
+                self.items.set(&slice_key(key, service), None);
+            }
         }
         if let Some((service, item)) = new {
             recount(&mut self.endpoints, &service, |total| total + item.endpoints.len());

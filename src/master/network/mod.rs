@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Updates are not queued for a slow proxy; its next diff is just larger. A proxy that comes from another master
-//! resumes from the digest of its items.
+//! resumes from the digests of its items.
 //!
 //! **Invariant:** a proxy is never sent an older state than it already has.
 
@@ -17,11 +17,12 @@ mod compile;
 mod groups;
 mod items;
 mod policies;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use base::task::{self, Supervisor};
 use control::object::event::{self, EventSpec};
@@ -31,26 +32,28 @@ use replica::Replica;
 use rpc::pb;
 use state::{Key, Revision, State};
 use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
 use crate::grpc::require_node;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
-use compile::{FeedCompiler, FeedSnapshot, FeedWarning};
+use compile::{FeedCompiler, FeedWarning};
+use snapshot::FeedSnapshot;
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
 const MAX_QUEUED_WARNINGS: usize = 1024;
-/// Number of past feed versions that are kept so that a proxy can resume from them.
-const MAX_VERSIONS: usize = 64;
+/// After an update, a proxy's next changes are collected for one millisecond per this many proxies. That limits a
+/// master to about 5,000 updates a second, however many proxies it has.
+const PROXIES_PER_PAUSE_MS: u64 = 5;
 /// Maximum length of the reason and of the message of an Event that a proxy reports, in bytes.
 const MAX_EVENT_TEXT_BYTES: usize = 1024;
 
 #[derive(Default)]
-struct FeedHistory {
+struct CompiledFeed {
     revision: Revision,
-    /// The recent versions of the feed, newest first.
-    versions: VecDeque<FeedSnapshot>,
+    items: FeedSnapshot,
 }
 
 /// Compiles the network feed on this master and streams it to the connected proxies.
@@ -61,8 +64,8 @@ pub struct FeedPublisher {
     settings: Arc<Services>,
     tasks: Supervisor,
     compiler_started: Once,
-    /// The compiled feed versions. Watchers are notified only when items change.
-    compiled: watch::Sender<FeedHistory>,
+    /// The newest version of the feed. Watchers are notified only when items change.
+    compiled: watch::Sender<CompiledFeed>,
     /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
     progress: watch::Sender<Revision>,
 }
@@ -108,8 +111,8 @@ impl pb::network_server::Network for FeedService {
         let feed = self.feed.clone();
         let (node, uid) = require_node(&request, &feed.config.cluster_id)?;
         let mut up = request.into_inner();
-        let proxy_version = up.message().await?.and_then(|first| first.resume).unwrap_or_default();
-        if proxy_version.epoch > feed.config.epoch {
+        let first = up.message().await?.unwrap_or_default();
+        if first.resume.unwrap_or_default().epoch > feed.config.epoch {
             return Err(Status::failed_precondition("this master's epoch was superseded by a recovery"));
         }
         let disconnect = feed.sessions.disconnect_token();
@@ -122,7 +125,7 @@ impl pb::network_server::Network for FeedService {
         task::spawn("proxy-connection", async move {
             tokio::select! {
                 () = disconnect.cancelled() => {}
-                _ = feed.send(proxy_version.digest, requested, bytes_are_read.subscribe(), &down) => {}
+                _ = feed.send(first, requested, bytes_are_read.subscribe(), &down) => {}
                 _ = feed.receive((&node, &uid), up, &min_revision, &bytes_are_read) => {}
             }
         });
@@ -204,52 +207,64 @@ impl FeedPublisher {
     }
 
     fn publish(&self, compiler: &FeedCompiler) {
-        self.compiled.send_if_modified(|FeedHistory { revision, versions }| {
+        self.compiled.send_if_modified(|CompiledFeed { revision, items }| {
             *revision = compiler.revision;
-            let changed = versions.front().is_none_or(|newest| newest.digest != compiler.items.digest);
+            let changed = items.digest != compiler.items.digest;
             if changed {
-                versions.push_front(compiler.items.clone());
-                versions.truncate(MAX_VERSIONS);
+                *items = compiler.items.clone();
             }
             changed
         });
         self.progress.send_replace(compiler.revision);
     }
 
-    /// Sends feed updates to a proxy until it disconnects.
+    /// Sends feed updates to a proxy until it disconnects. `first` is its first report.
     async fn send(
         &self,
-        digest: u64,
+        first: pb::ProxyReport,
         mut min_revision: watch::Receiver<Revision>,
         mut bytes_are_read: watch::Receiver<bool>,
         down: &mpsc::Sender<Result<pb::FeedUpdate, Status>>,
     ) -> Option<()> {
+        let mut connection = self.sessions.feeds().register();
         let mut compiled = self.compiled.subscribe();
         let mut progress = self.progress.subscribe();
         let confirmed = *min_revision.borrow();
         progress.wait_for(|revision| *revision >= confirmed).await.ok()?;
-        let mut proxy_version = compiled.borrow().versions.iter().find(|version| version.digest == digest).cloned();
+
+        let mut sent = None;
+        let mut redirect = String::new();
         loop {
             let permit = down.reserve().await.ok()?;
             let (revision, items) = {
                 let compiled = compiled.borrow_and_update();
-                (compiled.revision, compiled.versions.front()?.clone())
+                (compiled.revision, compiled.items.clone())
             };
-            let position = Some(pb::FeedPosition { epoch: self.config.epoch, revision, digest: items.digest });
-            let bytes_are_unread = !*bytes_are_read.borrow_and_update();
+            let update = match &sent {
+                Some(sent) => items.update_from(sent),
+                None => items.resume(&first),
+            };
+            if sent.is_none() {
+                let kind = if update.full { "full" } else { "resumed" };
+                metrics::counter!("hactl_node_connects_total", "stream" => "feed", "sync" => kind).increment(1);
+            }
             permit.send(Ok(pb::FeedUpdate {
-                position,
-                full: proxy_version.is_none(),
-                entries: items.diff_from(&proxy_version.unwrap_or_default()),
-                bytes_are_unread,
+                position: Some(pb::FeedPosition { epoch: self.config.epoch, revision, digest: items.digest }),
+                bytes_are_unread: !*bytes_are_read.borrow_and_update(),
+                redirect: std::mem::take(&mut redirect),
+                ..update
             }));
-            proxy_version = Some(items);
+            sent = Some(items);
+
+            let pause = Duration::from_millis(self.sessions.feeds().count() / PROXIES_PER_PAUSE_MS);
+            // A starting pod waits for the revision that its proxy requests, so that is sent without a pause.
             let requested = async {
                 let min_revision = *min_revision.wait_for(|min_revision| *min_revision > revision).await?;
                 progress.wait_for(|revision| *revision >= min_revision).await.map(drop)
             };
             tokio::select! {
-                changed = compiled.changed() => changed.ok()?,
+                changed = next_change(&mut compiled, pause) => changed?,
+                Some(address) = connection.redirects.recv() => redirect = address,
                 changed = bytes_are_read.changed() => changed.ok()?,
                 reached = requested => reached.ok()?,
             }
@@ -298,6 +313,16 @@ impl FeedPublisher {
             }
         }
     }
+}
+
+/// Waits until the feed has changed and `pause` has passed since this call. Returns `None` at shutdown.
+async fn next_change(compiled: &mut watch::Receiver<CompiledFeed>, pause: Duration) -> Option<()> {
+    let earliest = Instant::now() + pause;
+    compiled.changed().await.ok()?;
+    if Instant::now() < earliest {
+        tokio::time::sleep_until(earliest).await;
+    }
+    Some(())
 }
 
 /// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become

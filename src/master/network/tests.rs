@@ -364,3 +364,17 @@ fn only_the_valid_dns_records_of_kube_system_are_served() {
     cluster.apply(StoreTransactionOp::delete(Key::new("", "configmaps", "kube-system", "hactl-dns")));
     assert!(names(&cluster).is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_change_soon_after_an_update_waits() {
+    for (changed_ms, sent_ms) in [(10, 100), (150, 150)] {
+        let (sender, mut compiled) = watch::channel(CompiledFeed::default());
+        let start = Instant::now();
+        let change = async {
+            tokio::time::sleep(Duration::from_millis(changed_ms)).await;
+            sender.send_modify(|_| {});
+        };
+        tokio::join!(next_change(&mut compiled, Duration::from_millis(100)), change);
+        assert_eq!(start.elapsed(), Duration::from_millis(sent_ms));
+    }
+}

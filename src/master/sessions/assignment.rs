@@ -18,7 +18,7 @@ use control::storage;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
-use state::{Key, Record, Revision, State, StringMap};
+use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 use tokio::time::Instant;
 
 use super::budget::{self, ReferenceCache, SelectedObjects};
@@ -41,6 +41,8 @@ const VOLUME_SECRETS: &str = "volumesecrets";
 pub struct AssignmentTracker {
     /// The sent objects by namespace. The entry `""` holds the objects that belong to no pod's namespace.
     namespaces: BTreeMap<String, SentObjects>,
+    /// The sent Services by namespace, with the revision at which they were last compared.
+    services: BTreeMap<String, (Revision, SentObjects)>,
     rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
     volumes: volumes::CsiVolumeCache,
@@ -49,6 +51,8 @@ pub struct AssignmentTracker {
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     /// The labels that the kubelet reported when it opened the session.
     pub reported_labels: StringMap,
+    /// The fingerprints of the objects that the node has kept. The next full assignment consumes them.
+    pub cached: BTreeSet<u64>,
 }
 
 #[derive(Default)]
@@ -73,6 +77,22 @@ pub struct PendingUpdate {
     node: (String, Option<Arc<Record>>),
 }
 
+impl PendingUpdate {
+    /// Replaces the objects that the node has kept by their fingerprints.
+    fn omit_cached(&mut self, cached: &BTreeSet<u64>) {
+        self.objects.retain(|(key, payload)| {
+            // What is sent for a marker or a claim does not follow from its revision alone.
+            let Payload::Stored(record) = payload else { return true };
+            let fingerprint = rpc::resume::fingerprint(self.header.epoch, &name_of(key, record), record.revision);
+            let is_cached = key.resource != storage::CLAIMS && cached.contains(&fingerprint);
+            if is_cached {
+                self.header.unchanged.push(fingerprint);
+            }
+            !is_cached
+        });
+    }
+}
+
 enum Payload {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
@@ -90,6 +110,7 @@ impl AssignmentTracker {
     pub fn new(encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
         Self {
             namespaces: BTreeMap::new(),
+            services: BTreeMap::new(),
             rate: KeyedRateLimiter::new(NAMESPACE_RATE),
             deferred_until: None,
             volumes: volumes::CsiVolumeCache::default(),
@@ -97,14 +118,20 @@ impl AssignmentTracker {
             pod_cidr: String::new(),
             encryptor,
             reported_labels: StringMap::default(),
+            cached: BTreeSet::new(),
         }
     }
 
     /// Resets the tracker and returns the complete assignment of `node` in the given state.
     pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingUpdate {
+        let cached = std::mem::take(&mut self.cached);
         *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.encryptor.take()) };
         let mut update = self.diff(state, node, epoch);
         update.header.full = true;
+        if !cached.is_empty() {
+            update.omit_cached(&cached);
+        }
+
         // The full assignment does not count against any namespace's rate.
         self.rate = KeyedRateLimiter::new(NAMESPACE_RATE);
         update
@@ -161,7 +188,6 @@ impl AssignmentTracker {
             self.namespaces.entry((*namespace).to_owned()).or_default();
         }
         let mut cluster = self.namespaces.remove("").unwrap_or_default();
-        let api_service = Key::new("", "services", "default", "kubernetes");
         self.deferred_until = None;
         for (name, namespace) in &mut self.namespaces {
             if let Some(until) = self.rate.blocked_until(name) {
@@ -169,11 +195,20 @@ impl AssignmentTracker {
                 continue;
             }
             namespace.selection = match pods.get(name.as_str()) {
-                Some(pods) => budget::select(state, name, pods, &mut namespace.cache),
+                Some(pods) => budget::select(state, pods, &mut namespace.cache),
                 None => SelectedObjects::default(),
             };
-            namespace.selection.objects.remove(&api_service);
-            let bytes = namespace.compare(state, name, &mut update, |_, _| true);
+            let mut bytes = namespace.compare(state, name, &mut update, |_, _| true);
+
+            if pods.contains_key(name.as_str()) {
+                let (compared_at, services) = self.services.entry(name.clone()).or_default();
+                if *compared_at == 0 || have_services_changed(state, name, *compared_at) {
+                    bytes += services.compare_services(state, name, &mut update);
+                }
+                *compared_at = revision;
+            } else if let Some((_, services)) = self.services.remove(name) {
+                update.removed.extend(services.sent.into_values().map(|sent| sent.name));
+            }
             self.rate.charge(name.clone(), bytes + namespace.selection.lookups * LOOKUP_COST_BYTES);
         }
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
@@ -190,7 +225,7 @@ impl AssignmentTracker {
         self.volumes.select(state, node, &claims, &mut selection);
         selection.objects.extend(storage::to_reclaim(state, node).into_iter().map(|(key, _)| key.clone()));
         // Pods of every namespace get environment variables for the `kubernetes` Service.
-        selection.objects.extend((!self.namespaces.is_empty()).then_some(api_service));
+        selection.objects.extend((!self.namespaces.is_empty()).then(api_service));
         cluster.selection = selection;
         // A tenant may own the Secret of a volume, so those of each namespace have a rate of their own.
         cluster.compare(state, "", &mut update, |key, record| {
@@ -211,7 +246,8 @@ impl AssignmentTracker {
 
     /// Takes the next message out of `update`. The message ends with the object that brings it to `part_bytes`.
     pub fn next_part(&mut self, update: &mut PendingUpdate, part_bytes: usize) -> pb::Assignment {
-        let mut part = update.header.clone();
+        let unchanged = std::mem::take(&mut update.header.unchanged);
+        let mut part = pb::Assignment { unchanged, ..update.header.clone() };
         let mut bytes = 0;
         while bytes < part_bytes {
             if let Some(name) = update.removed.pop_front() {
@@ -269,6 +305,14 @@ impl AssignmentTracker {
 }
 
 impl SentObjects {
+    /// Like [`Self::compare`], for the Services of a namespace.
+    fn compare_services(&mut self, state: &State, namespace: &str, update: &mut PendingUpdate) -> usize {
+        self.selection = budget::select_services(state, namespace);
+        self.selection.objects.remove(&api_service());
+        let bytes = self.compare(state, namespace, update, |_, _| true);
+        bytes + std::mem::take(&mut self.selection).lookups * LOOKUP_COST_BYTES
+    }
+
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
     ///
     /// A new or changed object for which `admit` returns false is left to a later comparison.
@@ -328,6 +372,16 @@ impl SentObjects {
     }
 }
 
+fn api_service() -> Key {
+    Key::new("", "services", "default", "kubernetes")
+}
+
+/// Returns false if no Service of the namespace has changed after the revision `since`.
+fn have_services_changed(state: &State, namespace: &str, since: Revision) -> bool {
+    let events = state.events_on(WatchTopic::namespace("", "services", namespace), since);
+    !events.is_ok_and(|mut events| events.next().is_none())
+}
+
 /// Returns the pod CIDR that the leader allocated to the node, or an empty string if there is none yet.
 pub fn pod_cidr(state: &State, node: &str) -> String {
     state.get(&Key::node(node)).map(|record| NodeHeader::new(record).pod_cidr().to_owned()).unwrap_or_default()
@@ -362,6 +416,11 @@ mod tests {
         let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
         let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
         assert_eq!(applied.outcome.rejection, None);
+    }
+
+    fn delete(state: &mut State, resource: &str, name: &str) {
+        let ops = vec![StoreTransactionOp::delete(Key::new("", resource, "default", name))];
+        state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &Command { ops, ..Command::default() });
     }
 
     fn pod(name: &str, uid: &str, node: &str) -> Value {
@@ -479,6 +538,66 @@ mod tests {
         let full = full(&mut assigned, &state, "n3", 1);
         let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
         assert_eq!(Vec::from_iter(reasons), cases.map(|case| case.4));
+    }
+
+    #[test]
+    fn a_resumed_assignment_lists_every_object_and_carries_only_the_changed_ones() {
+        let mut state = base();
+        for name in ["changed", "deleted", "kept", "replaced"] {
+            put(&mut state, "pods", pod(name, name, "n1"));
+        }
+        let fingerprint =
+            |object: &pb::AssignedObject| rpc::resume::fingerprint(1, object.name.as_ref().unwrap(), object.revision);
+        let before = full(&mut AssignmentTracker::default(), &state, "n1", 1);
+        let cached = BTreeSet::from_iter(before.objects.iter().map(fingerprint));
+
+        let mut running = pod("changed", "changed", "n1");
+        running["status"] = json!({"phase": "Running"});
+        put(&mut state, "pods", running);
+        delete(&mut state, "pods", "deleted");
+        delete(&mut state, "pods", "replaced");
+        put(&mut state, "pods", pod("replaced", "other", "n1"));
+        put(&mut state, "pods", pod("new", "new", "n1"));
+
+        let mut restored = AssignmentTracker { cached: cached.clone(), ..AssignmentTracker::default() };
+        let complete = full(&mut AssignmentTracker::default(), &state, "n1", 2);
+        assert_eq!(full(&mut restored, &state, "n1", 2), complete, "nothing of another epoch is reused");
+
+        let mut tracker = AssignmentTracker { cached, ..AssignmentTracker::default() };
+        let resumed = full(&mut tracker, &state, "n1", 1);
+        assert!(resumed.full);
+        assert_eq!(names(&resumed).0, ["pods/changed", "pods/new", "pods/replaced"]);
+        assert_eq!(resumed.unchanged, [fingerprint(&before.objects[2])]);
+        assert_eq!(changed(&mut tracker, &state), None);
+
+        delete(&mut state, "pods", "kept");
+        assert_eq!(names(&changed(&mut tracker, &state).unwrap()).1, ["pods/kept"]);
+    }
+
+    #[test]
+    fn services_are_compared_only_after_a_change_and_leave_with_the_last_pod() {
+        let service = |name: &str| json!({"metadata": {"name": name, "namespace": "default", "uid": name}});
+        let mut state = base();
+        put(&mut state, "services", service("old"));
+        put(&mut state, "pods", pod("a", "a", "n1"));
+        let mut tracker = AssignmentTracker::default();
+        let first = full(&mut tracker, &state, "n1", 3);
+        assert_eq!(names(&first).0, ["pods/a", "services/old"]);
+
+        put(&mut state, "pods", pod("b", "b", "n1"));
+        assert!(!have_services_changed(&state, "default", first.revision));
+        assert_eq!(names(&changed(&mut tracker, &state).unwrap()), (vec!["pods/b".into()], vec![]));
+
+        put(&mut state, "services", service("new"));
+        delete(&mut state, "services", "old");
+        let changes = changed(&mut tracker, &state).unwrap();
+        assert_eq!(names(&changes), (vec!["services/new".into()], vec!["services/old".into()]));
+
+        delete(&mut state, "pods", "a");
+        delete(&mut state, "pods", "b");
+        assert_eq!(names(&changed(&mut tracker, &state).unwrap()).1, ["pods/a", "pods/b", "services/new"]);
+        put(&mut state, "pods", pod("c", "c", "n1"));
+        assert_eq!(names(&changed(&mut tracker, &state).unwrap()).0, ["pods/c", "services/new"]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use control::object::header::{PodHeader, PodPhase};
 use control::object::quarantine;
 use control::storage;
+use serde_json::{Value, json};
 use state::{Key, Record, Revision, State};
 
 /// Maximum JSON size of the ConfigMaps and Secrets that one pod refers to, in bytes.
@@ -78,8 +79,8 @@ fn stage(pod: &Record) -> PodLifecycleStage {
     }
 }
 
-/// Selects among `pods`, which are those of `namespace` on one node, and among the objects that they need.
-pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut ReferenceCache) -> SelectedObjects {
+/// Selects among `pods`, which are those of one namespace on one node, and among the objects that they need.
+pub fn select(state: &State, pods: &[&Key], cache: &mut ReferenceCache) -> SelectedObjects {
     let mut selection = SelectedObjects { lookups: pods.len(), ..SelectedObjects::default() };
     let pods = select_pods(state, pods, &mut selection);
     cache.0.retain(|key, _| selection.objects.contains(key));
@@ -112,7 +113,12 @@ pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut Referen
     let mut selection = budget.selection;
     let is_withheld = |key: &Key| is_config_map_or_secret(key) && quarantine::check(state, key).is_err();
     selection.watched.extend(selection.referenced.extract_if(.., is_withheld));
+    selection
+}
 
+/// Selects the Services for which the pods of `namespace` get environment variables.
+pub fn select_services(state: &State, namespace: &str) -> SelectedObjects {
+    let mut selection = SelectedObjects::default();
     let mut used_bytes = 0;
     for (key, service) in state.list("", "services", Some(namespace)) {
         selection.lookups += 1;
@@ -227,14 +233,23 @@ pub fn is_config_map_or_secret(key: &Key) -> bool {
     matches!(key.resource.as_str(), "configmaps" | "secrets")
 }
 
+/// The part of a pod that names other objects. Its metadata and status are skipped, which is faster than parsing them.
+#[derive(serde::Deserialize)]
+struct PodExcerpt {
+    #[serde(default)]
+    spec: Value,
+}
+
 /// Returns the RuntimeClass, CSIDrivers, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit
 /// its budget. Of an unreadable pod, only the claims are known.
 fn references(pod: &Key, record: &Record) -> Vec<Key> {
     let _scope = quarantine::suspect(record).enter();
-    let Ok(object) = control::object::record::parse(record) else {
+    let Some(PodExcerpt { spec }) = control::object::record::typed(record) else {
         return storage::claims_of(&pod.namespace, record).collect();
     };
 
+    let mut object = json!({"metadata": {"name": pod.name}});
+    object["spec"] = spec;
     let found = objects::kinds::pod_references(&object);
     let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
     let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));

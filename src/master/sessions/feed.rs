@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::object::header::{PodHeader, PodPhase};
 use control::object::{event, record};
 use futures::stream::{AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
@@ -52,7 +53,7 @@ impl AssignmentFeed {
         let replica = self.sessions.replica().clone();
         let epoch = self.sessions.0.deps.epoch;
         let mut watches = Watches::new(&replica, &self.node, state.revision());
-        wait_for_turn(&self.sessions.0.full_assignment_turns).await;
+        self.wait_for_first_turn(&state).await;
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
@@ -82,6 +83,27 @@ impl AssignmentFeed {
             watches.drain();
             let state = replica.local_state();
             (update, revision) = (self.tracker.changes(&state, &self.node, epoch), state.revision());
+        }
+    }
+
+    /// Waits until the full assignment may be computed. A node with a pending or changed pod does not queue behind the
+    /// other nodes of a failed master, most of which have nothing to do.
+    async fn wait_for_first_turn(&self, state: &State) {
+        let urgent_turn = async {
+            let has_pending_pod = state
+                .on_node(&self.node)
+                .filter_map(|key| state.get(key))
+                .any(|pod| PodHeader::new(pod).phase() == Some(PodPhase::Pending));
+            if !has_pending_pod {
+                let pods = WatchFilter::resource("", "pods").on_node(&self.node);
+                change_signals(self.sessions.replica(), pods, state.revision()).next().await;
+            }
+            wait_for_turn(&self.sessions.0.turns).await;
+        };
+        tokio::select! {
+            biased;
+            () = wait_for_turn(&self.sessions.0.full_assignment_turns) => {}
+            () = urgent_turn => {}
         }
     }
 

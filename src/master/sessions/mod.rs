@@ -14,6 +14,7 @@
 //! opened. Messages are sent to the node in revision order.
 
 mod assignment;
+pub(crate) mod balance;
 mod budget;
 mod conditions;
 mod exec;
@@ -77,6 +78,9 @@ const MAX_QUEUED_MESSAGES: usize = 64;
 const MAX_RUNNABLE_WORK: usize = 16;
 /// The same limit for the full assignments of new sessions, each of which parses all pods of its node.
 const MAX_RUNNABLE_FULL_ASSIGNMENTS: usize = 4;
+/// For each session of this master, a node that resumes waits this long before it repeats its unchanged reports.
+const REPEAT_DELAY_PER_SESSION_MS: usize = 10;
+const MAX_REPEAT_DELAY_MS: usize = 60_000;
 /// Time without a heartbeat after which a node session is closed, unless the master is overloaded.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
@@ -123,6 +127,8 @@ pub struct SessionManager(Arc<ManagerState>);
 struct ManagerState {
     deps: SessionDependencies,
     connected: Mutex<BTreeMap<String, SessionHandle>>,
+    movable_sessions: balance::Connections,
+    movable_feeds: balance::Connections,
     pending_streams: streams::PendingStreams,
     pings: pings::PendingNodePings,
     claims: ownership::PendingNodeTakeovers,
@@ -171,6 +177,8 @@ impl SessionManager {
             deps,
             traffic: usage::ReportCache::default(),
             connected: Mutex::default(),
+            movable_sessions: balance::Connections::default(),
+            movable_feeds: balance::Connections::default(),
             pending_streams: streams::PendingStreams::default(),
             pings: pings::PendingNodePings::default(),
             claims: ownership::PendingNodeTakeovers::default(),
@@ -210,6 +218,21 @@ impl SessionManager {
     /// Returns a token that is cancelled when this master disconnects all nodes or stops.
     pub fn disconnect_token(&self) -> CancellationToken {
         self.0.disconnect.lock().child_token()
+    }
+
+    /// Returns the connections of the proxies that follow this master's network feed.
+    pub(crate) fn feeds(&self) -> &balance::Connections {
+        &self.0.movable_feeds
+    }
+
+    /// Returns how long a new session's registration and other repeated reports can wait. A running kubelet sends every
+    /// change as a write, so after a failover they would only delay the statuses of new pods.
+    fn repeat_delay_ms(&self, state: &State, hello: &pb::Hello) -> u32 {
+        let is_ready = state.get(&Key::node(&hello.node)).is_some_and(|node| NodeHeader::new(node).is_ready());
+        if hello.resume.is_none() || hello.epoch != self.0.deps.epoch || !is_ready {
+            return 0;
+        }
+        (self.connected().len() * REPEAT_DELAY_PER_SESSION_MS).min(MAX_REPEAT_DELAY_MS) as u32
     }
 
     fn connected(&self) -> MutexGuard<'_, BTreeMap<String, SessionHandle>> {
@@ -306,6 +329,7 @@ impl SessionManager {
         let is_ahead = self.detect_rollback(&state, &hello).await?;
 
         let deps = &self.0.deps;
+        let repeat_delay_ms = self.repeat_delay_ms(&state, &hello);
         let welcome = pb::Welcome {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
@@ -313,6 +337,7 @@ impl SessionManager {
             epoch_proof: deps.epochs.as_ref().map(EpochSigner::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
+            repeat_delay_ms,
         };
         // The Welcome must be the first message, and other tasks can send as soon as the session is in the table.
         let welcome = pb::MasterMessage { message: Some(Down::Welcome(welcome)) };
@@ -339,6 +364,7 @@ impl SessionManager {
             instance: hello.instance.clone(),
             machine,
             handle: connected,
+            registration_delay: Duration::from_millis(repeat_delay_ms.into()),
             node_status_order: tokio::sync::Mutex::default(),
         };
         task::spawn("node-session", session.run(state, hello, up.boxed(), assignments));

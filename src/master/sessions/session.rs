@@ -27,6 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::assignment::AssignmentTracker;
+use super::balance::Connection;
 use super::feed::AssignmentFeed;
 use super::writes::QuotaTier;
 use super::{
@@ -92,6 +93,8 @@ pub(super) struct Session {
     pub machine: Option<String>,
     /// A copy of the session's entry in the manager's table.
     pub handle: SessionHandle,
+    /// The time from the start of the session to the registration of its node.
+    pub registration_delay: Duration,
     /// Held during each update of the Node's status.
     pub node_status_order: tokio::sync::Mutex<()>,
 }
@@ -242,6 +245,7 @@ struct MessageLoop<'a> {
     trust: watch::Receiver<pb::Trust>,
     node_changes: BoxStream<'static, ()>,
     feed: AbortOnDropHandle<Option<()>>,
+    connection: Connection,
     heartbeat_timeout: Pin<Box<Sleep>>,
     writes: FuturesUnordered<BoxFuture<'a, (pb::WriteResult, bool)>>,
     lease_renewals: FuturesUnordered<BoxFuture<'a, Option<pb::Grant>>>,
@@ -281,6 +285,10 @@ impl<'a> MessageLoop<'a> {
 
         let mut tracker = AssignmentTracker::new(Some(deps.encryptor.clone()));
         tracker.reported_labels = node_fit::reported_labels(&session.name, &hello.node_json);
+        let kind = if hello.resume.is_some() { "resumed" } else { "full" };
+        metrics::counter!("hactl_node_connects_total", "stream" => "session", "sync" => kind).increment(1);
+        let cached = hello.resume.unwrap_or_default().objects;
+        tracker.cached = cached.into_iter().take(rpc::resume::MAX_FINGERPRINTS).collect();
         let feed = AssignmentFeed {
             sessions: session.sessions.clone(),
             node: session.name.clone(),
@@ -297,6 +305,7 @@ impl<'a> MessageLoop<'a> {
             trust,
             node_changes,
             feed,
+            connection: session.sessions.0.movable_sessions.register(),
             heartbeat_timeout: Box::pin(tokio::time::sleep(HEARTBEAT_TIMEOUT)),
             writes: FuturesUnordered::new(),
             lease_renewals: FuturesUnordered::new(),
@@ -312,7 +321,12 @@ impl<'a> MessageLoop<'a> {
 
     /// Registers the node, and handles events until one of them ends the session.
     async fn run(&mut self, mut up: NodeMessages) -> Result<Infallible, CloseReason> {
-        self.register();
+        if self.session.registration_delay.is_zero() {
+            self.register();
+        } else {
+            self.register_at = Some(Instant::now() + self.session.registration_delay);
+        }
+
         loop {
             tokio::select! {
                 () = self.session.handle.ended.cancelled() => return Err(CloseReason::Cancelled),
@@ -323,6 +337,7 @@ impl<'a> MessageLoop<'a> {
                 Some((result, is_status)) = self.writes.next() => self.on_write_result(result, is_status).await?,
                 () = sleep_until_some(self.register_at) => self.register(),
                 Some(()) = self.node_changes.next() => self.on_node_change()?,
+                Some(address) = self.connection.redirects.recv() => self.session.send(Down::Redirect(address)).await?,
                 result = &mut self.feed => return Err(Self::on_feed_end(result)),
                 changed = self.trust.changed() => self.on_trust_change(changed).await?,
                 changed = self.masters.changed() => self.on_masters_change(changed).await?,

@@ -75,6 +75,17 @@ async fn kubelet_reconnected(link: &ProxyLink, is_current: &watch::Sender<bool>,
     std::future::pending().await
 }
 
+/// Waits for a redirect to a master that accepts connections. Returns `None` if the channel closes.
+async fn first_reachable(masters: &FailoverClient, mut redirects: watch::Receiver<String>) -> Option<String> {
+    loop {
+        redirects.changed().await.ok()?;
+        let address = redirects.borrow_and_update().clone();
+        if masters.is_reachable(&address).await {
+            return Some(address);
+        }
+    }
+}
+
 impl Follower {
     /// Follows the feed while the node is registered, and reconnects when its address changes.
     ///
@@ -111,7 +122,7 @@ impl Follower {
         loop {
             let attempt = async {
                 match masters.connect().await {
-                    Ok((address, channel)) => (address, self.session(channel, problems).await),
+                    Ok((address, channel)) => (address, self.session(&masters, channel, problems).await),
                     Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
                 }
             };
@@ -130,7 +141,10 @@ impl Follower {
             }
 
             match outcome {
-                Ok(()) => {
+                Ok(redirect) => {
+                    if let Some(address) = redirect {
+                        masters.prefer(&address);
+                    }
                     backoff.reset();
                     last_contact = Instant::now();
                     may_start_over = true;
@@ -152,12 +166,18 @@ impl Follower {
         }
     }
 
-    /// Runs one feed session: applies the master's updates and sends this proxy's reports.
+    /// Runs one feed session: applies the master's updates and sends this proxy's reports. Returns the address of
+    /// another master if this one has asked the proxy to move there.
     ///
     /// # Errors
     /// Fails if the session cannot be opened or an update cannot be decoded.
-    async fn session(&self, channel: Channel, problems: &mut mpsc::Receiver<pb::Problem>) -> Result<(), Status> {
-        let first = ProxyReport { resume: Some(self.view.borrow().position), ..Default::default() };
+    async fn session(
+        &self,
+        masters: &FailoverClient,
+        channel: Channel,
+        problems: &mut mpsc::Receiver<pb::Problem>,
+    ) -> Result<Option<String>, Status> {
+        let first = self.view.borrow().resume_report();
         let (sender, queued_problems) = mpsc::channel(1);
         let wanted = WatchStream::new(self.link.required_revision.subscribe())
             .map(|wanted| ProxyReport { wanted, ..Default::default() });
@@ -184,18 +204,23 @@ impl Follower {
                 permit.send(problem);
             }
         };
+        let (redirect, redirects) = watch::channel(String::new());
         let receive_updates = async {
             while let Ok(Some(update)) = updates.message().await {
+                if !update.redirect.is_empty() {
+                    redirect.send_replace(update.redirect.clone());
+                }
                 self.bytes_are_read.send_replace(!update.bytes_are_unread);
                 let view = self.view.borrow().clone();
                 let view = blocking(move || view.updated(update)).await;
                 self.view.send_replace(view.map_err(|error| Status::data_loss(error.to_string()))?);
                 publish(&self.is_current, true);
             }
-            Ok(())
+            Ok(None)
         };
         tokio::select! {
-            () = send_problems => Ok(()),
+            () = send_problems => Ok(None),
+            address = first_reachable(masters, redirects) => Ok(address),
             heard = receive_updates => heard,
         }
     }
@@ -204,8 +229,29 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use prost::Message as _;
 
     use super::*;
+
+    #[test]
+    fn a_resumed_feed_replaces_only_the_listed_buckets() {
+        let key = |name: &str| format!("service/a/{name}");
+        let item = pb::FeedItem { item: Some(pb::feed_item::Item::Service(pb::Service::default())) };
+        let entry = |name| pb::FeedEntry { key: key(name), item: item.encode_to_vec().into() };
+        let bucket = |name| pb::BucketDigest { index: rpc::resume::bucket_of(&key(name)), digest: 1 };
+        let entries = ["deleted", "kept", "repeated"].map(entry).into();
+        let old = NetworkState::default().updated(pb::FeedUpdate { entries, ..Default::default() }).expect("valid");
+
+        let update = pb::FeedUpdate {
+            entries: ["new", "repeated"].map(entry).into(),
+            buckets: ["deleted", "new", "repeated"].map(bucket).into(),
+            replaces_buckets: true,
+            ..Default::default()
+        };
+        let new = old.clone().updated(update).expect("valid");
+        assert_eq!(Vec::from_iter(new.changes_since(&old).services()), ["a/deleted", "a/new"]);
+        assert_eq!(new.resume_report().bucket_digests.iter().sum::<u64>(), 3);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_news_from_a_master_during_an_outage_interrupts_an_attempt() {

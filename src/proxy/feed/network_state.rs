@@ -12,6 +12,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
+use rpc::resume::{BucketDigests, bucket_of};
 
 use crate::digest::digest;
 
@@ -21,6 +22,8 @@ use crate::digest::digest;
 pub struct NetworkState {
     /// The position in the network feed that this state reflects.
     pub position: pb::FeedPosition,
+    /// The digests of the items as the masters have sent them, by which the feed resumes.
+    buckets: BucketDigests,
     items: OrdMap<Arc<str>, Arc<Item>>,
     index: OrdSet<(ServiceIndexKey, Arc<str>)>,
 }
@@ -235,10 +238,27 @@ impl NetworkState {
     pub fn updated(self, update: pb::FeedUpdate) -> Result<Self, prost::DecodeError> {
         let mut view = if update.full { Self::default() } else { self };
         view.position = update.position.unwrap_or_default();
+        view.buckets.apply(&update.buckets);
+        if update.replaces_buckets {
+            view.clear_buckets(&update.buckets);
+        }
         for entry in update.entries {
             view.set(&entry.key, pb::FeedItem::decode(entry.item)?.item);
         }
         Ok(view)
+    }
+
+    fn clear_buckets(&mut self, buckets: &[pb::BucketDigest]) {
+        let buckets = BTreeSet::from_iter(buckets.iter().map(|bucket| bucket.index));
+        let keys = Vec::from_iter(self.items.keys().filter(|key| buckets.contains(&bucket_of(key))).cloned());
+        for key in keys {
+            self.set(&key, None);
+        }
+    }
+
+    /// Returns the first report to a master, which tells it what this state already has.
+    pub fn resume_report(&self) -> pb::ProxyReport {
+        pb::ProxyReport { resume: Some(self.position), bucket_digests: self.buckets.to_vec(), ..Default::default() }
     }
 
     /// Encodes this state as a full feed update. The digest is omitted, because a later version may know more fields

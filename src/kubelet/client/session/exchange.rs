@@ -16,6 +16,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::resume::Offer;
 use super::{KubeletSession, SessionError, WELCOME_TIMEOUT, WRITE_RESPONSE_TIMEOUT, message};
 use crate::client::outbox::{Outbox, OutboxEntry, UpdateKey};
 use crate::client::uplink::{ConnectError, IncomingMasterMessages};
@@ -38,6 +39,8 @@ const MAX_UNREAD_TIME: Duration = Duration::from_millis(50);
 const MAX_INFLIGHT_WRITES: usize = 32;
 /// Delay before retrying a write that failed with a temporary error.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Timeout for a master to end a session that the node leaves after a redirect.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of one open session.
 pub(super) struct Exchange<'a> {
@@ -58,6 +61,14 @@ pub(super) struct Exchange<'a> {
     pings: FuturesUnordered<BoxFuture<'a, pb::PingResponse>>,
     /// A separate connection for streams, so that bulk data never delays a heartbeat.
     stream_channel: Arc<OnceCell<Channel>>,
+    /// The objects that the Hello has offered, until the first assignment has arrived.
+    offer: Option<Offer>,
+    /// When the lists of CSI drivers and volumes are sent again, even if they have not changed.
+    repeat_at: Option<Instant>,
+    /// At most one check of the master that a redirect has named. It returns the address if that master is reachable.
+    redirect_probe: FuturesUnordered<BoxFuture<'a, Option<String>>>,
+    /// The master to which the node moves after the next acknowledgement, if it is idle then.
+    redirect: Option<String>,
 }
 
 impl<'a> Exchange<'a> {
@@ -66,6 +77,8 @@ impl<'a> Exchange<'a> {
         address: &'a str,
         outgoing: mpsc::Sender<pb::NodeMessage>,
         incoming: IncomingMasterMessages,
+        offer: Offer,
+        welcome: &pb::Welcome,
     ) -> Self {
         let mut usage = session.usage.clone();
         // The new master has not received the current usage sample yet.
@@ -87,6 +100,10 @@ impl<'a> Exchange<'a> {
             usage,
             pings: FuturesUnordered::new(),
             stream_channel: Arc::default(),
+            offer: Some(offer),
+            repeat_at: Some(Instant::now() + Duration::from_millis(welcome.repeat_delay_ms.into())),
+            redirect_probe: FuturesUnordered::new(),
+            redirect: None,
         }
     }
 
@@ -110,6 +127,11 @@ impl<'a> Exchange<'a> {
         reason
     }
 
+    /// Returns whether this session has delivered its full assignment.
+    pub(super) fn is_synced(&self) -> bool {
+        self.offer.is_none()
+    }
+
     async fn handle_next_event(&mut self, machine: Option<&pb::Machine>) -> Result<(), SessionError> {
         let KubeletSession { claim, leases, restart, assignments, outbox, .. } = self.session;
         let lease_timeout = self.lease_timeout();
@@ -124,6 +146,7 @@ impl<'a> Exchange<'a> {
             () = leases.requested.notified(), if lease_timeout.is_none() => self.ticker.reset_immediately(),
             () = restart.requested.cancelled(), if may_announce => self.announce_restart(),
             Some(response) = self.pings.next() => self.send_ping_response(response),
+            Some(target) = self.redirect_probe.next() => self.on_redirect_probed(target),
             permit = assignments.reserve(), if is_blocked => {
                 self.forward_assignment(permit.map_err(|_| SessionError::PodManagerStopped)?);
             }
@@ -229,6 +252,9 @@ impl<'a> Exchange<'a> {
     }
 
     fn send_writes(&mut self) {
+        if self.repeat_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.session.outbox.repeat_storage_lists();
+        }
         while self.in_flight.has_capacity() {
             let Ok(permit) = self.outgoing.try_reserve() else { break };
             let Some(write) = self.session.outbox.take(&self.in_flight.blocked_keys) else { break };
@@ -255,11 +281,15 @@ impl<'a> Exchange<'a> {
         }
 
         match received.message {
-            Some(Down::Assignment(part)) => self.on_assignment(part),
+            Some(Down::Assignment(part)) => self.on_assignment(part)?,
             Some(Down::Grant(grant)) => self.on_grant(grant).await,
-            Some(Down::HeartbeatAck(ack)) => self.on_heartbeat_ack(&ack),
+            Some(Down::HeartbeatAck(ack)) => {
+                self.on_heartbeat_ack(&ack);
+                self.follow_redirect().await?;
+            }
             Some(Down::Masters(masters)) => self.on_masters(masters.api_addresses),
             Some(Down::Ping(request)) => self.on_ping(request),
+            Some(Down::Redirect(address)) => self.on_redirect(address),
             Some(Down::Stream(request)) => self.on_stream(request),
             Some(Down::Trust(trust)) => drop(self.session.trust.send_replace(Some(trust))),
             Some(Down::WriteResult(result)) => self.in_flight.complete(&self.session.outbox, &result),
@@ -268,10 +298,46 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    fn on_assignment(&mut self, part: pb::Assignment) {
+    fn on_assignment(&mut self, part: pb::Assignment) -> Result<(), SessionError> {
         if let Some(assignment) = join_parts(&mut self.in_flight.partial_assignment, part) {
+            let assignment = self.offer.take().unwrap_or_default().complete(assignment)?;
             self.in_flight.waiting_assignment = Some((assignment, Instant::now()));
         }
+        Ok(())
+    }
+
+    fn on_redirect(&mut self, address: String) {
+        let Some(masters) = self.session.uplink.client() else { return };
+        self.redirect_probe.clear();
+        self.redirect_probe.push(Box::pin(async move { masters.is_reachable(&address).await.then_some(address) }));
+    }
+
+    /// Sends a heartbeat at once if the node can move, so that the move fits between two heartbeats.
+    fn on_redirect_probed(&mut self, target: Option<String>) {
+        if target.is_some() {
+            self.ticks_to_skip = 0;
+            self.ticker.reset_immediately();
+        }
+        self.redirect = target;
+    }
+
+    /// Ends the session for a redirect, unless that could delay a fencing lease, or reorder two writes.
+    async fn follow_redirect(&mut self) -> Result<(), SessionError> {
+        let Some(address) = self.redirect.take() else { return Ok(()) };
+        let is_idle = self.in_flight.writes.is_empty() && self.pings.is_empty();
+        if !is_idle || self.session.leases.any_needed() || self.session.restart.is_requested() {
+            return Ok(());
+        }
+
+        // Dropping the sender closes this direction. The master may request streams until it has noticed.
+        self.outgoing = mpsc::channel(1).0;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while let Ok(Some(Ok(received))) = tokio::time::timeout_at(deadline, self.incoming.next()).await {
+            if let Some(Down::Stream(request)) = received.message {
+                self.on_stream(request);
+            }
+        }
+        Err(SessionError::Redirected(address))
     }
 
     async fn on_grant(&mut self, grant: pb::Grant) {
@@ -354,11 +420,12 @@ impl<'a> Exchange<'a> {
 pub(super) fn join_parts(received: &mut pb::Assignment, mut part: pb::Assignment) -> Option<pb::Assignment> {
     received.objects.append(&mut part.objects);
     received.removed.append(&mut part.removed);
+    received.unchanged.append(&mut part.unchanged);
     if part.is_partial {
         return None;
     }
-    let pb::Assignment { objects, removed, .. } = std::mem::take(received);
-    Some(pb::Assignment { objects, removed, ..part })
+    let pb::Assignment { objects, removed, unchanged, .. } = std::mem::take(received);
+    Some(pb::Assignment { objects, removed, unchanged, ..part })
 }
 
 /// The requests of one kubelet session that await a response, and the writes that wait for a retry.
@@ -448,7 +515,6 @@ impl InflightRequests {
         for (_, write) in std::mem::take(&mut self.writes) {
             outbox.requeue(write);
         }
-        outbox.repeat_storage_lists();
         self.blocked_keys.clear();
         self.retry_queue.clear();
         self.waiting_since = None;

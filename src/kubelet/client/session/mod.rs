@@ -8,6 +8,7 @@
 //! write is retried in the next session unless a newer one has replaced it. Pods keep running without a master.
 
 mod exchange;
+mod resume;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,12 +32,15 @@ use crate::node::ownership::NodeOwnership;
 use crate::store::Store;
 use crate::streams::StreamingServer;
 use exchange::Exchange;
+use resume::Offer;
 
 /// Timeout for a master to accept a session. A master may be slow because it is waiting for a leader.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 /// Upper limit of the welcome timeout, which grows after each timeout. Otherwise constant reconnects would keep slow
 /// masters overloaded.
 const MAX_WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The welcome timeout after a redirect. It leaves time to reach another master within the node's grace period.
+const REDIRECT_WELCOME_TIMEOUT: Duration = Duration::from_millis(1500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(65);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1300);
 /// The masters must be unreachable for this long before the log suggests that they moved. A restart takes less.
@@ -128,6 +132,12 @@ enum SessionError {
     /// The master ended its stream.
     #[error("{0} ended the session")]
     Ended(String),
+    /// The master has omitted an object that the node did not offer.
+    #[error("the master's assignment refers to an object that this node does not have")]
+    InvalidResume,
+    /// The node has left its master at that master's request, for the one with this address.
+    #[error("moving to {0}, which has fewer nodes")]
+    Redirected(String),
     /// Nothing accepts assignments any more.
     #[error("the pod manager has stopped")]
     PodManagerStopped,
@@ -200,14 +210,29 @@ impl KubeletSession {
         }
 
         let mut attempts = Attempts::new();
+        let mut can_resume = false;
+        let mut is_redirected = false;
         loop {
             if self.pinned_masters.has_changed().unwrap_or(false) {
                 self.pinned_masters.mark_unchanged();
                 self.update_addresses();
             }
 
-            let reason = match self.run_once(attempts.welcome_timeout).await {
+            let timeout = if is_redirected { REDIRECT_WELCOME_TIMEOUT } else { attempts.welcome_timeout };
+            is_redirected = false;
+            let reason = match self.run_once(timeout, &mut can_resume).await {
                 ExitReason::Broken(SessionError::PodManagerStopped, _) => return,
+                // No master was tried, so none has failed.
+                ExitReason::Broken(SessionError::Connect(ConnectError::Throttled), _) => continue,
+                ExitReason::Broken(SessionError::Redirected(address), _) => {
+                    tracing::info!(master = address, "moving the session to a master with fewer nodes");
+                    if let Some(masters) = self.uplink.client() {
+                        masters.prefer(&address);
+                    }
+                    attempts = Attempts::new();
+                    is_redirected = true;
+                    continue;
+                }
                 ExitReason::Broken(reason, was_welcomed) => {
                     if was_welcomed {
                         attempts = Attempts::new();
@@ -222,6 +247,8 @@ impl KubeletSession {
                     SessionError::WelcomeTimeout
                 }
                 ExitReason::Rejected(rejection) => {
+                    // The Node may hold the other machine's status by now.
+                    can_resume = false;
                     // The same master is asked again, because it measures how long this machine has waited.
                     let retry_after = self.on_rejection(&rejection, &mut attempts).await;
                     tokio::time::sleep(retry_after).await;
@@ -291,7 +318,9 @@ impl KubeletSession {
         });
     }
 
-    async fn run_once(&self, timeout: Duration) -> ExitReason {
+    /// Opens and runs one session. `can_resume` is whether an earlier one has delivered a full assignment.
+    async fn run_once(&self, timeout: Duration, can_resume: &mut bool) -> ExitReason {
+        let offer = can_resume.then(|| Offer::new(&self.store));
         let machine = self.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
@@ -308,6 +337,7 @@ impl KubeletSession {
                 instance: self.instance.clone(),
                 machine: machine.clone(),
                 accepts_parts: true,
+                resume: offer.as_ref().map(Offer::to_message),
             };
             let first = message(Up::Hello(hello));
             // The channel is empty and its receiver is alive, so this cannot fail.
@@ -354,7 +384,9 @@ impl KubeletSession {
         self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");
 
-        let reason = Exchange::new(self, &address, up, incoming).run(machine.as_ref()).await;
+        let mut exchange = Exchange::new(self, &address, up, incoming, offer.unwrap_or_default(), &welcome);
+        let reason = exchange.run(machine.as_ref()).await;
+        *can_resume = (*can_resume || exchange.is_synced()) && !matches!(reason, SessionError::InvalidResume);
         ExitReason::Broken(reason, true)
     }
 }

@@ -35,6 +35,8 @@ type MasterMessageSender = mpsc::Sender<Result<pb::MasterMessage, Status>>;
 enum ReceivedMessage {
     Session(MasterMessageSender),
     Up(Up),
+    /// The kubelet has closed its direction of the session.
+    Closed,
     Stream(String, Vec<pb::StreamFrame>),
 }
 
@@ -60,6 +62,7 @@ impl NodeSession for FakeService {
                     return;
                 }
             }
+            let _ = event.send(ReceivedMessage::Closed).await;
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -401,4 +404,89 @@ async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_
     stop.cancel();
     node.await.expect("no panic").expect("no error");
     master.task.abort();
+}
+
+#[tokio::test]
+async fn a_session_resumes_and_an_invalid_resume_is_not_applied() {
+    let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    let mut master = master(&issuers).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = config(dir.path(), &issuers, vec![master.address.clone()]);
+    let stop = CancellationToken::new();
+    let node = tokio::spawn(run_on(config, Arc::new(HollowRuntime::new("c", "n")), stop.clone()));
+
+    let (down, hello) = master.welcome().await;
+    assert_eq!(hello.resume, None, "a new process gets every object");
+    send(&down, Down::Assignment(assignment(7))).await;
+    master.write(&down, "a ready pod", ready).await;
+    drop(down);
+
+    // The first pod is only named, in the first of two parts. The status of a second one shows that both were applied.
+    let (down, hello) = master.welcome().await;
+    let unchanged = hello.resume.expect("an offer").objects;
+    let mut last = assignment(8);
+    let pod = &mut last.objects[0];
+    let name = pod.name.as_mut().expect("a name");
+    assert_eq!(unchanged, [rpc::resume::fingerprint(1, name, 5)]);
+    name.name = "new".into();
+    name.uid = "u2".into();
+    pod.json = String::from_utf8_lossy(&pod.json).replace("web", "new").replace("u1", "u2").into();
+    let first = pb::Assignment { unchanged, objects: Vec::new(), is_partial: true, ..assignment(8) };
+    send(&down, Down::Assignment(first)).await;
+    send(&down, Down::Assignment(last)).await;
+    master.write(&down, "the new pod", |write| matches!(write, W::PodStatus(status) if status.uid == "u2")).await;
+    drop(down);
+
+    let (down, _) = master.welcome().await;
+    send(&down, Down::Assignment(pb::Assignment { unchanged: vec![1], objects: Vec::new(), ..assignment(9) })).await;
+    let (_down, hello) = master.welcome().await;
+    assert_eq!(hello.resume, None);
+
+    stop.cancel();
+    node.await.expect("no panic").expect("no error");
+    let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
+    assert_eq!((checkpoint.revision, checkpoint.objects.len()), (8, 2));
+    master.task.abort();
+}
+
+#[tokio::test]
+async fn a_node_follows_a_redirect_only_without_writes_in_flight() {
+    let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    let mut old = master(&issuers).await;
+    let next = master(&issuers).await;
+    let mut target = master(&issuers).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = config(dir.path(), &issuers, vec![old.address.clone()]);
+    let stop = CancellationToken::new();
+    let node = tokio::spawn(run_on(config, Arc::new(HollowRuntime::new("c", "n")), stop.clone()));
+    let (down, _) = old.welcome().await;
+    let api_addresses = [&old, &next, &target].map(|master| master.address.clone()).into();
+    send(&down, Down::Masters(pb::Masters { api_addresses })).await;
+
+    let result = |id| Down::WriteResult(pb::WriteResult { id, code: 200, message: String::new() });
+    let mut unanswered = Some(old.write(&down, "a write", |_| true).await);
+    loop {
+        let responses = match old.until("a message", Some).await {
+            ReceivedMessage::Closed => break,
+            ReceivedMessage::Up(Up::Write(write)) => vec![result(write.id)],
+            ReceivedMessage::Up(Up::Heartbeat(pb::Heartbeat { sequence, .. })) => {
+                assert!(sequence < 100, "the node has not moved");
+                let ack = Down::HeartbeatAck(pb::HeartbeatAck { sequence, ..Default::default() });
+                let late = unanswered.take_if(|_| sequence > 5).map(result);
+                [ack, Down::Redirect(target.address.clone())].into_iter().chain(late).collect()
+            }
+            _ => Vec::new(),
+        };
+        for response in responses {
+            // The node may have left already.
+            let _ = down.send(Ok(pb::MasterMessage { message: Some(response) })).await;
+        }
+    }
+    assert_eq!(unanswered, None, "the node left before its write had a result");
+    drop(down);
+    target.welcome().await;
+
+    stop.cancel();
+    node.await.expect("no panic").expect("no error");
+    [old, next, target].iter().for_each(|master| master.task.abort());
 }

@@ -375,7 +375,13 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
     let mut named = BTreeSet::new();
     for assigned in assignment.objects {
         let Some(name) = assigned.name else { continue };
-        let Ok(json) = JsonText::from_slice(&assigned.json) else {
+        let object_key = (name.resource.clone(), name.namespace.clone(), name.name.clone());
+        // A full assignment mostly repeats known objects, whose text need not be checked and copied again.
+        let json = match objects.get(&object_key) {
+            Some(known) if known.json.get().as_bytes() == assigned.json => Ok(known.json.clone()),
+            _ => JsonText::from_slice(&assigned.json),
+        };
+        let Ok(json) = json else {
             tracing::error!(resource = name.resource, name = name.name, "an assigned object is not valid JSON");
             continue;
         };
@@ -388,7 +394,7 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
             json,
             node_fit: assigned.node_fit.map(Into::into),
         };
-        named.insert(key(&object));
+        named.insert(object_key);
         match objects.insert(key(&object), object.clone()) {
             Some(old) if old.uid == object.uid && old.revision == object.revision => continue,
             Some(old) if old.uid != object.uid => gone.push(old),

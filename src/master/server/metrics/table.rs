@@ -395,6 +395,18 @@ pub const ALL: &[MetricDescription] = &[
     describe("hactl_scheduler_bindings_total", Counter, "", "Pods placed on a node"),
     describe("hactl_scheduler_unschedulable_pods", Gauge, "", "Pods that fit on no node"),
     describe(
+        "hactl_node_connects_total",
+        Counter,
+        "stream, sync",
+        "Starts of a node's `session` or network `feed`, with a `full` sync or `resumed`",
+    ),
+    describe(
+        "hactl_node_redirects_total",
+        Counter,
+        "stream",
+        "Requests to a node to move its `session` or network `feed` to a master with fewer nodes",
+    ),
+    describe(
         "hactl_node_events_dropped_total",
         Counter,
         "",

@@ -243,3 +243,18 @@ async fn a_quarantine_unassigns_no_pod_and_does_not_pass_for_an_absent_config_ma
         ["configmaps/m9001", "overbudgetpods/fatal-pod", "overbudgetpods/user", "pods/fatal-pod", "pods/user"];
     assert_eq!(Vec::from_iter(&node.objects), expected);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_a_new_pod_does_not_wait_for_other_reconnecting_nodes() {
+    for is_bound_first in [true, false] {
+        let bind = put("pods", &pod("tenant", "web", "Pending"));
+        let mut kubelet = AssignmentTestKubelet::connect(is_bound_first.then(|| bind.clone()), true).await;
+        let sessions = kubelet.sessions.clone();
+        let turns = &sessions.0.full_assignment_turns;
+        let _other_nodes = turns.try_acquire_many(MAX_RUNNABLE_FULL_ASSIGNMENTS as u32).expect("nothing has run");
+        if !is_bound_first {
+            kubelet.write(bind).await;
+        }
+        kubelet.until(|kubelet| kubelet.has("pods/web")).await;
+    }
+}

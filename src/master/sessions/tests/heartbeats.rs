@@ -83,3 +83,18 @@ async fn a_stream_request_does_not_overtake_the_welcome() {
     let first = session.down.next().await.expect("an open session").expect("no error");
     assert!(matches!(first.message, Some(Down::Welcome(_))), "{first:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_ready_node_that_resumes_in_the_same_epoch_registers_later() {
+    let mut state = cluster();
+    store(&mut state, "nodes", &json!({"metadata": {"name": "unready", "uid": "unready"}}));
+    let (sessions, _senders) = sessions(state);
+    let _other = TestSession::open(&sessions, "n2").await;
+    for (node, epoch, resumes, delay_ms) in
+        [("n1", 1, true, 10), ("n1", 1, false, 0), ("n1", 0, true, 0), ("unready", 1, true, 0)]
+    {
+        let resume = resumes.then(pb::Resume::default);
+        let hello = pb::Hello { node: node.into(), epoch, resume, ..Default::default() };
+        assert_eq!(sessions.repeat_delay_ms(&sessions.state(), &hello), delay_ms, "{hello:?}");
+    }
+}
