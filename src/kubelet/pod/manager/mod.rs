@@ -269,6 +269,9 @@ impl PodManager {
         (self.context.options.adapt_pod)(&mut pod);
         // The worker keeps the pod, and parsing has reserved room for four of these large items.
         pod.status.iter_mut().flat_map(|status| &mut status.container_statuses).for_each(Vec::shrink_to_fit);
+        pod.spec.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
+        // The kubelet does not read these, and they take more memory than the rest of a parsed pod.
+        pod.metadata.managed_fields = None;
         let ended =
             matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
         // Skip a pod that is being deleted: it may have been released already, and must not get a new checkpoint.
