@@ -104,6 +104,7 @@ impl Components {
             traffic,
             wireguard_key,
             problems: Arc::new(Mutex::new(queued_problems)),
+            hollow: None,
         };
 
         let dataplane = supervisor::Channels {

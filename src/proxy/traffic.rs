@@ -23,7 +23,8 @@ use crate::ingress::responses::ResponseCounts;
 use crate::kernel::netfilter;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
-const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
+/// The time between two traffic reports to a master.
+pub const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long bytes are counted after the last sign of a reader. It outlasts a scrape interval and a master's restart.
 const BYTE_COUNTING_PERIOD: Duration = Duration::from_secs(600);
 /// How long a measurement waits for the dataplane's counts. Later ones go into the next.
@@ -202,7 +203,7 @@ impl ServiceTrafficMeter {
         // Every table on a machine sees all of its packets, so only the first ready node of the machine reports them.
         let mut earlier = view.nodes("").take_while(|(name, _)| *name != network.node);
         if before == self.last_values
-            || earlier.any(|(name, node)| node.ready && view.share_machine(name, &network.node))
+            || earlier.any(|(name, node)| node.ready && !node.hollow && view.share_machine(name, &network.node))
         {
             return Ok(());
         }

@@ -16,6 +16,7 @@ pub(crate) mod checks;
 mod compile;
 mod groups;
 mod items;
+mod parts;
 mod policies;
 mod snapshot;
 #[cfg(test)]
@@ -235,7 +236,8 @@ impl FeedPublisher {
         let mut sent = None;
         let mut redirect = String::new();
         loop {
-            let permit = down.reserve().await.ok()?;
+            // The newest version is chosen only once the proxy can take it.
+            drop(down.reserve().await.ok()?);
             let (revision, items) = {
                 let compiled = compiled.borrow_and_update();
                 (compiled.revision, compiled.items.clone())
@@ -248,12 +250,16 @@ impl FeedPublisher {
                 let kind = if update.full { "full" } else { "resumed" };
                 metrics::counter!("hactl_node_connects_total", "stream" => "feed", "sync" => kind).increment(1);
             }
-            permit.send(Ok(pb::FeedUpdate {
+            let update = pb::FeedUpdate {
                 position: Some(pb::FeedPosition { epoch: self.config.epoch, revision, digest: items.digest }),
                 bytes_are_unread: !*bytes_are_read.borrow_and_update(),
                 redirect: std::mem::take(&mut redirect),
                 ..update
-            }));
+            };
+            let parts = if first.accepts_parts { parts::split(update) } else { vec![update] };
+            for part in parts {
+                down.send(Ok(part)).await.ok()?;
+            }
             sent = Some(items);
 
             let pause = Duration::from_millis(self.sessions.feeds().count() / PROXIES_PER_PAUSE_MS);

@@ -2,6 +2,7 @@
 //! without masters.
 
 pub(crate) mod checkpoint;
+pub(crate) mod hollow;
 pub(crate) mod network_state;
 
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use base::task::blocking;
 use futures::stream::{StreamExt as _, select};
-use rpc::client::FailoverClient;
+use prost::Message as _;
+use rpc::client::{FailoverClient, MastersUnreachable};
 use rpc::link::{PodNetworkSettings, PolicyAck, ProxyLink};
 use rpc::pb::{self, ProxyReport, network_client::NetworkClient};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -20,6 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::channels::{publish, publish_pod_network};
+use crate::feed::hollow::HollowProxy;
 use crate::feed::network_state::NetworkState;
 
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
@@ -52,6 +55,31 @@ pub struct Follower {
     pub wireguard_key: watch::Receiver<String>,
     /// The problems to record as Events. The queue outlives a restart of the follower.
     pub problems: Arc<Mutex<mpsc::Receiver<pb::Problem>>>,
+    /// Set on a hollow node, whose network state has a position but no items.
+    pub hollow: Option<HollowProxy>,
+}
+
+/// The parts of an update that have arrived so far.
+#[derive(Default)]
+struct PartialUpdate {
+    entries: Vec<pb::FeedEntry>,
+    bytes: usize,
+}
+
+impl PartialUpdate {
+    /// Adds a part, and returns the whole update after its last one. Fails above [`MAX_MESSAGE_BYTES`].
+    fn add(&mut self, mut part: pb::FeedUpdate) -> Result<Option<pb::FeedUpdate>, Status> {
+        self.bytes += part.encoded_len();
+        if self.bytes > MAX_MESSAGE_BYTES {
+            return Err(Status::out_of_range("an update of the network feed is too large"));
+        }
+
+        self.entries.append(&mut part.entries);
+        if part.is_partial {
+            return Ok(None);
+        }
+        Ok(Some(pb::FeedUpdate { entries: std::mem::take(self).entries, ..part }))
+    }
 }
 
 /// Waits until a master keeps the network state current, for at most [`CATCH_UP_TIMEOUT`].
@@ -121,8 +149,10 @@ impl Follower {
         let mut may_start_over = true;
         loop {
             let attempt = async {
-                match masters.connect().await {
-                    Ok((address, channel)) => (address, self.session(&masters, channel, problems).await),
+                match self.connect(&masters).await {
+                    Ok((address, channel)) => {
+                        (address.clone(), self.session(&masters, &address, channel, problems).await)
+                    }
                     Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
                 }
             };
@@ -166,6 +196,14 @@ impl Follower {
         }
     }
 
+    async fn connect(&self, masters: &FailoverClient) -> Result<(String, Channel), MastersUnreachable> {
+        let _turn = match &self.hollow {
+            Some(hollow) => Some(hollow.begin_connecting().await),
+            None => None,
+        };
+        masters.connect().await
+    }
+
     /// Runs one feed session: applies the master's updates and sends this proxy's reports. Returns the address of
     /// another master if this one has asked the proxy to move there.
     ///
@@ -174,10 +212,11 @@ impl Follower {
     async fn session(
         &self,
         masters: &FailoverClient,
+        address: &str,
         channel: Channel,
         problems: &mut mpsc::Receiver<pb::Problem>,
     ) -> Result<Option<String>, Status> {
-        let first = self.view.borrow().resume_report();
+        let first = ProxyReport { accepts_parts: true, ..self.view.borrow().resume_report() };
         let (sender, queued_problems) = mpsc::channel(1);
         let wanted = WatchStream::new(self.link.required_revision.subscribe())
             .map(|wanted| ProxyReport { wanted, ..Default::default() });
@@ -206,13 +245,25 @@ impl Follower {
         };
         let (redirect, redirects) = watch::channel(String::new());
         let receive_updates = async {
-            while let Ok(Some(update)) = updates.message().await {
+            let mut partial = PartialUpdate::default();
+            while let Ok(Some(mut part)) = updates.message().await {
+                if self.hollow.is_some() {
+                    part.entries.clear();
+                }
+                let Some(update) = partial.add(part)? else { continue };
+
                 if !update.redirect.is_empty() {
                     redirect.send_replace(update.redirect.clone());
                 }
                 self.bytes_are_read.send_replace(!update.bytes_are_unread);
                 let view = self.view.borrow().clone();
-                let view = blocking(move || view.updated(update)).await;
+                let view = match &self.hollow {
+                    Some(hollow) => {
+                        hollow.record(address, &update);
+                        view.updated(update)
+                    }
+                    None => blocking(move || view.updated(update)).await,
+                };
                 self.view.send_replace(view.map_err(|error| Status::data_loss(error.to_string()))?);
                 publish(&self.is_current, true);
             }
@@ -229,9 +280,20 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use prost::Message as _;
 
     use super::*;
+
+    #[test]
+    fn an_update_is_applied_only_after_its_last_part() {
+        let part = |keys: &[&str], is_partial: bool| {
+            let entries = keys.iter().map(|key| pb::FeedEntry { key: key.to_string(), ..Default::default() });
+            pb::FeedUpdate { entries: entries.collect(), is_partial, full: !is_partial, ..Default::default() }
+        };
+        let mut partial = PartialUpdate::default();
+        assert_eq!(partial.add(part(&["a"], true)).unwrap(), None);
+        assert_eq!(partial.add(part(&["b"], false)).unwrap(), Some(part(&["a", "b"], false)));
+        assert_eq!(partial.add(part(&["c"], false)).unwrap(), Some(part(&["c"], false)));
+    }
 
     #[test]
     fn a_resumed_feed_replaces_only_the_listed_buckets() {

@@ -38,6 +38,20 @@ pub enum Change {
     Lost,
 }
 
+/// Opens a socket that receives the notifications about all tables.
+pub(super) fn subscribe() -> io::Result<AsyncFd<Socket>> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
+    socket.set_non_blocking(true)?;
+    // This is not allowed in a user namespace. The buffer may then overflow, which a read reports.
+    let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
+
+    // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
+    let socket = unsafe { AsyncFd::register(socket) }?;
+    Ok(socket)
+}
+
 /// Receives a notification for every change of the machine's nftables.
 pub struct NftablesMonitor {
     socket: AsyncFd<Socket>,
@@ -48,15 +62,7 @@ pub struct NftablesMonitor {
 impl NftablesMonitor {
     /// Subscribes to the notifications. `nft` is the runner that writes the node's table, which is named `table`.
     pub fn open(table: &str, nft: &NftRunner) -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
-        socket.set_non_blocking(true)?;
-        // This is not allowed in a user namespace. The buffer may then overflow, which `next` reports.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
-
-        // SAFETY: the socket owns its descriptor, and keeps it until it is dropped.
-        let socket = unsafe { AsyncFd::register(socket) }?;
+        let socket = subscribe()?;
         let classifier = Classifier {
             table: table.to_owned(),
             own_marker: nft.marker().to_owned(),

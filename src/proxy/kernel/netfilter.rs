@@ -20,9 +20,9 @@ const GET_ELEMENTS: u8 = 13;
 /// The netlink attribute that names the table, in every message about a table or a part of one.
 pub(super) const TABLE: u16 = 1;
 const SET: u16 = 2;
-const ELEMENTS: u16 = 3;
+pub(super) const ELEMENTS: u16 = 3;
 /// The attribute path of the key within a set element.
-const KEY: [u16; 2] = [1, 1];
+pub(super) const KEY: [u16; 2] = [1, 1];
 const BYTES: [u16; 3] = [7, 2, 1];
 const PACKETS: [u16; 3] = [7, 2, 2];
 
@@ -34,7 +34,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&
     })
 }
 
-fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(super) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     NlasIterator::new(bytes).map_while(Result::ok).filter_map(|one| {
         let kind = one.kind();
         let length = one.length().into();
@@ -113,7 +113,7 @@ pub fn addresses(table: &str, set: &str) -> io::Result<Vec<IpAddr>> {
     elements(table, set, |(_, element)| Some(<[u8; 4]>::try_from(nested(element, &KEY)?).ok()?.into()))
 }
 
-fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>) -> io::Result<Vec<T>> {
+pub(super) fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>) -> io::Result<Vec<T>> {
     let names =
         [(TABLE, table), (SET, set)].map(|(kind, name)| DefaultNla::new(kind, format!("{name}\0").into_bytes()));
     let request = NetfilterMessageInner::Other {
