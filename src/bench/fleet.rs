@@ -8,15 +8,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use daemon::process;
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::client::{admin, api};
 use hactl::cli::output::{ProgressLine, note};
 use hyper::Method;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, DynamicObject, Patch, PatchParams};
-use kubelet::bench::HollowNodeThreads;
+use kubelet::bench::{HollowNodeThreads, ProxyStarter, SessionStatus};
 use objects::meta;
+use proxy::HollowProxy;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -40,14 +41,22 @@ struct NodeReadiness {
     ready: BTreeSet<String>,
     /// The nodes that have been Ready and then were not.
     ever_not_ready: BTreeSet<String>,
+    with_pod_cidr: BTreeSet<String>,
+}
+
+/// Returns whether the condition of this type is true in the status of a pod or Node.
+pub fn has_condition(object: &Value, condition: &str) -> bool {
+    meta::list(object, &["status", "conditions"]).iter().any(|one| one["type"] == condition && one["status"] == "True")
 }
 
 impl NodeReadiness {
     fn observe(&mut self, event: &Value) {
         let node = &event["object"];
         let name = meta::name(&event["object"]);
-        let mut conditions = meta::list(node, &["status", "conditions"]).iter();
-        if event["type"] != "DELETED" && conditions.any(|one| one["type"] == "Ready" && one["status"] == "True") {
+        if node["spec"]["podCIDR"].is_string() {
+            self.with_pod_cidr.insert(name.to_owned());
+        }
+        if event["type"] != "DELETED" && has_condition(node, "Ready") {
             self.ready.insert(name.to_owned());
         } else if self.ready.remove(name) {
             self.ever_not_ready.insert(name.to_owned());
@@ -55,11 +64,24 @@ impl NodeReadiness {
     }
 }
 
+/// One running hollow node.
+pub struct HollowNode {
+    /// Name of the Node object.
+    pub name: String,
+    /// The session of its kubelet.
+    pub session: SessionStatus,
+    /// Its proxy, which runs only in a fleet with proxies.
+    pub proxy: HollowProxy,
+}
+
 /// The hollow nodes of one benchmark run.
 pub struct HollowNodeFleet {
     /// The random ID of the run, which is part of each node's name.
     pub id: String,
+    /// The nodes that have been started.
+    pub nodes: Vec<HollowNode>,
     count: u32,
+    has_proxies: bool,
     access: KubeconfigFlags,
     /// The join token, or empty once it is revoked.
     token: String,
@@ -71,16 +93,19 @@ pub struct HollowNodeFleet {
 }
 
 impl HollowNodeFleet {
-    /// Prepares a fleet of `count` nodes, and creates their join token.
+    /// Prepares a fleet of `count` nodes, and creates their join token. With `has_proxies`, each node also follows the
+    /// network feed.
     ///
     /// # Errors
     /// Fails if the cluster cannot be reached, or this machine lacks a resource.
-    pub async fn new(access: &KubeconfigFlags, count: u32) -> Result<Self> {
+    pub async fn new(access: &KubeconfigFlags, count: u32, has_proxies: bool) -> Result<Self> {
         process::raise_open_file_limit()?;
         let dir = tempfile::Builder::new().prefix("hactl-hollow-").tempdir_in("/dev/shm");
         Ok(Self {
             id: meta::suffix(rand::random()),
+            nodes: Vec::new(),
             count,
+            has_proxies,
             access: access.clone(),
             readiness: watch::Sender::new(NodeReadiness::default()),
             kubelets: JoinSet::new(),
@@ -99,6 +124,16 @@ impl HollowNodeFleet {
     /// Returns the number of nodes that have been Ready and then were not, however briefly.
     pub fn ever_not_ready(&self) -> usize {
         self.readiness.borrow().ever_not_ready.len()
+    }
+
+    /// Returns the number of nodes without a pod CIDR, whose pods have no distinct addresses.
+    pub fn without_pod_cidr(&self) -> usize {
+        self.nodes.len().saturating_sub(self.readiness.borrow().with_pod_cidr.len())
+    }
+
+    /// Returns how often the proxies together have received the whole network feed.
+    pub fn full_feed_updates(&self) -> u64 {
+        self.nodes.iter().map(|node| node.proxy.status().full_updates).sum()
     }
 
     /// Returns the text with which the name of every node begins.
@@ -140,7 +175,11 @@ impl HollowNodeFleet {
         let mut joins = joins.buffer_unordered(CONCURRENCY);
         let mut shown = Instant::now();
         while let Some(config) = joins.try_next().await? {
-            self.threads.spawn(config, self.stop.child_token(), &mut self.kubelets);
+            let name = config.node_name.clone();
+            let proxy = HollowProxy::default();
+            let starter = self.has_proxies.then(|| proxy_starter(proxy.clone()));
+            let session = self.threads.spawn(config, starter, self.stop.child_token(), &mut self.kubelets);
+            self.nodes.push(HollowNode { name, session, proxy });
             if shown.elapsed() >= PROGRESS_INTERVAL {
                 shown = Instant::now();
                 progress.update(&format!("{} have joined, {} are Ready", self.kubelets.len(), self.ready()));
@@ -196,6 +235,10 @@ impl HollowNodeFleet {
         }
         Ok(())
     }
+}
+
+fn proxy_starter(proxy: HollowProxy) -> ProxyStarter {
+    Box::new(move |masters| proxy.run(masters).boxed())
 }
 
 /// Joins and taints one node, and returns the configuration of its kubelet.

@@ -30,7 +30,7 @@ pub struct NodesBenchArgs {
 impl NodesBenchArgs {
     /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
-        let mut fleet = HollowNodeFleet::new(&self.access, self.count).await?;
+        let mut fleet = HollowNodeFleet::new(&self.access, self.count, false).await?;
         let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
         let ran = stop.run_until_cancelled(self.run_fleet(&mut fleet)).await;

@@ -7,12 +7,16 @@
 //! **Invariant:** a hollow node sends the same heartbeats, statuses, Events and usage reports as a real one.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
+use rpc::client::FailoverClient;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
 use tokio::runtime::Handle;
@@ -40,10 +44,25 @@ const MAX_QUEUED_ASSIGNMENTS: usize = 1024;
 /// The usage that a hollow node reports for each container: a tenth of a core and 1 MiB.
 const CONTAINER_USAGE: pb::Used = pb::Used { cpu_nanos: 100_000_000, memory_bytes: 1 << 20 };
 
-/// The two threads that run the hollow nodes of a process: one for their sessions, and one for all else. They end when
-/// this value is dropped.
+/// Returns the task of a hollow node's proxy, given the node's client for the masters.
+pub type ProxyStarter = Box<dyn FnOnce(FailoverClient) -> BoxFuture<'static, ()> + Send>;
+
+/// A view of a hollow node's session. The session owns the address, which is therefore gone when the session ends.
+#[derive(Clone, Default)]
+pub struct SessionStatus(Arc<Mutex<Weak<String>>>);
+
+impl SessionStatus {
+    /// Returns the API address of the node's master, if the current session has delivered an assignment.
+    pub fn master(&self) -> Option<String> {
+        self.0.lock().upgrade().map(|address| address.to_string())
+    }
+}
+
+/// The three threads that run the hollow nodes of a process: one for their sessions, one for their proxies, and one for
+/// all else. They end when this value is dropped.
 pub struct HollowNodeThreads {
     sessions: Handle,
+    proxies: Handle,
     pods: Handle,
     _stop: DropGuard,
 }
@@ -63,11 +82,22 @@ impl HollowNodeThreads {
             let thread = std::thread::Builder::new().name(name.to_owned());
             thread.spawn(move || runtime.block_on(stop.cancelled())).map(|_| handle)
         };
-        Ok(Self { sessions: start("hollow-sessions")?, pods: start("hollow-pods")?, _stop: guard })
+        Ok(Self {
+            sessions: start("hollow-sessions")?,
+            proxies: start("hollow-proxies")?,
+            pods: start("hollow-pods")?,
+            _stop: guard,
+        })
     }
 
     /// Adds a hollow node to `nodes`. It runs until `shutdown`, or fails like the kubelet's `run`.
-    pub fn spawn(&self, config: Config, shutdown: CancellationToken, nodes: &mut JoinSet<Result<(), Error>>) {
+    pub fn spawn(
+        &self,
+        config: Config,
+        proxy: Option<ProxyStarter>,
+        shutdown: CancellationToken,
+        nodes: &mut JoinSet<Result<(), Error>>,
+    ) -> SessionStatus {
         let options = Options {
             // Heartbeats must never wait for the pods of other hollow nodes.
             session_runtime: Some(self.sessions.clone()),
@@ -81,20 +111,31 @@ impl HollowNodeThreads {
             checks_health: false,
         };
 
+        let status = SessionStatus::default();
+        let session = status.clone();
+        let proxies = self.proxies.clone();
         let node = async move {
+            // Dropping the set ends the proxy together with the kubelet.
+            let mut proxy_task = JoinSet::new();
             let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
             runtime.publish("*");
             let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
-            let dependencies = |masters| KubeletDependencies {
-                services: ContainerRuntimeServices::new(runtime),
-                uplink: Arc::new(HollowConnector(masters)),
-                host: Arc::new(HollowNodeHost),
-                guard,
-                options,
+            let dependencies = |masters: Arc<dyn MasterConnector>| {
+                if let Some((start, client)) = proxy.zip(masters.client()) {
+                    proxy_task.spawn_on(start(client), &proxies);
+                }
+                KubeletDependencies {
+                    services: ContainerRuntimeServices::new(runtime),
+                    uplink: Arc::new(HollowConnector { masters, session }),
+                    host: Arc::new(HollowNodeHost),
+                    guard,
+                    options,
+                }
             };
             run_with_certificates(config, dependencies, shutdown).await
         };
         nodes.spawn_on(node.boxed(), &self.pods);
+        status
     }
 }
 
@@ -128,15 +169,24 @@ fn strip_host_access(pod: &mut core::Pod) {
     spec.ephemeral_containers.iter_mut().flatten().for_each(|container| container.volume_mounts = None);
 }
 
-/// Uplink of a hollow node. Limits concurrent handshakes, and gives all nodes the same pod CIDR.
-struct HollowConnector(Arc<dyn MasterConnector>);
+/// Uplink of a hollow node. Limits concurrent handshakes, and adapts the assignments.
+struct HollowConnector {
+    masters: Arc<dyn MasterConnector>,
+    session: SessionStatus,
+}
 
-fn replace_pod_cidr(mut message: pb::MasterMessage) -> pb::MasterMessage {
-    if let Some(Down::Assignment(assignment)) = &mut message.message {
-        // No packet is ever sent to these addresses, and the cluster CIDR may have too few ranges for so many nodes.
+fn adapt_assignment(assignment: &mut pb::Assignment) {
+    // The cluster CIDR may have too few ranges for so many nodes. The remaining nodes share one.
+    if assignment.pod_cidr.is_empty() {
         assignment.pod_cidr = BENCHMARK_SUBNET.to_string();
     }
-    message
+
+    // Every node would keep a copy, for environment variables that no process reads.
+    for object in &mut assignment.objects {
+        if object.name.as_ref().is_some_and(|name| name.resource == "services") {
+            object.json = Bytes::from_static(b"{}");
+        }
+    }
 }
 
 #[async_trait]
@@ -148,27 +198,39 @@ impl MasterConnector for HollowConnector {
         static HANDSHAKE_PERMITS: Semaphore = Semaphore::const_new(MAX_HANDSHAKES);
         let turn = tokio::time::timeout(HANDSHAKE_QUEUE_TIMEOUT, HANDSHAKE_PERMITS.acquire()).await;
         let turn = turn.map_err(|_| ConnectError::Throttled)?;
-        let masters = self.0.client().ok_or_else(|| rpc::client::MastersUnreachable(Vec::new()))?;
+        let masters = self.masters.client().ok_or_else(|| rpc::client::MastersUnreachable(Vec::new()))?;
         let (address, channel) = uplink::connect(&masters).await?;
         drop(turn);
 
         let (address, down) = uplink::start_session(address, channel, up).await?;
-        Ok((address, down.map_ok(replace_pod_cidr).boxed()))
+
+        let master = Arc::new(address.clone());
+        let session = self.session.clone();
+        let down = down.map_ok(move |mut message| {
+            if let Some(Down::Assignment(assignment)) = &mut message.message {
+                adapt_assignment(assignment);
+                if !assignment.is_partial {
+                    *session.0.lock() = Arc::downgrade(&master);
+                }
+            }
+            message
+        });
+        Ok((address, down.boxed()))
     }
 
     fn switch_master(&self) {
-        self.0.switch_master();
+        self.masters.switch_master();
     }
 
     fn addresses(&self) -> Vec<String> {
-        self.0.addresses()
+        self.masters.addresses()
     }
 
     fn set_addresses(&self, addresses: Vec<String>) {
-        self.0.set_addresses(addresses);
+        self.masters.set_addresses(addresses);
     }
 
-    fn client(&self) -> Option<rpc::client::FailoverClient> {
-        self.0.client()
+    fn client(&self) -> Option<FailoverClient> {
+        self.masters.client()
     }
 }

@@ -8,7 +8,7 @@
 //! | `failover`, `writer` | Write downtime when the leader is killed |
 
 pub mod etcd;
-pub(crate) mod failover;
+pub mod failover;
 pub mod kv;
 pub mod load;
 pub mod options;

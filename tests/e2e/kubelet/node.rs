@@ -94,3 +94,13 @@ fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
     assert_eq!(measured.matches("(aim: ").count(), 3, "{measured}");
     assert_eq!(kubectl.get("pods -l hactl.io/bench-pods", "{.items}"), "[]");
 }
+
+#[test]
+fn bench_scale_finds_and_times_the_rules_of_a_real_proxy() {
+    let local = LocalTestCluster::up(1, 1);
+    let scale = "scale --nodes 3 --pods 7 --services 2 --proxy-node node-1 --samples 2 --rest 100ms -o json";
+    let printed = bench::ok(&local.kubeconfig(), &Vec::from_iter(scale.split(' ')));
+    let report: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
+    assert_eq!(report["kernel_backends"], 7, "{report}");
+    assert_eq!(report["rule_latency"]["from_ready"]["samples"], 2, "{report}");
+}

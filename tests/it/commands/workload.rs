@@ -144,6 +144,22 @@ fn bench_scale_starts_pods_on_hollow_nodes_and_removes_the_nodes() {
     assert_eq!(report["at_rest"]["pods"][0]["role"], "leader", "{report}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("hollow"));
     assert!(bench::fails(&local.kubeconfig(), &["scale", "--nodes", "1", "--pods", "111"]).contains("--pods"));
+    assert!(bench::fails(&local.kubeconfig(), &["scale", "--kills", "1"]).contains("cannot lose its leader"));
+}
+
+#[test]
+fn bench_scale_follows_services_through_a_failover() {
+    let local = LocalTestCluster::up(3, 0);
+    let scale = "scale --nodes 3 --pods 7 --services 3 --kills 1 --namespaces 2 --rest 100ms -o json";
+    let printed = bench::ok(&local.kubeconfig(), &Vec::from_iter(scale.split(' ')));
+    let report: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
+    assert_eq!(["endpoints", "feeds"].map(|key| report[key].as_u64()), [7, 3].map(Some), "{report}");
+
+    let kill = &report["kills"]["1"];
+    for time in ["/first_write_seconds", "/new_pods/worst_seconds", "/nodes_seconds", "/feeds/seconds"] {
+        assert!(kill.pointer(time).is_some_and(|seconds| seconds.as_f64() > Some(0.0)), "{time}: {report}");
+    }
+    assert_eq!(kill["returned"]["sessions"].as_object().map(|masters| masters.len()), Some(3), "{report}");
 }
 
 /// Asserts that hactl and kubectl print the same output for a command line, and returns that output.

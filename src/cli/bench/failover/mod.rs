@@ -3,6 +3,7 @@
 //! A gap lasts from the `kill -9` until any master acknowledges a write that was sent after it. The killed master is
 //! restarted and must catch up before the next kill, so that every gap is measured on a fully healthy cluster.
 
+pub mod killer;
 pub(crate) mod writer;
 
 use std::ffi::OsString;
@@ -90,6 +91,14 @@ impl FailoverBenchArgs {
     /// # Errors
     /// Fails if the cluster does not recover or an acknowledged write is lost.
     pub async fn run(self) -> Result<()> {
+        let layout = self.layout()?;
+        wait_until_healthy(&layout, "before the first kill", HEALTH_TIMEOUT).await?;
+        let report = self.write_during(&layout, async |ledger| self.kill_leader_repeatedly(&layout, ledger).await);
+        self.print(&report.await?)
+    }
+
+    /// Returns the selected local cluster, if it can survive the loss of a master.
+    fn layout(&self) -> Result<LocalClusterLayout> {
         let layout = match &self.dir {
             Some(dir) => LocalClusterLayout::load(dir)?,
             None => local_cluster(std::env::var_os("KUBECONFIG"))?,
@@ -99,9 +108,17 @@ impl FailoverBenchArgs {
             "a cluster of {} master(s) cannot lose its leader; use `hactl local up --masters 3`",
             layout.spec.masters.len()
         );
-        wait_until_healthy(&layout, "before the first kill").await?;
+        Ok(layout)
+    }
+
+    /// Runs the writers until `kills` has returned its gaps, and then looks for lost writes.
+    async fn write_during(
+        &self,
+        layout: &LocalClusterLayout,
+        kills: impl AsyncFnOnce(&AcknowledgedWrites) -> Result<Vec<Duration>>,
+    ) -> Result<FailoverBenchReport> {
         let run = format!("bench-{:08x}", rand::random::<u32>());
-        let urls = self.urls(&layout);
+        let urls = self.urls(layout);
         let count = self.clients.map_or(urls.len(), |clients| clients as usize);
         let ledger = AcknowledgedWrites::new(run, self.namespace.clone(), count);
         let stop = CancellationToken::new();
@@ -119,7 +136,7 @@ impl FailoverBenchArgs {
             writers.spawn(writer.run(stop.clone()));
         }
         let gaps = tokio::select! {
-            gaps = self.kill_leader_repeatedly(&layout, &ledger) => gaps,
+            gaps = kills(&ledger) => gaps,
             Some(ended) = writers.join_next() => {
                 Err(ended?.err().unwrap_or_else(|| anyhow::anyhow!("a writer stopped early")))
             }
@@ -137,7 +154,7 @@ impl FailoverBenchArgs {
             // If writes were lost, the objects stay in the cluster as evidence.
             ledger.clean(client).await?;
         }
-        self.print(&report)
+        Ok(report)
     }
 
     fn urls(&self, layout: &LocalClusterLayout) -> Vec<String> {
@@ -169,7 +186,7 @@ impl FailoverBenchArgs {
             let gap = gap.with_context(|| format!("after {leader} was killed"))?;
             output::note(format!("kill {round}/{}: {leader}, gap {} ms", self.kills, gap.as_millis()));
             gaps.push(gap);
-            wait_until_healthy(layout, &format!("after kill {round}")).await?;
+            wait_until_healthy(layout, &format!("after kill {round}"), HEALTH_TIMEOUT).await?;
             tokio::time::sleep(SETTLE_TIME).await;
         }
         Ok(gaps)
@@ -246,7 +263,7 @@ fn local_cluster(kubeconfig: Option<OsString>) -> Result<LocalClusterLayout> {
 }
 
 /// Waits until every master is a reachable voter that has caught up with the leader.
-async fn wait_until_healthy(layout: &LocalClusterLayout, when: &str) -> Result<()> {
+async fn wait_until_healthy(layout: &LocalClusterLayout, when: &str, timeout: Duration) -> Result<()> {
     let since = Instant::now();
     let mut progress = None;
     loop {
@@ -263,13 +280,14 @@ async fn wait_until_healthy(layout: &LocalClusterLayout, when: &str) -> Result<(
                 format!("{count} of {all} masters have caught up")
             }
         };
-        if since.elapsed() > HEALTH_TIMEOUT {
+        if since.elapsed() > timeout {
             bail!("the cluster is not healthy {when}: {why}; `hactl local up` starts what is missing");
         }
         if since.elapsed() > Duration::from_secs(3) {
             progress.get_or_insert_with(|| ProgressLine::start("waiting until the cluster is healthy")).update(&why);
         }
-        tokio::time::sleep(HEALTH_POLL_INTERVAL).await;
+        // The status of a large cluster is costly, and its masters take long to catch up.
+        tokio::time::sleep(HEALTH_POLL_INTERVAL.max(since.elapsed() / 10)).await;
     }
 }
 

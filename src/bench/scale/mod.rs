@@ -1,12 +1,18 @@
 //! `hactl-bench scale`: fills a cluster with hollow nodes and Ready pods, and measures the time that this takes and
-//! what the masters use at rest.
+//! what the masters use at rest. `services` and `failover` measure the proxies and a failover under that load.
 //!
-//! **Invariant:** the benchmark neither lists nor watches pods, so its own requests do not grow with their number.
+//! **Invariant:** the benchmark neither lists nor watches the pods of its load. Once the nodes have joined, a failed
+//! measurement does not end the run.
+
+mod failover;
+mod services;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use daemon::process;
+use futures::{StreamExt as _, TryStreamExt as _};
+use hactl::cli::bench::failover::killer::LeaderKiller;
 use hactl::cli::bench::options;
 use hactl::cli::client::admin;
 use hactl::cli::client::credentials::KubeconfigFlags;
@@ -14,6 +20,7 @@ use hactl::cli::output::{ProgressLine, note, pluralize};
 use http_body_util::BodyExt as _;
 use hyper::Method;
 use objects::meta;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +31,10 @@ use super::memory::{ResidentMemory, number_after};
 /// The default `max-pods` of a node.
 const MAX_PODS_PER_NODE: u32 = 110;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of starting Deployments whose status is read in one poll.
+const MAX_POLLED_DEPLOYMENTS: usize = 128;
+/// Number of Deployments or Services that are created at a time.
+const CREATE_CONCURRENCY: usize = 16;
 /// The run fails if no further pod becomes Ready for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for which the cluster is measured before it has any load.
@@ -37,6 +48,9 @@ const TICKS_PER_SECOND: f64 = 100.0;
   # Start 3,000 pods on 100 hollow nodes
   hactl-bench scale --nodes 100 --pods 3000
 
+  # Add Services, measure the proxy of a local cluster's node, and kill the leader three times
+  hactl-bench scale --nodes 100 --pods 3000 --services 400 --proxy-node node-1 --kills 3
+
   # Reach the limits of Kubernetes, and keep that load for five minutes
   hactl-bench scale --nodes 5000 --pods 150000 --duration 5m -o json")]
 pub struct ScaleBenchArgs {
@@ -46,9 +60,21 @@ pub struct ScaleBenchArgs {
     /// Number of pods, at most 110 per node
     #[arg(long, value_name = "N", default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
     pods: u32,
-    /// Number of pods of each Deployment
+    /// Maximum number of pods of each Deployment
     #[arg(long, value_name = "N", default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..))]
     replicas: u32,
+    /// Number of Services, each for one Deployment. With Services, every hollow node follows the network feed
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    services: u32,
+    /// A real node on this machine, whose rules are verified and timed; needs root and --services
+    #[arg(long, value_name = "NAME")]
+    proxy_node: Option<String>,
+    /// Number of pods whose time from readiness to a rule on --proxy-node is measured
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    samples: u32,
+    /// Number of times to kill and restart the leader under the full load; needs a local cluster
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    kills: u32,
     /// Number of namespaces over which the Deployments are spread
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     namespaces: u32,
@@ -78,7 +104,9 @@ struct ScaleBenchRun {
     fleet: HollowNodeFleet,
     /// The namespaces that have been created.
     namespaces: Vec<String>,
-    results: Value,
+    results: Mutex<Value>,
+    /// The errors of the stages that have failed.
+    errors: Mutex<Vec<String>>,
 }
 
 /// A Deployment of which not all pods are Ready yet.
@@ -100,20 +128,47 @@ impl ScaleBenchArgs {
     pub async fn run(self) -> Result<()> {
         let capacity = self.nodes * MAX_PODS_PER_NODE;
         ensure!(self.pods <= capacity, "--pods: {} nodes take at most {capacity}", self.nodes);
+        ensure!(self.services <= self.pods, "--services: each Service needs a pod");
+        ensure!(self.proxy_node.is_none() || self.services > 0, "--proxy-node needs --services");
+        let killer = match self.kills {
+            0 => None,
+            _ => Some(LeaderKiller::new(&self.access.path()?).context("--kills")?),
+        };
+
         let masters = ApiServerEndpoints::all_masters(&self.access).await?;
-        let fleet = HollowNodeFleet::new(&self.access, self.nodes).await?;
+        let fleet = HollowNodeFleet::new(&self.access, self.nodes, self.services > 0).await?;
         let stop = CancellationToken::new();
         process::cancel_on_signal(stop.clone())?;
-        let results = json!({"bench": "scale", "nodes": self.nodes, "pods": self.pods, "replicas": self.replicas});
-        let mut run = ScaleBenchRun { args: self, masters, fleet, namespaces: Vec::new(), results };
-        let measured = stop.run_until_cancelled(run.measure()).await.unwrap_or(Ok(()));
+        let results = Mutex::new(json!({
+            "bench": "scale", "nodes": self.nodes, "pods": self.pods, "replicas": self.replicas_of(0),
+            "services": self.services,
+        }));
+        let mut run =
+            ScaleBenchRun { args: self, masters, fleet, namespaces: Vec::new(), results, errors: Mutex::default() };
+
+        let measured = stop.run_until_cancelled(Box::pin(run.measure(killer))).await.unwrap_or(Ok(()));
         let reported = run.report_readiness().await;
+        let errors = std::mem::take(run.errors.get_mut());
+        run.results.get_mut()["errors"] = json!(errors);
         if run.args.output.is_some() {
-            println!("{:#}", run.results);
+            println!("{:#}", run.results.get_mut());
         }
+
         let removed = run.delete_namespaces().await;
         let stopped = run.fleet.stop(run.args.keep).await;
-        measured.and(reported).and(removed).and(stopped)
+        measured.and(reported).and(removed).and(stopped)?;
+        ensure!(errors.is_empty(), "{}", errors.join("; "));
+        Ok(())
+    }
+
+    /// Returns the number of Deployments.
+    fn deployments(&self) -> u32 {
+        self.pods.div_ceil(self.replicas).max(self.services)
+    }
+
+    /// Returns the number of pods of the Deployment with index `number`.
+    fn replicas_of(&self, number: u32) -> u32 {
+        self.pods / self.deployments() + u32::from(number < self.pods % self.deployments())
     }
 }
 
@@ -123,19 +178,62 @@ impl ScaleBenchRun {
         if self.args.output.is_some() { note(line) } else { println!("{line}") }
     }
 
-    async fn measure(&mut self) -> Result<()> {
+    /// Runs one stage. Its error is printed at once, and fails the command only at the end.
+    async fn stage<T>(&self, name: &str, work: impl Future<Output = Result<T>>) -> Option<T> {
+        let error = match work.await {
+            Ok(value) => return Some(value),
+            Err(error) => format!("{name} failed: {error:#}"),
+        };
+        self.print(&error);
+        self.errors.lock().push(error);
+        None
+    }
+
+    /// Returns the namespace of the Deployment and the Service with index `number`.
+    fn namespace(&self, number: u32) -> &str {
+        &self.namespaces[number as usize % self.namespaces.len()]
+    }
+
+    async fn measure(&mut self, killer: Option<LeaderKiller>) -> Result<()> {
+        let table = self.find_table().await?;
+        let has_services = self.args.services > 0;
         let rest = self.args.rest;
         self.measure_rest("empty", rest.min(MAX_BASELINE_TIME)).await?;
+        self.create_namespaces().await?;
 
         let seconds = self.fleet.start().await?.as_secs_f64();
-        self.results["nodes_seconds"] = json!(seconds);
+        self.results.lock()["nodes_seconds"] = json!(seconds);
         self.print(&format!("{} nodes Ready after {seconds:.1} s", self.args.nodes));
-        self.measure_rest("nodes", rest).await?;
+        self.stage("measuring at rest", self.measure_rest("nodes", rest)).await;
 
-        self.start_pods().await?;
-        self.measure_rest("pods", rest).await?;
+        if has_services {
+            self.stage("creating the Services", self.create_services()).await;
+        }
+        self.stage("starting the pods", self.start_pods()).await;
+        if has_services {
+            self.stage("verifying the Services", self.verify_services(table.as_deref())).await;
+        }
+        self.stage("measuring at rest", self.measure_rest("pods", rest)).await;
+        if let Some(table) = &table {
+            self.stage("measuring the rules", self.measure_rules(table)).await;
+        }
 
-        let Some(duration) = self.args.duration else { return Ok(()) };
+        if let Some(killer) = &killer {
+            for round in 1..=self.args.kills {
+                self.stage(&format!("kill {round}"), Box::pin(self.measure_failover(killer, round))).await;
+            }
+            if has_services {
+                self.stage("verifying the Services after the kills", self.verify_services(table.as_deref())).await;
+            }
+        }
+
+        if let Some(duration) = self.args.duration {
+            self.keep_load(duration).await;
+        }
+        Ok(())
+    }
+
+    async fn keep_load(&self, duration: Duration) {
         let since = Instant::now();
         let mut progress = ProgressLine::start("keeping the load");
         while since.elapsed() < duration {
@@ -145,19 +243,31 @@ impl ScaleBenchRun {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         progress.done("ended");
-        Ok(())
     }
 
-    /// Creates the Deployments, and waits until all their pods are Ready.
-    async fn start_pods(&mut self) -> Result<()> {
-        let ScaleBenchArgs { pods, replicas, namespaces, max_starting, .. } = self.args;
-        let deployments = pods.div_ceil(replicas);
-        let mut api = self.masters.connect_any().await?;
-        for number in 0..namespaces.min(deployments) {
+    async fn create_namespaces(&mut self) -> Result<()> {
+        let api = self.masters.connect_any().await?;
+        for number in 0..self.args.namespaces.min(self.args.deployments()) {
             let name = format!("bench-{}-{number}", self.fleet.id);
             api.create_namespace(&name).await?;
             self.namespaces.push(name);
         }
+        Ok(())
+    }
+
+    async fn create_deployment(&self, api: &ApiServerConnection, number: u32) -> Result<StartingDeployment> {
+        let name = load_name(number);
+        let replicas = self.args.replicas_of(number);
+        let path = format!("/apis/apps/v1/namespaces/{}/deployments", self.namespace(number));
+        create(api, &path, &deployment(&name, replicas, &self.fleet.id)).await?;
+        Ok(StartingDeployment { path: format!("{path}/{name}"), replicas, ready: 0 })
+    }
+
+    /// Creates the Deployments, and waits until all their pods are Ready.
+    async fn start_pods(&self) -> Result<()> {
+        let ScaleBenchArgs { pods, max_starting, .. } = self.args;
+        let deployments = self.args.deployments();
+        let mut api = self.masters.connect_any().await?;
         let mut progress = ProgressLine::start(format!(
             "starting {} in {}",
             pluralize(pods, "pod"),
@@ -173,23 +283,24 @@ impl ScaleBenchRun {
             tokio::time::sleep(POLL_INTERVAL).await;
             let step = async {
                 poll_deployments(&api, &mut starting).await?;
-                while requested < pods && count_not_ready(&starting) < max_starting {
-                    let namespace = &self.namespaces[created as usize % self.namespaces.len()];
-                    let name = format!("load-{created}");
-                    let replicas = replicas.min(pods - requested);
-                    let path = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
-                    match api.json(Method::POST, &path, Some(&deployment(&name, replicas, &self.fleet.id))).await {
-                        // After a conflict, an earlier request has succeeded without a response.
-                        Err(error) if !error.to_string().starts_with("409") => return Err(error),
-                        _ => starting.push(StartingDeployment { path: format!("{path}/{name}"), replicas, ready: 0 }),
-                    }
-                    (created, requested) = (created + 1, requested + replicas);
+                let allowed =
+                    max_starting.saturating_sub(count_not_ready(&starting)).div_ceil(self.args.replicas_of(0));
+                let numbers = futures::stream::iter(created..deployments).take(allowed as usize);
+                let mut requests =
+                    numbers.map(|number| self.create_deployment(&api, number)).buffered(CREATE_CONCURRENCY);
+                while let Some(deployment) = requests.try_next().await? {
+                    created += 1;
+                    requested += deployment.replicas;
+                    starting.push(deployment);
                 }
                 anyhow::Ok(())
             };
             if let Err(error) = step.await {
                 note(format!("a request failed and is repeated: {error:#}"));
-                api = self.masters.connect_any().await?;
+                match self.masters.connect_any().await {
+                    Ok(connection) => api = connection,
+                    Err(error) => note(format!("{error:#}")),
+                }
             }
             let now_ready = requested - count_not_ready(&starting);
             if std::mem::replace(&mut ready, now_ready) < now_ready {
@@ -198,9 +309,9 @@ impl ScaleBenchRun {
             let seconds = since.elapsed().as_secs_f64();
             let rate = f64::from(ready) / seconds;
             let lost = self.fleet.ever_not_ready();
-            self.results["pods_ready"] = json!(ready);
-            self.results["pods_seconds"] = json!(seconds);
-            self.results["pods_per_s"] = json!(rate);
+            self.results.lock()["pods_ready"] = json!(ready);
+            self.results.lock()["pods_seconds"] = json!(seconds);
+            self.results.lock()["pods_per_s"] = json!(rate);
             progress.update(&format!("{ready} Ready after {seconds:.0} s; {lost} nodes were ever not Ready"));
             ensure!(
                 advanced.elapsed() < STALL_TIMEOUT,
@@ -215,7 +326,7 @@ impl ScaleBenchRun {
     }
 
     /// Lets the cluster settle, and then measures each master and this process for `time`.
-    async fn measure_rest(&mut self, stage: &str, time: Duration) -> Result<()> {
+    async fn measure_rest(&self, stage: &str, time: Duration) -> Result<()> {
         let progress = ProgressLine::start(format!("measuring at rest ({stage})"));
         let status = admin::status_with_leader(&self.args.access).await?;
         let mut members = status.members.iter().filter_map(|member| member.member.as_ref());
@@ -241,7 +352,7 @@ impl ScaleBenchRun {
                 "resident_anon_bytes": memory.anon_bytes, "cpu_seconds": cpu_seconds,
             }));
         }
-        self.results["at_rest"][stage] = rows.into();
+        self.results.lock()["at_rest"][stage] = rows.into();
         Ok(())
     }
 
@@ -265,19 +376,19 @@ impl ScaleBenchRun {
     }
 
     /// Reports how many nodes were ever not Ready, and how often the masters have marked one so.
-    async fn report_readiness(&mut self) -> Result<()> {
+    async fn report_readiness(&self) -> Result<()> {
         let ready = self.fleet.ready();
         let lost = self.fleet.ever_not_ready();
         let prefix = self.fleet.name_prefix();
-        self.results["nodes_ready"] = json!(ready);
-        self.results["nodes_ever_not_ready"] = json!(lost);
+        self.results.lock()["nodes_ready"] = json!(ready);
+        self.results.lock()["nodes_ever_not_ready"] = json!(lost);
         let path = "/api/v1/namespaces/default/events?fieldSelector=reason%3DNodeNotReady";
         let list =
             self.masters.connect_any().await?.json(Method::GET, path, None).await.context("cannot list the Events")?;
         let is_own = |event: &&Value| meta::text(event, &["involvedObject", "name"]).starts_with(&prefix);
         let own = meta::list(&list, &["items"]).iter().filter(is_own);
         let events: u64 = own.map(|event| event["count"].as_u64().unwrap_or(1)).sum();
-        self.results["node_not_ready_events"] = json!(events);
+        self.results.lock()["node_not_ready_events"] = json!(events);
         self.print(&format!("{ready} nodes are Ready, {lost} were ever not Ready; {events} NodeNotReady Events"));
         Ok(())
     }
@@ -293,13 +404,32 @@ impl ScaleBenchRun {
     }
 }
 
+/// Fails if `work` takes longer than `timeout`.
+async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(timeout, work).await.with_context(|| format!("no result after {} s", timeout.as_secs()))?
+}
+
+/// Creates an object, unless an earlier request has done so without a response.
+async fn create(api: &ApiServerConnection, path: &str, object: &Value) -> Result<()> {
+    match api.json(Method::POST, path, Some(object)).await {
+        Err(error) if error.to_string().starts_with("409") && error.to_string().contains("already exists") => Ok(()),
+        created => created.map(drop),
+    }
+}
+
+/// Returns the name of the Deployment and the Service with index `number`.
+fn load_name(number: u32) -> String {
+    format!("load-{number}")
+}
+
 fn count_not_ready(starting: &[StartingDeployment]) -> u32 {
     starting.iter().map(|deployment| deployment.replicas - deployment.ready).sum()
 }
 
-/// Reads the status of each starting Deployment, and forgets those whose pods are all Ready.
+/// Reads the status of the oldest starting Deployments, and forgets those whose pods are all Ready.
 async fn poll_deployments(api: &ApiServerConnection, starting: &mut Vec<StartingDeployment>) -> Result<()> {
-    let requests = starting.iter().map(|deployment| api.json(Method::GET, &deployment.path, None));
+    let oldest = starting.iter().take(MAX_POLLED_DEPLOYMENTS);
+    let requests = oldest.map(|deployment| api.json(Method::GET, &deployment.path, None));
     let objects = futures::future::try_join_all(Vec::from_iter(requests)).await?;
     for (deployment, object) in starting.iter_mut().zip(objects) {
         let ready = object["status"]["readyReplicas"].as_u64().unwrap_or(0);
@@ -309,20 +439,24 @@ async fn poll_deployments(api: &ApiServerConnection, starting: &mut Vec<Starting
     Ok(())
 }
 
-/// Returns a Deployment of ordinary pods, with requests and a ServiceAccount token, for the nodes of one run.
-fn deployment(name: &str, replicas: u32, run_id: &str) -> Value {
+/// Returns the template of an ordinary pod, with requests and a ServiceAccount token, for the nodes of one run.
+fn pod_template(app: &str, run_id: &str) -> Value {
     let requests = json!({"cpu": "100m", "memory": "100Mi"});
     let spec = json!({
         "containers": [{"name": "app", "image": "app:1", "resources": {"requests": requests}}],
         "nodeSelector": {RUN_LABEL: run_id},
         "tolerations": [{"key": HOLLOW, "operator": "Exists"}],
     });
+    json!({"metadata": {"labels": {"app": app}}, "spec": spec})
+}
+
+fn deployment(name: &str, replicas: u32, run_id: &str) -> Value {
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": {"app": name}},
-            "template": {"metadata": {"labels": {"app": name}}, "spec": spec},
+            "template": pod_template(name, run_id),
         },
     })
 }
