@@ -55,6 +55,18 @@ impl StringMap {
         StringMapIter(&self.0)
     }
 
+    /// Returns whether both maps have the same keys, and the same values for all keys but the `ignored` ones.
+    pub fn eq_ignoring(&self, other: &Self, ignored: &[&str]) -> bool {
+        let is_ignored = |key: &[u8]| ignored.iter().any(|ignored| ignored.as_bytes() == key);
+        let mut others = other.byte_entries();
+        let is_prefix = self.byte_entries().all(|(key, value)| {
+            others
+                .next()
+                .is_some_and(|(other_key, other_value)| key == other_key && (value == other_value || is_ignored(key)))
+        });
+        is_prefix && others.next().is_none()
+    }
+
     /// Iterates over the entries as bytes. This skips the UTF-8 check, which would be most of the cost of a lookup.
     fn byte_entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut rest = self.iter();

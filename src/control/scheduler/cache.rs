@@ -11,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PodSpec;
 use state::{Key, Record, State};
 
-use super::node::{NodeInfo, PodInfo, PodSchedulingProperties, adjust_count};
+use super::node::{NodeInfo, PodInfo, PodSchedulingProperties, adjust_count, have_same_properties};
 use super::pod::cache_key;
 use super::topology::{self, AffinityTerm, CountSelector, DomainCounts, TopologyDomains};
 use super::{filters, scores};
@@ -100,18 +100,43 @@ pub fn occupies(pod: &Record) -> bool {
 impl SchedulerCache {
     /// Builds the scheduler cache from all nodes and bound pods in the state.
     pub fn from_state(state: &State) -> Self {
-        Self::from_state_filtered(state, |_| true)
+        Self::from_state_filtered(state, |_| true, |_, _| {})
     }
 
     /// Builds the cache from the nodes and pods that `includes` accepts. It is called just before each object is read.
-    pub fn from_state_filtered(state: &State, mut includes: impl FnMut(&Key) -> bool) -> Self {
+    /// The pods without a node are passed to `unbound`.
+    pub fn from_state_filtered(
+        state: &State,
+        mut includes: impl FnMut(&Key) -> bool,
+        mut unbound: impl FnMut(&Key, &Record),
+    ) -> Self {
         let mut cluster = Self::default();
         for (key, node) in state.list("", "nodes", None).filter(|(key, _)| includes(key)) {
             cluster.set_node(&key.name, Some(node));
         }
-        for (key, pod) in state.list("", "pods", None).filter(|(key, pod)| occupies(pod) && includes(key)) {
+
+        // Replicas are neighbors in key order, so most pods have the properties of one that was just read.
+        let mut recent = Vec::<(&Record, Arc<PodSchedulingProperties>)>::new();
+        for (key, pod) in state.list("", "pods", None).filter(|(key, _)| includes(key)) {
+            if pod.header.node.is_empty() {
+                unbound(key, pod);
+                continue;
+            }
+            let replica = recent
+                .iter()
+                .find(|(other, known)| have_same_properties(pod, other) && known.namespace == key.namespace);
+            let info = match replica {
+                Some((_, known)) => PodInfo::with_properties(key, pod, known.clone()),
+                None if !occupies(pod) => continue,
+                None => {
+                    let info = PodInfo::from_record(key, pod);
+                    recent.truncate(MAX_REPLICA_VARIANTS - 1);
+                    recent.insert(0, (pod, info.properties.clone()));
+                    info
+                }
+            };
             let node = cluster.node_index(&pod.header.node);
-            cluster.add(state, node, PodInfo::from_record(key, pod).into());
+            cluster.add(state, node, info.into());
         }
         cluster
     }

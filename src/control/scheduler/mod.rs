@@ -307,10 +307,8 @@ impl Scheduler {
             }
         } else {
             *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
-            self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key));
-            self.queue
-                .active
-                .extend(state.list("", "pods", None).filter_map(|(key, pod)| QueuedPod::from_record(key, pod)));
+            let enqueue = |key: &Key, pod: &Record| self.queue.active.extend(QueuedPod::from_record(key, pod));
+            self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key), enqueue);
         }
         self.progress.current = None;
         self.revision = Some(state.revision());

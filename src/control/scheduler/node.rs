@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::Hash as _;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{NodeStatus, Taint};
+use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus, Taint};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use objects::kinds::{metadata_fields, pod_fields};
 use objects::quantity;
 use objects::typed::{TypedJson, items};
 use serde::Deserialize;
@@ -26,6 +28,16 @@ const MAX_AMOUNT: i64 = 1 << 50;
 /// The largest pod affinity and anti-affinity that is evaluated, in bytes of JSON. Every other pod is checked against
 /// it.
 pub const MAX_AFFINITY_BYTES: usize = 16 << 10;
+/// The header fields in which replicas differ, and on which [`PodSchedulingProperties`] do not depend.
+const PER_REPLICA_FIELDS: [&str; 7] = [
+    metadata_fields::NAME,
+    pod_fields::NODE_NAME,
+    pod_fields::POD_IP,
+    pod_fields::POD_IPS,
+    pod_fields::READY,
+    pod_fields::READY_SINCE,
+    pod_fields::RESTARTS,
+];
 
 /// An amount of CPU and of memory. Amounts are ordered by CPU first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,7 +180,12 @@ impl PodInfo {
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
             affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
         };
-        Self { name: key.name.as_str().into(), created_ms: pod.header.creation_ms, properties: properties.into() }
+        Self::with_properties(key, pod, properties.into())
+    }
+
+    /// Like [`Self::from_record`], for a pod whose properties are known; see [`have_same_properties`].
+    pub fn with_properties(key: &Key, pod: &Record, properties: Arc<PodSchedulingProperties>) -> Self {
+        Self { name: key.name.as_str().into(), created_ms: pod.header.creation_ms, properties }
     }
 
     /// Returns whether the pod is lost, but stays if its node returns.
@@ -180,6 +197,15 @@ impl PodInfo {
     pub fn key(&self) -> Key {
         Key::new("", "pods", self.namespace.as_str(), &*self.name)
     }
+}
+
+/// Returns `true` only if two pods of one namespace have the same phase and [`PodSchedulingProperties`]. It reads each
+/// header once, whereas [`PodInfo::from_record`] searches it for every property.
+pub fn have_same_properties(one: &Record, other: &Record) -> bool {
+    one.header.labels == other.header.labels
+        && one.header.deletion_ms == other.header.deletion_ms
+        && query::controller_of(one) == query::controller_of(other)
+        && one.header.fields.eq_ignoring(&other.header.fields, &PER_REPLICA_FIELDS)
 }
 
 /// Adds `amount` to a count in the map, and removes the entry when it reaches zero.
@@ -261,39 +287,69 @@ fn node_status(node: &Record) -> Option<NodeStatus> {
     record::typed::<StatusField>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
 }
 
-/// Hashes the parts of a Node that the scheduler reads. It skips the other parts and copies no text. Returns `None` if
-/// the parts are malformed or contain escape sequences.
-fn scheduling_digest(node: &Record) -> Option<u128> {
+/// The parts of a Node's status that the scheduler reads, borrowed from the stored JSON.
+#[derive(Deserialize, Hash)]
+struct StatusJsonView<'a> {
+    #[serde(borrow, default)]
+    allocatable: BTreeMap<&'a str, &'a str>,
+    #[serde(borrow, default)]
+    capacity: BTreeMap<&'a str, &'a str>,
+    #[serde(borrow, default)]
+    images: Vec<ImageJsonView<'a>>,
+}
+
+#[derive(Deserialize, Hash)]
+struct ImageJsonView<'a> {
+    #[serde(borrow, default)]
+    names: Vec<&'a str>,
+    #[serde(default, rename = "sizeBytes")]
+    size_bytes: i64,
+}
+
+impl StatusJsonView<'_> {
+    /// Hashes these parts and the header of their Node.
+    fn digest(&self, node: &Record) -> u128 {
+        let mut hasher = SipHasher13::new();
+        self.hash(&mut hasher);
+        for map in [&node.header.labels, &node.header.fields] {
+            map.len().hash(&mut hasher);
+            map.iter().for_each(|entry| entry.hash(&mut hasher));
+        }
+        hasher.finish128().as_u128()
+    }
+
+    fn to_status(&self) -> NodeStatus {
+        let quantities = |amounts: &BTreeMap<&str, &str>| {
+            amounts.iter().map(|(&name, &amount)| (name.to_owned(), Quantity(amount.to_owned()))).collect()
+        };
+        let images = self.images.iter().map(|image| ContainerImage {
+            names: Some(image.names.iter().map(|&name| name.to_owned()).collect()),
+            size_bytes: Some(image.size_bytes),
+        });
+        NodeStatus {
+            allocatable: Some(quantities(&self.allocatable)),
+            capacity: Some(quantities(&self.capacity)),
+            images: Some(images.collect()),
+            ..NodeStatus::default()
+        }
+    }
+}
+
+/// Returns the digest of the parts of a Node that the scheduler reads, and unless it is the `known` one, a status with
+/// those parts. The other parts are skipped. Returns `None` if the parts are malformed or contain escape sequences.
+fn scan_node(node: &Record, known: Option<u128>) -> Option<(u128, Option<NodeStatus>)> {
     #[derive(Deserialize)]
     struct NodeJsonView<'a> {
         #[serde(borrow)]
         status: StatusJsonView<'a>,
     }
-    #[derive(Deserialize, Hash)]
-    struct StatusJsonView<'a> {
-        #[serde(borrow, default)]
-        allocatable: BTreeMap<&'a str, &'a str>,
-        #[serde(borrow, default)]
-        capacity: BTreeMap<&'a str, &'a str>,
-        #[serde(borrow, default)]
-        images: Vec<ImageJsonView<'a>>,
-    }
-    #[derive(Deserialize, Hash)]
-    struct ImageJsonView<'a> {
-        #[serde(borrow, default)]
-        names: Vec<&'a str>,
-        #[serde(default, rename = "sizeBytes")]
-        size_bytes: i64,
-    }
-    let mut hasher = SipHasher13::new();
-    let hash_status =
-        |json: &[u8]| serde_json::from_slice::<NodeJsonView<'_>>(json).map(|view| view.status.hash(&mut hasher));
-    record::parse_with(node, hash_status).ok()?.ok()?;
-    for map in [&node.header.labels, &node.header.fields] {
-        map.len().hash(&mut hasher);
-        map.iter().for_each(|entry| entry.hash(&mut hasher));
-    }
-    Some(hasher.finish128().as_u128())
+    let scan = |json: &[u8]| {
+        serde_json::from_slice::<NodeJsonView<'_>>(json).map(|view| {
+            let digest = view.status.digest(node);
+            (digest, (known != Some(digest)).then(|| view.status.to_status()))
+        })
+    };
+    record::parse_with(node, scan).ok()?.ok()
 }
 
 impl NodeSchedulingProperties {
@@ -321,15 +377,17 @@ impl NodeSchedulingProperties {
 impl NodeInfo {
     /// Updates the entry from a Node record, and returns whether the change can affect which pods the node accepts.
     pub fn update(&mut self, current: Option<&Record>) -> bool {
-        let digest = current.and_then(scheduling_digest);
-        if std::mem::replace(&mut self.digest, digest) == digest && digest.is_some() {
-            return false;
-        }
+        let scanned = current.and_then(|node| scan_node(node, self.digest));
+        self.digest = scanned.as_ref().map(|(digest, _)| *digest);
+        let status = match scanned {
+            Some((_, None)) => return false,
+            Some((_, status)) => status,
+            None => current.and_then(node_status),
+        };
         #[cfg(test)]
         {
             self.decodes += 1;
         }
-        let status = current.and_then(node_status);
         let properties = current.map(|node| NodeSchedulingProperties::new(node, status.as_ref())).unwrap_or_default();
         let images = status.iter().flat_map(|status| items(&status.images)).flat_map(|image| {
             let bytes = image.size_bytes.unwrap_or(0).clamp(0, MAX_AMOUNT);

@@ -365,6 +365,36 @@ fn the_cache_keeps_one_copy_of_the_properties_of_replicas_per_zone() {
 }
 
 #[test]
+fn a_new_cache_reads_each_pod_once_and_reuses_only_equal_properties() {
+    let mut world = zoned("aa", 99);
+    deploy(&mut world, "web", 20, json!({}));
+    let pods = Vec::from_iter(world.state.list("", "pods", None).map(|(key, pod)| (key.clone(), pod.clone())));
+    assert!(pods.iter().all(|(_, pod)| super::node::have_same_properties(pod, &pods[0].1)));
+    let changes = [
+        ("status.phase", json!("Failed")),
+        ("spec.priority", json!(7)),
+        ("metadata.labels.track", json!("canary")),
+        ("metadata.ownerReferences", json!([])),
+        ("metadata.deletionTimestamp", json!("2030-01-01T00:00:00Z")),
+        ("spec.volumes", json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}])),
+    ];
+    for ((key, _), (path, value)) in pods[1..].iter().zip(changes) {
+        world.put(&with(world.object(key), path, value), key);
+    }
+
+    let mut scheduler = Scheduler::default();
+    let before = state::visits::count();
+    scheduler.sync_cache(&world.state);
+    assert!(state::visits::count() - before < 30);
+
+    let cached = Vec::from_iter(scheduler.cache.nodes.iter().flat_map(|node| &node.pods));
+    assert_eq!(cached.len(), 19);
+    for pod in cached {
+        assert_eq!(**pod, PodInfo::from_record(&pod.key(), world.state.get(&pod.key()).expect("the pod exists")));
+    }
+}
+
+#[test]
 fn preemption_evicts_one_pod_respects_budgets_and_reserves_the_node() {
     for (guarded, other, node) in [("a", "b", "n1"), ("b", "a", "n0")] {
         let mut world = zoned("ab", 2);
