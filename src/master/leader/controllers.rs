@@ -2,7 +2,8 @@
 //! their admitted writes concurrently. A key whose write is rejected is reconciled again with the rejection.
 //!
 //! The loop itself only manages the work queue. Controller code runs in batches on a few blocking threads (see
-//! `worker`), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
+//! `worker`), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats. Nor does
+//! the loop wait for a `resync`: a new leader handles changes from its first moment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +21,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::clock_steps::{self, ClockSteps};
 use super::panic_isolation::{block_in_place, offload, panic_event};
-use super::queue::{ControllerWorkQueue, WorkItem};
+use super::queue::{ControllerWorkQueue, ResyncPriority, WorkItem};
+use super::term_status::{StartPhase, TermStatus};
 use super::worker::{self, ReconcileResult};
-use super::{LeaderContext, count_rejection};
+use super::{LeaderContext, count_rejection, resync};
 use crate::fair_share::{FairShare, SharePermit};
 
 /// Maximum number of reconcile batches that run at the same time.
@@ -41,11 +43,16 @@ struct PlanOutcome {
     requeue_after: Option<Duration>,
     rejection: Option<WriteAdmissionRejection>,
     failed: bool,
-    deposed: bool,
 }
 
-/// Runs the given controllers until the term ends.
-pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term: Term, term_ended: CancellationToken) {
+/// Runs the given controllers until the term ends. While `status` is paused, changes are only queued.
+pub async fn run(
+    controllers: &'static [Controller],
+    leader: LeaderContext,
+    term: Term,
+    status: TermStatus,
+    term_ended: CancellationToken,
+) {
     let mut applied = leader.replica.applied_rate_limited();
     let mut settings = leader.settings.clone();
     let mut known_settings = settings.borrow().clone();
@@ -53,25 +60,38 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     let mut batches = FuturesUnordered::new();
     let mut proposals = FuturesUnordered::new();
     let mut warnings = FuturesUnordered::new();
-    // The revision up to which events are queued; `None` while a resync is due.
-    let mut position = None;
+    // The revision up to which events are queued.
+    let mut position = leader.replica.local_state().revision();
+    // At most one listing runs at a time.
+    let mut listings =
+        FuturesUnordered::from_iter([resync::list(controllers, &leader, &status, ResyncPriority::Early)]);
+    let mut is_resync_due = true;
     let mut clock = ClockSteps::default();
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
     let waiting_room = FairShare::new(MAX_WAITING_KIB);
     let index_cache = Arc::new(PodIndexCache::default());
+    if !known_settings.unready_masters.is_empty()
+        && let Some(item) = api_endpoints_item(controllers)
+    {
+        queue.enqueue(item);
+    }
 
     loop {
-        position = position.and_then(|position| queue_events(&leader, position, &mut queue));
-        let has_stepped = clock.check((leader.now)().as_millisecond());
-        if position.is_none() || has_stepped {
-            let state = leader.replica.local_state();
-            position = position.or(Some(state.revision()));
-            let _pending = leader.progress.begin();
-            offload(move || worker::resync(controllers, &state)).await.into_iter().for_each(|item| queue.enqueue(item));
+        is_resync_due |= !queue_events(&leader, &mut position, &mut queue);
+        is_resync_due |= clock.check((leader.now)().as_millisecond());
+        if listings.is_empty() {
+            if std::mem::take(&mut is_resync_due) {
+                listings.push(resync::list(controllers, &leader, &status, ResyncPriority::Normal));
+            } else if !queue.has_backlog() {
+                status.finish(StartPhase::Resync);
+            }
         }
+
         queue.tick(Instant::now());
-        while batches.len() < MAX_WORKERS
+        let is_paused = status.is_paused();
+        while !is_paused
+            && batches.len() < MAX_WORKERS
             && let Some(batch) = queue.take()
         {
             let leader = leader.clone();
@@ -88,6 +108,14 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         let timer = queue.next_timer();
         tokio::select! {
             () = term_ended.cancelled() => return,
+            () = status.wait_until_resumed(), if is_paused => {}
+            Some((priority, items)) = listings.next() => {
+                block_in_place(|| items.into_iter().for_each(|item| queue.enqueue_resync(item, priority)));
+                status.finish(match priority {
+                    ResyncPriority::Early => StartPhase::EarlyKeys,
+                    ResyncPriority::Normal => StartPhase::AllKeys,
+                });
+            }
             Some(result) = batches.next() => {
                 for mut reconciled in result.reconciled {
                     rejections.remove(&reconciled.item);
@@ -105,9 +133,6 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                 result.to_enqueue.into_iter().for_each(|item| queue.enqueue(item));
             }
             Some(done) = proposals.next() => {
-                if done.deposed {
-                    return;
-                }
                 if done.failed {
                     let name = controllers[done.item.0].name;
                     metrics::counter!("hactl_controller_retries_total", "controller" => name).increment(1);
@@ -135,7 +160,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                 let previous = std::mem::replace(&mut known_settings, settings.borrow_and_update().clone());
                 match readiness_item(controllers, &previous, &known_settings) {
                     Some(item) => queue.enqueue(item),
-                    None => position = None,
+                    None => is_resync_due = true,
                 }
             }
             () = sleep_until(timer) => {}
@@ -149,8 +174,13 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
 fn readiness_item(controllers: &[Controller], old: &control::Services, new: &control::Services) -> Option<WorkItem> {
     let is_only_change =
         old.unready_masters != new.unready_masters && old.masters == new.masters && old.root_ca_pem == new.root_ca_pem;
+    api_endpoints_item(controllers).filter(|_| is_only_change)
+}
+
+/// Returns the item that publishes the masters as the endpoints of the Service `kubernetes`.
+fn api_endpoints_item(controllers: &[Controller]) -> Option<WorkItem> {
     let bootstrap = controllers.iter().position(|controller| controller.name == "bootstrap")?;
-    is_only_change.then(|| (bootstrap, state::Key::namespace("default")))
+    Some((bootstrap, state::Key::namespace("default")))
 }
 
 /// Charges a plan to the work queue, or to `waiting_room` if it waits for a webhook. A plan for which there is no room
@@ -182,11 +212,14 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-/// Queues the events after `position`. Returns the new position, or `None` if they have been compacted.
-fn queue_events(leader: &LeaderContext, position: Revision, queue: &mut ControllerWorkQueue) -> Option<Revision> {
+/// Queues the events after `position`, and advances it. Returns `false` if they have been compacted.
+fn queue_events(leader: &LeaderContext, position: &mut Revision, queue: &mut ControllerWorkQueue) -> bool {
     let state = leader.replica.local_state();
-    state.events_after(position).ok()?.for_each(|event| queue.add_event(&event.key.namespace, event.revision));
-    Some(state.revision().max(position))
+    let previous = *position;
+    *position = state.revision().max(previous);
+    let Ok(events) = state.events_after(previous) else { return false };
+    events.for_each(|event| queue.add_event(&event.key.namespace, event.revision));
+    true
 }
 
 /// Waits until a plan is admitted, proposes its commands concurrently and in order, then waits for every outcome and
@@ -199,7 +232,10 @@ async fn execute_plan(
     _room: Option<SharePermit>,
 ) -> PlanOutcome {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
-    let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan.await else {
+    let Some(plan) = leader.while_leading(term, plan).await else {
+        return PlanOutcome { item, requeue_after: None, rejection: None, failed: true };
+    };
+    let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan else {
         let state = leader.replica.local_state();
         let mut context = leader.context();
         let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));
@@ -207,11 +243,10 @@ async fn execute_plan(
         // An Event that could not be written is retried after the object's next panic.
         leader.write_all(term, name, Vec::from_iter(event)).await;
         tokio::time::sleep(worker::MAX_COOLDOWN).await;
-        return PlanOutcome { item, requeue_after: None, rejection: None, failed: true, deposed: false };
+        return PlanOutcome { item, requeue_after: None, rejection: None, failed: true };
     };
     let outcomes = leader.propose_all(term, commands).await;
     let mut failed = false;
-    let mut deposed = false;
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
@@ -220,7 +255,7 @@ async fn execute_plan(
                     failed = true;
                 }
             }
-            Err(Error::Deposed(_)) => deposed = true,
+            Err(Error::Deposed(_)) => failed = true,
             Err(error) => {
                 tracing::warn!(controller = name, key = %item.1, %error, "proposal failed; requeuing");
                 failed = true;
@@ -228,7 +263,7 @@ async fn execute_plan(
         }
     }
     futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
-    PlanOutcome { item, requeue_after, rejection, failed, deposed }
+    PlanOutcome { item, requeue_after, rejection, failed }
 }
 
 #[cfg(test)]
@@ -301,11 +336,17 @@ mod tests {
         wait_for(replica, |state| state.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
     }
 
+    fn without_scheduler() -> TermStatus {
+        let status = TermStatus::new();
+        status.finish(StartPhase::Scheduler);
+        status
+    }
+
     fn start(replica: &Replica) -> tokio_util::task::AbortOnDropHandle<()> {
         let (choices, settings) = tokio::sync::watch::channel(Arc::default());
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
-            run(&CONTROLLERS, leader, 1, CancellationToken::new()).await;
+            run(&CONTROLLERS, leader, 1, without_scheduler(), CancellationToken::new()).await;
             drop(choices);
         }))
     }
@@ -360,7 +401,7 @@ mod tests {
         let settings = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.settings());
         let (_sender, settings) = tokio::sync::watch::channel(settings);
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
-        let running = tokio::spawn(run(&all[at..=at], leader, 1, CancellationToken::new()));
+        let running = tokio::spawn(run(&all[at..=at], leader, 1, without_scheduler(), CancellationToken::new()));
         let any = |state: &State, group, resource, text| {
             state
                 .list(group, resource, Some("a"))

@@ -180,7 +180,8 @@ impl DeferringWriter {
         let ended = self.write_ended.clone();
         let (sender, result) = tokio::sync::oneshot::channel();
         let task = task::spawn("deferred-write", async move {
-            let admitted = poll_in_place(admitting).await;
+            // After a lapse of the lease, the loop plans the write again.
+            let admitted = leader.while_leading(term, poll_in_place(admitting)).await.unwrap_or_default();
             for error in leader.propose_all(term, admitted.commands).await.into_iter().filter_map(Result::err) {
                 tracing::warn!(component, %error, "a write that waited for an admission webhook failed; will retry");
             }

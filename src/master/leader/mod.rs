@@ -8,7 +8,8 @@
 //!                                                ├─ nodes         heartbeats ─▶ readiness, taints, evictions, Leases
 //!                                                ├─ compaction    drops old object versions
 //!                                                └─ quota         writes the store's size limit into the state
-//! leading changes ─▶ the token is cancelled and every loop awaited before the next term begins
+//! the lease lapses ─▶ controllers and scheduling pause, the others stop ─▶ lease, barrier ─▶ all continue
+//! the term ends ─▶ the token is cancelled and every loop awaited before the next term begins
 //! ```
 //!
 //! The leader's tasks that need the components of a running master, such as its keys, are listed in `run.rs`.
@@ -33,9 +34,11 @@ mod probe_history;
 mod queue;
 mod quota;
 mod reachability;
+mod resync;
 mod scheduling;
 mod tasks;
 mod term;
+mod term_status;
 mod worker;
 
 use std::sync::Arc;
@@ -43,7 +46,7 @@ use std::sync::Arc;
 use control::admission::{self, AdmittedBatches};
 use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
 use futures::StreamExt as _;
-use replica::{Error, Replica, Term};
+use replica::{Error, Leadership, Replica, Term};
 use state::{Command, CommandOutcome};
 use tokio::sync::watch;
 
@@ -118,7 +121,7 @@ impl LeaderContext {
         command.time_ms = (self.now)().as_millisecond();
         match self.replica.propose_as_leader(term, command).await {
             Err(error) if state::mutants::is_chosen("doubled-pod") => Err(error),
-            Err(Error::Unknown(reason)) if self.commit_barrier(term).await => Err(Error::Unknown(reason)),
+            Err(Error::Unknown(reason)) if self.wait_for_barrier(term).await => Err(Error::Unknown(reason)),
             Err(Error::Unknown(_)) => Err(Error::Deposed(term)),
             outcome => outcome,
         }
@@ -147,7 +150,7 @@ impl LeaderContext {
     }
 
     /// Commits an empty command as a barrier, after which every earlier proposal of this term has been applied or never
-    /// will be. Returns `false` if the term has ended.
+    /// will be. Returns `false` if the term has ended or the lease has lapsed.
     async fn commit_barrier(&self, term: Term) -> bool {
         loop {
             match self.replica.propose_as_leader(term, Command::default()).await {
@@ -156,6 +159,31 @@ impl LeaderContext {
                 Err(error) => tracing::debug!(term, %error, "waiting for earlier proposals to commit"),
             }
             tokio::time::sleep(BARRIER_RETRY_DELAY).await;
+        }
+    }
+
+    /// Like [`Self::commit_barrier`], but waits for a lapsed lease to return. Returns `false` if the term has ended.
+    async fn wait_for_barrier(&self, term: Term) -> bool {
+        let mut leadership = self.replica.leadership();
+        loop {
+            let is_decided = |now: &Leadership| now.leading.is_some() || now.term != term;
+            if !leadership.wait_for(is_decided).await.is_ok_and(|now| now.term == term) {
+                return false;
+            }
+            if self.commit_barrier(term).await {
+                return true;
+            }
+            tokio::time::sleep(BARRIER_RETRY_DELAY).await;
+        }
+    }
+
+    /// Runs `work` while this member holds the lease of `term`. Otherwise drops it, and returns `None`.
+    async fn while_leading<F: Future>(&self, term: Term, work: F) -> Option<F::Output> {
+        let mut leadership = self.replica.leadership();
+        tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| now.leading != Some(term)) => None,
+            output = work => Some(output),
         }
     }
 }
@@ -185,6 +213,8 @@ fn count_rejection(component: &'static str, rejection: &admission::WriteAdmissio
 
 #[cfg(test)]
 mod tests {
+    mod failover;
+
     use replica::memory;
     use state::State;
     use tokio_util::sync::CancellationToken;

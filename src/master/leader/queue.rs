@@ -5,6 +5,10 @@
 //! one [`ReconcileBatch`] at a time, so a slow namespace occupies one worker. Of the flows that have work, the one that
 //! has cost least goes next (start-time fair queueing). A flow with many or large proposals in flight waits for them.
 //!
+//! The keys of a resync wait in their flow's backlog, behind the keys of changes. A change moves its key out of the
+//! backlog. One worker serves the backlogs of the flows that have nothing else to do, and a flow that is always busy
+//! gives every fifth batch to its backlog, so a resync ends under any load.
+//!
 //! **Invariant:** a key is in flight at most once, and is reconciled again only after it was marked done. A key that is
 //! enqueued while in flight becomes ready at that point.
 
@@ -38,6 +42,24 @@ const MAX_BATCH_EVENTS: usize = 1024;
 const BATCH_COST: Duration = Duration::from_micros(100);
 /// The cost of proposing one byte, in nanoseconds: roughly what the log and `apply` take.
 const BYTE_COST_NS: u64 = 20;
+/// Number of batches of changes after which a flow runs a batch from its backlog.
+const MAX_BATCHES_AHEAD_OF_BACKLOG: usize = 4;
+/// Time after which a slow batch from one backlog no longer holds up the other backlogs.
+const SLOW_BACKLOG_BATCH: Duration = Duration::from_secs(1);
+/// The run time by which a flow's early keys may get ahead of the other flows' backlogs.
+const EARLY_KEYS_CREDIT: Duration = Duration::from_secs(1);
+
+/// The order of the keys of a resync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ResyncPriority {
+    /// The key probably has work left.
+    Early,
+    /// Nothing is known about the key.
+    Normal,
+}
+
+/// The position of a key in a backlog: its priority and a sequence number.
+type BacklogPosition = (ResyncPriority, u64);
 
 /// Identifies a flow, the unit of fairness in the controllers' work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,14 +99,57 @@ struct Flow {
     is_running: bool,
     /// The flow's accumulated cost, on the scale of the queue's `virtual_time`.
     cost: Duration,
+    /// The keys that are ready only because of a resync.
+    backlog: BTreeMap<BacklogPosition, WorkItem>,
+    /// The accumulated cost of the backlog. It is separate from `cost`, so that changes do not pay for a resync.
+    backlog_cost: Duration,
+    /// The number of batches since the last one from the backlog; zero while that one runs.
+    batches_since_backlog: usize,
 }
 
 impl Flow {
+    fn may_plan(&self, controller: usize) -> bool {
+        let commands = self.commands.get(&controller).copied().unwrap_or(0);
+        commands < MAX_INFLIGHT_COMMANDS && self.bytes < MAX_FLOW_BYTES
+    }
+
     /// Returns the position in `controllers` of the next controller that may reconcile.
     fn next_controller(&self) -> Option<usize> {
-        let may_plan =
-            |controller: &usize| self.commands.get(controller).is_none_or(|commands| *commands < MAX_INFLIGHT_COMMANDS);
-        self.controllers.iter().position(may_plan).filter(|_| self.bytes < MAX_FLOW_BYTES)
+        self.controllers.iter().position(|controller| self.may_plan(*controller))
+    }
+
+    /// Returns the priority of the first key of the backlog, if it may be reconciled.
+    fn backlog_priority(&self) -> Option<ResyncPriority> {
+        let ((priority, _), (controller, _)) = self.backlog.first_key_value()?;
+        self.may_plan(*controller).then_some(*priority)
+    }
+
+    /// Returns the flow's rank among those that can run only a batch from their backlog, if it is one of them.
+    fn backlog_rank(&self) -> Option<Duration> {
+        match self.backlog_priority()? {
+            _ if self.is_running || self.is_runnable() => None,
+            ResyncPriority::Early => Some(self.backlog_cost),
+            ResyncPriority::Normal => Some(self.backlog_cost + EARLY_KEYS_CREDIT),
+        }
+    }
+
+    /// Takes either events and the keys of changes, or keys of one priority from the backlog.
+    fn start_batch(&mut self, id: FlowId) -> ReconcileBatch {
+        let is_backlog_due = !self.is_runnable() || self.batches_since_backlog >= MAX_BATCHES_AHEAD_OF_BACKLOG;
+        let mut batch = ReconcileBatch { flow: id, events: VecDeque::new(), items: VecDeque::new() };
+        self.is_running = true;
+
+        if is_backlog_due && let Some(priority) = self.backlog_priority() {
+            self.batches_since_backlog = 0;
+            while batch.items.len() < MAX_BATCH_KEYS && self.backlog_priority() == Some(priority) {
+                batch.items.extend(self.backlog.pop_first().map(|(_, item)| item));
+            }
+        } else {
+            self.batches_since_backlog += 1;
+            batch.events.extend(self.events.drain(..self.events.len().min(MAX_BATCH_EVENTS)));
+            batch.items.extend(std::iter::from_fn(|| self.pop()).take(MAX_BATCH_KEYS));
+        }
+        batch
     }
 
     fn is_runnable(&self) -> bool {
@@ -92,7 +157,8 @@ impl Flow {
     }
 
     fn is_idle(&self) -> bool {
-        !self.is_running && self.events.is_empty() && self.controllers.is_empty() && self.commands.is_empty()
+        let has_keys = !self.controllers.is_empty() || !self.backlog.is_empty();
+        !self.is_running && self.events.is_empty() && !has_keys && self.commands.is_empty()
     }
 
     fn keys_of(&mut self, controller: usize) -> &mut VecDeque<Key> {
@@ -129,6 +195,8 @@ struct WorkItemState {
     timer: Option<Instant>,
     /// The time at which the key became ready.
     ready_since: Option<Instant>,
+    /// Set while the key is queued or in flight only because of a resync.
+    backlog_position: Option<BacklogPosition>,
 }
 
 /// The `workqueue_*` metrics of one controller.
@@ -164,6 +232,15 @@ pub struct ControllerWorkQueue {
     flows: BTreeMap<FlowId, Flow>,
     /// The flows that can run a batch now, ordered by cost.
     runnable: BTreeSet<(Duration, FlowId)>,
+    /// The flows that can run only a batch from their backlog, ordered by [`Flow::backlog_rank`].
+    backlogged: BTreeSet<(Duration, FlowId)>,
+    /// The running flow that was taken from `backlogged`, and the time until which the others wait for it.
+    running_backlog: Option<(FlowId, Instant)>,
+    /// Whether `backlogged` goes before `runnable`. They take turns, in case only one worker is free.
+    is_backlog_next: bool,
+    /// The number of keys that have a backlog position.
+    backlog_count: usize,
+    backlog_sequence: u64,
     /// The cost of the flow that was served last. No flow's cost is lower, so that being idle earns no credit.
     virtual_time: Duration,
     ready_count: usize,
@@ -181,6 +258,11 @@ impl ControllerWorkQueue {
             metrics: controllers.iter().map(WorkQueueMetrics::new).collect(),
             flows: BTreeMap::new(),
             runnable: BTreeSet::new(),
+            backlogged: BTreeSet::new(),
+            running_backlog: None,
+            is_backlog_next: false,
+            backlog_count: 0,
+            backlog_sequence: 0,
             virtual_time: Duration::ZERO,
             ready_count: 0,
             bytes: 0,
@@ -189,14 +271,20 @@ impl ControllerWorkQueue {
         }
     }
 
-    /// Changes a flow, and keeps `runnable` up to date.
+    /// Changes a flow, and keeps `runnable` and `backlogged` up to date.
     fn update_flow<T>(&mut self, id: FlowId, change: impl FnOnce(&mut Flow) -> T) -> T {
         let mut flow = self.flows.remove(&id).unwrap_or_default();
         self.runnable.remove(&(flow.cost, id.clone()));
+        if let Some(rank) = flow.backlog_rank() {
+            self.backlogged.remove(&(rank, id.clone()));
+        }
         flow.cost = flow.cost.max(self.virtual_time);
         let result = change(&mut flow);
         if flow.is_runnable() {
             self.runnable.insert((flow.cost, id.clone()));
+        }
+        if let Some(rank) = flow.backlog_rank() {
+            self.backlogged.insert((rank, id.clone()));
         }
         if !flow.is_idle() {
             self.flows.insert(id, flow);
@@ -214,30 +302,75 @@ impl ControllerWorkQueue {
         self.update_flow(flow, |flow| flow.events.retain(|event| *event > revision));
     }
 
-    /// Marks a key as ready to be reconciled, or as dirty if it is in flight.
+    /// Marks a key as ready to be reconciled ahead of the backlog, or as dirty if it is in flight.
     pub fn enqueue(&mut self, item: WorkItem) {
-        let entry = self.entries.entry(item.clone()).or_default();
-        if entry.in_flight {
-            entry.dirty = true;
-        } else if !entry.queued {
-            entry.queued = true;
-            entry.ready_since = Some(Instant::now());
-            self.ready_count += 1;
-            self.metrics[item.0].adds.increment(1);
-            self.metrics[item.0].depth.increment(1.0);
-            self.update_flow(FlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
+        let is_new = self.mark_ready(&item);
+        let Some(entry) = self.entries.get_mut(&item) else { return };
+        let position = entry.backlog_position.take();
+        self.backlog_count -= usize::from(position.is_some());
+
+        if is_new || (entry.queued && position.is_some()) {
+            self.update_flow(FlowId::for_item(&item), |flow| {
+                if let Some(position) = position {
+                    flow.backlog.remove(&position);
+                }
+                flow.keys_of(item.0).push_back(item.1);
+            });
         }
+    }
+
+    /// Adds a key of a resync to its flow's backlog. A key that is ready keeps its place, and one that is in flight is
+    /// marked as dirty.
+    pub fn enqueue_resync(&mut self, item: WorkItem, priority: ResyncPriority) {
+        if self.mark_ready(&item)
+            && let Some(entry) = self.entries.get_mut(&item)
+        {
+            let position = (priority, self.backlog_sequence);
+            entry.backlog_position = Some(position);
+            self.backlog_sequence += 1;
+            self.backlog_count += 1;
+            self.update_flow(FlowId::for_item(&item), |flow| flow.backlog.insert(position, item));
+        }
+    }
+
+    /// Marks a key as queued, or as dirty if it is in flight. Returns whether the caller must add it to its flow.
+    fn mark_ready(&mut self, item: &WorkItem) -> bool {
+        let entry = self.entries.entry(item.clone()).or_default();
+        entry.dirty |= entry.in_flight;
+        if entry.in_flight || entry.queued {
+            return false;
+        }
+        entry.queued = true;
+        entry.ready_since = Some(Instant::now());
+        self.ready_count += 1;
+        self.metrics[item.0].adds.increment(1);
+        self.metrics[item.0].depth.increment(1.0);
+        true
+    }
+
+    /// Chooses the flow that runs the next batch.
+    fn next_flow(&mut self) -> Option<FlowId> {
+        if self.running_backlog.is_none()
+            && (self.is_backlog_next || self.runnable.is_empty())
+            && let Some((_, id)) = self.backlogged.first()
+        {
+            self.running_backlog = Some((id.clone(), Instant::now() + SLOW_BACKLOG_BATCH));
+            self.is_backlog_next = false;
+            return Some(id.clone());
+        }
+        let (cost, id) = self.runnable.first()?;
+        self.virtual_time = self.virtual_time.max(*cost);
+        self.is_backlog_next = true;
+        Some(id.clone())
     }
 
     /// Takes the next batch and marks its keys as in flight. Its flow runs no other batch until [`Self::finish`].
     pub fn take(&mut self) -> Option<ReconcileBatch> {
-        let (cost, id) = self.runnable.first().filter(|_| self.bytes < MAX_TOTAL_BYTES)?.clone();
-        self.virtual_time = self.virtual_time.max(cost);
-        let batch = self.update_flow(id.clone(), |flow| {
-            flow.is_running = true;
-            let events = flow.events.drain(..flow.events.len().min(MAX_BATCH_EVENTS)).collect();
-            ReconcileBatch { flow: id, events, items: std::iter::from_fn(|| flow.pop()).take(MAX_BATCH_KEYS).collect() }
-        });
+        if self.bytes >= MAX_TOTAL_BYTES {
+            return None;
+        }
+        let id = self.next_flow()?;
+        let batch = self.update_flow(id.clone(), |flow| flow.start_batch(id));
         self.ready_count -= batch.items.len();
         for item in &batch.items {
             self.metrics[item.0].depth.decrement(1.0);
@@ -257,18 +390,27 @@ impl ControllerWorkQueue {
 
     /// Completes a batch that ran for `elapsed`, and requeues its unprocessed work.
     pub fn finish(&mut self, ReconcileBatch { flow, events, items }: ReconcileBatch, elapsed: Duration) {
+        self.running_backlog.take_if(|(running, _)| *running == flow);
         self.ready_count += items.len();
-        for item in &items {
+        let mut changed = Vec::new();
+        let mut backlog = Vec::new();
+        for item in items {
             self.metrics[item.0].depth.increment(1.0);
-            if let Some(entry) = self.entries.get_mut(item) {
-                (entry.queued, entry.in_flight, entry.dirty) = (true, false, false);
+            let Some(entry) = self.entries.get_mut(&item) else { continue };
+            (entry.queued, entry.in_flight, entry.dirty) = (true, false, false);
+            match entry.backlog_position {
+                Some(position) => backlog.push((position, item)),
+                None => changed.push(item),
             }
         }
+
         self.update_flow(flow, |flow| {
             flow.is_running = false;
-            flow.cost += BATCH_COST + elapsed;
+            let cost = if flow.batches_since_backlog == 0 { &mut flow.backlog_cost } else { &mut flow.cost };
+            *cost += BATCH_COST + elapsed;
             events.into_iter().rev().for_each(|revision| flow.events.push_front(revision));
-            items.into_iter().rev().for_each(|(controller, key)| flow.keys_of(controller).push_front(key));
+            changed.into_iter().rev().for_each(|(controller, key)| flow.keys_of(controller).push_front(key));
+            flow.backlog.extend(backlog);
         });
     }
 
@@ -296,6 +438,7 @@ impl ControllerWorkQueue {
     pub fn done(&mut self, item: WorkItem, failed: bool, requeue_after: Option<Duration>, now: Instant) {
         let Some(entry) = self.entries.get_mut(&item) else { return };
         entry.in_flight = false;
+        self.backlog_count -= usize::from(entry.backlog_position.take().is_some());
         let commands = std::mem::take(&mut entry.commands);
         let bytes = std::mem::take(&mut entry.bytes);
         entry.failures = if failed { entry.failures.saturating_add(1) } else { 0 };
@@ -327,8 +470,9 @@ impl ControllerWorkQueue {
         }
     }
 
-    /// Enqueues the keys whose requeue timer has expired.
+    /// Enqueues the keys whose requeue timer has expired, and stops waiting for a slow batch from a backlog.
     pub fn tick(&mut self, now: Instant) {
+        self.running_backlog.take_if(|(_, until)| *until <= now);
         while let Some(((at, item), ())) = self.timers.first_key_value() {
             if *at > now {
                 return;
@@ -343,9 +487,16 @@ impl ControllerWorkQueue {
         }
     }
 
-    /// Returns the time at which the next requeue timer expires.
+    /// Returns the time at which [`Self::tick`] is due.
     pub fn next_timer(&self) -> Option<Instant> {
-        self.timers.first_key_value().map(|((at, _), ())| *at)
+        let requeue_at = self.timers.first_key_value().map(|((at, _), ())| *at);
+        let slow_at = self.running_backlog.as_ref().map(|(_, until)| *until);
+        requeue_at.into_iter().chain(slow_at).min()
+    }
+
+    /// Returns whether any key of a resync has yet to be reconciled.
+    pub fn has_backlog(&self) -> bool {
+        self.backlog_count > 0
     }
 
     /// Returns the number of keys that are ready to be reconciled.
@@ -466,5 +617,63 @@ mod tests {
         queue.enqueue(item("a"));
         assert_eq!(next(&mut queue), Some(item("a")));
         assert_eq!(queue.next_timer(), None, "taken: the timer is no longer needed");
+    }
+
+    /// Returns a queue with 100 keys in the backlog of each namespace.
+    fn resyncing(namespaces: &[&str]) -> ControllerWorkQueue {
+        let mut queue = ControllerWorkQueue::new(control::controllers::ALL);
+        for namespace in namespaces {
+            (0..100).for_each(|number| queue.enqueue_resync(key_in(namespace, number), ResyncPriority::Normal));
+        }
+        queue
+    }
+
+    #[test]
+    fn changes_go_ahead_of_a_resync_and_each_key_is_reconciled_once() {
+        let mut queue = resyncing(&["a"]);
+        let running = queue.take().expect("due");
+        // One key is in the running batch, one in the backlog, and one is new.
+        let changed = [5, 99, 100].map(|number| key_in("a", number));
+        changed.iter().for_each(|item| queue.enqueue(item.clone()));
+        queue.finish(running, Duration::ZERO);
+
+        let order = Vec::from_iter(std::iter::from_fn(|| next(&mut queue)));
+        assert_eq!(order[..3], changed);
+        assert_eq!(order.len(), 101);
+        assert!(queue.has_backlog());
+        order.into_iter().for_each(|item| queue.done(item, false, None, Instant::now()));
+        assert!(!queue.has_backlog() && queue.entries.is_empty() && queue.flows.is_empty());
+        assert_eq!(queue.ready_count(), 0);
+    }
+
+    #[test]
+    fn endless_changes_do_not_starve_a_resync() {
+        let mut queue = resyncing(&["busy", "quiet"]);
+        for _ in 0..100 * (MAX_BATCHES_AHEAD_OF_BACKLOG + 2) {
+            queue.enqueue(key_in("busy", 100));
+            let item = next(&mut queue).expect("due");
+            queue.done(item, false, None, Instant::now());
+        }
+        assert!(!queue.has_backlog());
+    }
+
+    #[test]
+    fn a_resync_occupies_one_worker_unless_its_batch_is_slow() {
+        let mut queue = resyncing(&["a", "b"]);
+        assert_eq!(queue.take().expect("due").items[0], key_in("a", 0));
+        assert!(queue.take().is_none());
+        queue.enqueue(key_in("b", 50));
+        assert_eq!(next(&mut queue), Some(key_in("b", 50)));
+        queue.tick(queue.next_timer().expect("a timer"));
+        assert_eq!(next(&mut queue), Some(key_in("b", 0)));
+    }
+
+    #[test]
+    fn early_keys_go_ahead_of_other_namespaces_for_a_limited_time() {
+        let mut queue = resyncing(&["a", "b"]);
+        (100..110).for_each(|number| queue.enqueue_resync(key_in("b", number), ResyncPriority::Early));
+        for expected in [key_in("b", 100), key_in("b", 101), key_in("a", 0)] {
+            assert_eq!(next_taking(&mut queue, EARLY_KEYS_CREDIT / 2), Some(expected));
+        }
     }
 }

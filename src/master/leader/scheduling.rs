@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::{PanicBackoff, block_in_place, panic_event};
+use super::term_status::{StartPhase, TermStatus};
 use crate::server::metrics::scheduler::{PendingPodsGauge, SchedulingPassMetrics};
 
 /// The source of the Events that this loop records.
@@ -87,8 +88,8 @@ fn excluded(backoff: &PanicBackoff, now: Instant) -> BTreeSet<Key> {
     excluded
 }
 
-/// Schedules pending pods and periodically runs the descheduler, until the term ends.
-pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
+/// Schedules pending pods and periodically runs the descheduler, until the term ends. Waits while `status` is paused.
+pub async fn run(leader: LeaderContext, term: Term, status: TermStatus, term_ended: CancellationToken) {
     let mut applied = leader.replica.applied_rate_limited();
     let mut contained = PanicIsolatedScheduler::default();
     let mut position = None;
@@ -99,6 +100,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
     let mut held: BTreeMap<Key, Option<String>> = BTreeMap::new();
     loop {
+        status.wait_until_resumed().await;
         if contained.retry_at.is_some_and(|at| at <= Instant::now()) {
             contained.rebuild();
             position = None;
@@ -134,6 +136,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
                 scheduler.schedule_except(state, &held, cx)
             };
             let placements = contained.run((&leader, term), &state, schedule).await;
+            status.finish(StartPhase::Scheduler);
             retry = placements.is_none();
             let mut placements = placements.unwrap_or_default();
             metrics::histogram!("hactl_scheduler_pass_seconds").record(started.elapsed().as_secs_f64());
@@ -143,7 +146,10 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             pending_pods.set(contained.scheduler.unschedulable());
             let pass = SchedulingPassMetrics::new(started, &placements);
             let writes = placements.iter_mut().flat_map(|placement| std::mem::take(&mut placement.writes));
-            let commands = writer.admit(writes.collect());
+            // Admission can call webhooks, and the lease may have lapsed during the pass.
+            let is_paused = status.is_paused();
+            retry |= is_paused;
+            let commands = if is_paused { Vec::new() } else { writer.admit(writes.collect()) };
             let unwritable = writer.held();
             for placement in placements.into_iter().filter(|placement| unwritable.contains_key(&placement.pod)) {
                 let node = match placement.decision {
@@ -159,7 +165,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             for outcome in leader.propose_all(term, commands).await {
                 match outcome {
                     Ok(outcome) => retry |= outcome.rejection.is_some(),
-                    Err(Error::Deposed(_)) => return,
+                    Err(Error::Deposed(_)) => retry = true,
                     Err(error) => {
                         tracing::warn!(%error, "binding failed; will retry");
                         retry = true;

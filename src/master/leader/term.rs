@@ -1,11 +1,15 @@
 //! Starts the leader loops when this member begins to lead, restarts one that panics, and stops them when it no longer
 //! leads.
+//!
+//! A lapse of the lease only pauses the controllers and the scheduler: load causes lapses, and their start would add to
+//! it. The periodic loops are restarted, because what they have observed before a lapse is too old to act on.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::task::Supervisor;
+use control::Controller;
 use control::controllers::ALL;
 use replica::{Leadership, Term};
 use state::Key;
@@ -13,12 +17,15 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::term_status::TermStatus;
 use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
 use crate::health::{allow_long_waits, track_steps};
 use crate::storage::records;
 
 /// Delay before all loops start again if one has returned while its term continues.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Maximum duration of a pause, after which the loops are stopped. It is below the limit of [`track_steps`].
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 impl LeaderContext {
     /// Starts the grace periods of a new term. After a power cut, this master has `followed` no leader, or only too
@@ -39,6 +46,11 @@ impl LeaderContext {
 
     /// Runs the leader loops whenever this member leads, until `tasks` stop. Returns when the last loop has stopped.
     pub async fn run(self, tasks: Supervisor) {
+        self.run_with(ALL, tasks).await;
+    }
+
+    /// Like [`Self::run`], with the given controllers.
+    pub(super) async fn run_with(self, controllers: &'static [Controller], tasks: Supervisor) {
         let shutdown = tasks.stop_token();
         let mut leadership = self.replica.leadership();
         let mut last_term = None;
@@ -84,26 +96,15 @@ impl LeaderContext {
             }
             last_term = Some(term);
             let term_ended = shutdown.child_token();
-            let mut loops = self.start(&tasks, term, &term_ended);
-            let failed = tokio::select! {
-                () = shutdown.cancelled() => false,
-                _ = leadership.wait_for(|now| now.leading != Some(term)) => false,
-                // A loop ends early only when its term is over.
-                Some(result) = loops.join_next() => {
-                    if let Err(failed) = result {
-                        tracing::error!(term, error = %failed, "a leader loop failed; restarting all leader loops");
-                    }
-                    true
-                }
-            };
-            let over = Instant::now();
+            let status = TermStatus::new();
+            let mut loops = self.start_pausable(controllers, &tasks, term, &status, &term_ended);
+            lapsed = self.follow_lease(&tasks, term, &status, &mut loops).await;
             term_ended.cancel();
             // Abort the loops: without a quorum a proposal may block for a long time, and its outcome is no longer
             // needed.
             loops.shutdown().await;
             tracing::info!(term, "leader loops ended");
-            if !failed || !self.still_leads(term) {
-                lapsed = Some(over);
+            if lapsed.is_some() {
                 continue;
             }
             // The term continues after a failure. A short delay keeps a failing loop from spinning.
@@ -119,21 +120,84 @@ impl LeaderContext {
         self.replica.leadership().borrow().leading == Some(term)
     }
 
-    fn start(&self, tasks: &Supervisor, term: Term, term_ended: &CancellationToken) -> JoinSet<()> {
+    /// Runs the periodic loops while this member holds the lease, and pauses the `pausable` ones while it does not.
+    ///
+    /// Returns when all loops must stop: with the time at which the lease lapsed, or `None` if a loop has failed.
+    async fn follow_lease(
+        &self,
+        tasks: &Supervisor,
+        term: Term,
+        status: &TermStatus,
+        pausable: &mut JoinSet<()>,
+    ) -> Option<Instant> {
+        let shutdown = tasks.stop_token();
+        let mut leadership = self.replica.leadership();
+        loop {
+            let lease_ended = shutdown.child_token();
+            let mut periodic = self.start_periodic(tasks, term, &lease_ended);
+            let failure = tokio::select! {
+                biased;
+                () = shutdown.cancelled() => None,
+                _ = leadership.wait_for(|now| now.leading != Some(term)) => None,
+                Some(result) = pausable.join_next() => Some(result),
+                // Such a loop returns when it meets a lapse, which can be too short to be seen here.
+                Some(result) = periodic.join_next() => result.is_err().then_some(result),
+            };
+            let lapsed_at = Instant::now();
+            status.set_paused(true);
+            lease_ended.cancel();
+            periodic.shutdown().await;
+
+            if let Some(result) = failure {
+                if let Err(error) = result {
+                    tracing::error!(term, %error, "a leader loop failed; restarting all leader loops");
+                }
+                return (!self.still_leads(term)).then_some(lapsed_at);
+            }
+            let barrier = tokio::time::timeout(MAX_PAUSE, self.wait_for_barrier(term));
+            if state::mutants::is_chosen("doubled-pod") || shutdown.run_until_cancelled(barrier).await != Some(Ok(true))
+            {
+                return Some(lapsed_at);
+            }
+
+            let pause = lapsed_at.elapsed();
+            self.heartbeats.exclude_outage(pause);
+            status.set_paused(false);
+            tracing::info!(term, ?pause, "leader lease renewed; resuming controllers and scheduler");
+        }
+    }
+
+    fn start_pausable(
+        &self,
+        controllers: &'static [Controller],
+        tasks: &Supervisor,
+        term: Term,
+        status: &TermStatus,
+        term_ended: &CancellationToken,
+    ) -> JoinSet<()> {
         tracing::info!(
             term,
             revision = self.replica.local_state().revision(),
             "leading: starting controllers and scheduler"
         );
         let mut loops = JoinSet::new();
-        let controllers = |leader, term, term_ended| controllers::run(ALL, leader, term, term_ended);
+        let shared = status.clone();
+        let reconcile = move |leader, term, ended| controllers::run(controllers, leader, term, shared.clone(), ended);
+        loops.spawn(self.clone().supervise(tasks, "controllers", term, term_ended, reconcile));
+
+        let shared = status.clone();
+        let schedule = move |leader, term, ended| scheduling::run(leader, term, shared.clone(), ended);
+        loops.spawn(self.clone().supervise(tasks, "scheduling", term, term_ended, schedule));
+        loops
+    }
+
+    fn start_periodic(&self, tasks: &Supervisor, term: Term, lease_ended: &CancellationToken) -> JoinSet<()> {
+        let mut loops = JoinSet::new();
         let autoscaling = |leader, term, _| allow_long_waits(autoscaling::run(leader, term));
-        loops.spawn(self.clone().supervise(tasks, "controllers", term, term_ended, controllers));
-        loops.spawn(self.clone().supervise(tasks, "scheduling", term, term_ended, scheduling::run));
-        loops.spawn(self.clone().supervise(tasks, "autoscaling", term, term_ended, autoscaling));
-        loops.spawn(self.clone().supervise(tasks, "nodes", term, term_ended, node_lifecycle::run));
-        loops.spawn(self.clone().supervise(tasks, "history", term, term_ended, compaction::run));
-        loops.spawn(self.clone().supervise(tasks, "quota", term, term_ended, quota::run));
+        loops.spawn(self.clone().supervise(tasks, "autoscaling", term, lease_ended, autoscaling));
+        loops.spawn(self.clone().supervise(tasks, "nodes", term, lease_ended, node_lifecycle::run));
+        loops.spawn(self.clone().supervise(tasks, "history", term, lease_ended, compaction::run));
+        loops.spawn(self.clone().supervise(tasks, "quota", term, lease_ended, quota::run));
         loops
     }
 
@@ -160,7 +224,7 @@ impl LeaderContext {
             let start = || async {
                 // The loop's last proposals may still be applied, and must not be planned a second time.
                 let is_restart = has_started.swap(true, Ordering::Relaxed);
-                if !is_restart || self.commit_barrier(term).await {
+                if !is_restart || self.wait_for_barrier(term).await {
                     track_steps(self.progress.clone(), run(self.clone(), term, loop_ended.clone())).await;
                 }
 

@@ -10,17 +10,17 @@ use base::task::report_panic;
 use control::admission::{self, AdmittedPlan, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::index_cache::PodIndexCache;
-use control::object::{quarantine, query};
+use control::object::quarantine;
 use control::timers::ClockStep;
 use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use state::{ChangeEvent, Key, Revision, State};
+use state::{Key, Revision};
 use tokio::time::Instant;
 
-use super::LeaderContext;
 use super::panic_isolation::{catch_panic, panic_event, poll_in_place};
 use super::queue::{FlowId, MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem};
+use super::{LeaderContext, resync};
 
 /// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -108,7 +108,8 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
     while let Some(revision) = result.unfinished.events.pop_front() {
         let Some(event) = state.events_after(revision - 1).ok().and_then(|mut events| events.next()) else {
             let flow = &result.unfinished.flow;
-            result.to_enqueue.extend(resync(controllers, &state).into_iter().filter(|(_, key)| may_affect(flow, key)));
+            let items = resync::all_keys(controllers, &state);
+            result.to_enqueue.extend(items.into_iter().filter(|(_, key)| may_affect(flow, key)));
             result.resynced_at = Some(state.revision());
             return;
         };
@@ -192,28 +193,4 @@ fn reconcile(
     let not_before =
         (scan_time > SLOW_RECONCILE_THRESHOLD).then(|| Instant::now() + MAX_COOLDOWN.min(scan_time * COOLDOWN_FACTOR));
     ReconcileResult { item, plan, is_waiting, commands, bytes, not_before }
-}
-
-/// Returns all keys of all controllers, for a full resync.
-pub fn resync(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
-    let keys = |controller: &Controller| {
-        catch_panic("controller", format_args!("{} resync", controller.name), || (controller.resync)(state))
-            .unwrap_or_else(|| resync_one_by_one(controller, state))
-    };
-    controllers
-        .iter()
-        .enumerate()
-        .flat_map(|(index, controller)| keys(controller).into_iter().map(move |key| (index, key)))
-        .collect()
-}
-
-/// Maps each watched object to keys as if it had just been created. Otherwise one object that makes a controller's
-/// resync panic would hide all of that controller's keys from every new leader.
-fn resync_one_by_one(controller: &Controller, state: &State) -> Vec<Key> {
-    let watched = query::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
-    let keys = watched.filter_map(|(key, record)| {
-        let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
-        catch_panic("controller", format_args!("{} {key}", controller.name), || (controller.keys)(state, &event))
-    });
-    BTreeSet::from_iter(keys.flatten()).into_iter().collect()
 }
