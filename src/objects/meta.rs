@@ -307,7 +307,7 @@ pub fn semantic_eq(one: &Value, other: &Value) -> bool {
 
 /// Returns whether two values of the field named `key` are semantically equal; see `semantic_eq`.
 pub fn field_semantic_eq(key: &str, one: &Value, other: &Value) -> bool {
-    are_fields_equal(key, one, other, true)
+    json_eq(one, other) || are_fields_equal(key, one, other, true)
 }
 
 /// Returns whether two pod templates describe the same pods. Unlike in [`semantic_eq`], a pointer to an empty value

@@ -203,12 +203,20 @@ fn remove_nulled(doc: &mut Map<String, Value>, patch: &Map<String, Value>) {
 /// # Errors
 /// Returns [`PatchError::Malformed`] and leaves the document unchanged if a directive or list item is invalid.
 pub fn strategic(kind: &Kind, doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
-    let (Value::Object(original), Value::Object(patch)) = (&*doc, patch) else {
+    let (Value::Object(original), Value::Object(patch)) = (doc, patch) else {
         return Err(malformed("a strategic merge patch must be an object"));
     };
     let schema = schema::kind_or_metadata(&kind.api_version(), &kind.kind);
-    let merged = merge_map(original.clone(), patch, Some(schema), &mut 0)?;
-    *doc = Value::Object(merged);
+    if patch.keys().any(|key| is_directive(key)) {
+        *original = merge_map(original.clone(), patch, Some(schema), &mut 0)?;
+        return Ok(());
+    }
+
+    // Only the members that the patch names can change, so the others need no copy.
+    let named = patch.keys().filter_map(|key| Some((key.clone(), original.get(key)?.clone())));
+    let merged = merge_map(named.collect(), patch, Some(schema), &mut 0)?;
+    remove_nulled(original, patch);
+    original.extend(merged);
     Ok(())
 }
 

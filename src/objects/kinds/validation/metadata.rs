@@ -12,6 +12,14 @@ pub(crate) const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foreg
 const MAX_LABELS: usize = 1000;
 
 pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    let mut found = FieldErrors::default();
+    validate_fields(kind, &new.without_paths(), old.map(FieldRef::without_paths).as_ref(), &mut found);
+    if !found.is_empty() {
+        validate_fields(kind, new, old, errors);
+    }
+}
+
+fn validate_fields(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let metadata = new.field("metadata");
     validate_name(kind, &metadata, old, errors);
     validate_namespace(kind, &metadata, errors);

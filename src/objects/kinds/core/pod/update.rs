@@ -10,6 +10,9 @@ use crate::{FieldErrors, FieldRef, meta};
 const IMMUTABLE_SPEC_MESSAGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    if meta::json_eq(new.value, old.value) {
+        return;
+    }
     for list in ["containers", "initContainers"] {
         if new.field(list).len() != old.field(list).len() {
             return errors.push(new.field(list).forbidden("pod updates may not add or remove containers"));
