@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
 use http::StatusCode;
+use objects::apply::DetachedManagedFields;
 use objects::meta;
 use serde_json::Value;
 use state::{CommandRejection, Precondition, PutObjectOp, State, StoreTransactionOp};
@@ -15,7 +16,7 @@ use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::consistency;
 use crate::verbs::custom_resources::{self, EncodedObject};
-use crate::verbs::write::{self, FieldOwner, MAX_ATTEMPTS};
+use crate::verbs::write::{self, FieldOwner, FieldTracking, MAX_ATTEMPTS};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
 const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
@@ -64,12 +65,19 @@ pub async fn create_object(
         let name = meta::name(&object).to_owned();
         let state = call.replica().local_state();
         custom_resources::check_creatable(call, &name, &state)?;
+
+        // The result of an apply contains its entries already, and a dry run responds with the object.
+        let is_detached = !field_manager.is_apply
+            && !options.dry_run
+            && write::may_detach_fields(call, AdmissionOperation::Create, &state);
+        let mut detached = is_detached.then(DetachedManagedFields::default);
+        let tracking = FieldTracking { owner: field_manager, detached: detached.as_mut() };
         let written = (&mut object, None);
-        write::admit(call, AdmissionOperation::Create, written, Some(field_manager), &mut cx, &state).await?;
+        write::admit(call, AdmissionOperation::Create, written, Some(tracking), &mut cx, &state).await?;
         if !options.dry_run {
             custom_resources::update_definition_status(call, &mut object, None, &state);
         }
-        let EncodedObject { put, definition } = custom_resources::encode(call, &object, None, &state).await?;
+        let EncodedObject { put, definition } = custom_resources::encode(call, &object, detached, None, &state).await?;
         if options.dry_run {
             check_dry_run(call, &put, &state)?;
             // The defaults of a custom object's status are added when it is encoded.
@@ -79,6 +87,9 @@ pub async fn create_object(
             control::object::private::remove(call.kind.resource(), &mut object);
             return Ok(ApiWriteResponse { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
+
+        // The parsed object is many times as large as its record, and is not held while the write commits.
+        drop(object);
         let preconditions = definition.into_iter().chain([Precondition::absent(put.key.clone())]).collect();
         let outcome = write::propose(call, &cx, preconditions, vec![StoreTransactionOp::put(put.clone())]).await?;
         match outcome.rejection {

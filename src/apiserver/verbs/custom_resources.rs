@@ -98,18 +98,23 @@ pub struct EncodedObject {
 }
 
 /// Encodes an admitted object of the requested version. A custom object is first converted to the storage version, and
-/// gets the defaults that a read would add. `current` is the record that it replaces.
+/// gets the defaults that a read would add. `current` is the record that it replaces, and `detached` has the
+/// `managedFields` of a built-in object that does not contain them.
 ///
 /// # Errors
 /// 500 if the conversion fails, or the errors of [`check_definition`] and [`write::encode_put`].
 pub async fn encode(
     call: &RequestContext,
     object: &Value,
+    detached: Option<apply::DetachedManagedFields>,
     current: Option<&Record>,
     state: &State,
 ) -> Result<EncodedObject> {
     let Some(resource) = call.custom_resource() else {
         let mut put = write::encode_put(&call.kind, object)?;
+        if let Some(entries) = &detached {
+            write::attach_fields(&call.kind, &mut put, entries)?;
+        }
         if private::is_supported(state) {
             private::hide(&mut put);
         }

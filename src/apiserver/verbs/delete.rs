@@ -257,7 +257,7 @@ async fn try_delete(
                 eviction::set_disruption_target(&mut object, &cx);
             }
             let EncodedObject { put, definition } =
-                custom_resources::encode(call, &object, Some(record), state).await?;
+                custom_resources::encode(call, &object, None, Some(record), state).await?;
             preconditions.extend(definition);
             (StoreTransactionOp::put(put), ApiDeleteResult::Terminating { object })
         }

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
-use control::object::quarantine;
+use control::object::{quarantine, record};
 use http::StatusCode;
+use objects::apply::DetachedManagedFields;
 use objects::kinds::decode_builtin_type;
 use objects::patch::{self, PatchError};
 use objects::{FieldError, FieldErrorType, meta};
@@ -26,7 +27,7 @@ use crate::request::{body, negotiate};
 use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
-use crate::verbs::write::{self, FieldOwner, MAX_ATTEMPTS};
+use crate::verbs::write::{self, FieldOwner, FieldTracking, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
 /// The change that an update or patch request makes to the current object.
@@ -35,6 +36,21 @@ enum RequestedObjectUpdate {
     Patch(PatchFormat, ParsedRequestBody),
     /// The decoded configuration of a server-side apply.
     Apply(Value),
+}
+
+impl RequestedObjectUpdate {
+    /// Returns whether this is a patch that may read or edit the `managedFields` of the current object.
+    fn may_patch_managed_fields(&self) -> bool {
+        match self {
+            Self::Put(_) | Self::Apply(_) => false,
+            Self::Patch(PatchFormat::Json, _) => true,
+            Self::Patch(PatchFormat::Merge | PatchFormat::Strategic, patch) => {
+                let metadata = meta::field(&patch.value, "metadata").and_then(Value::as_object);
+                // A directive, such as `$setElementOrder`, precedes the name.
+                metadata.is_some_and(|metadata| metadata.keys().any(|key| key.ends_with("managedFields")))
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -166,15 +182,21 @@ async fn try_update(
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
     let served = custom_objects::read_record(call, record.clone()).await?;
-    let mut old = control::object::record::parse_complete(&*call.decrypt(&served)?).map_err(StatusError::internal)?;
+    let plaintext = call.decrypt(&served)?;
+    let may_detach =
+        !change.may_patch_managed_fields() && write::may_detach_fields(call, AdmissionOperation::Update, state);
+    let mut detached = if may_detach { DetachedManagedFields::decode(&plaintext.managed_fields) } else { None };
+    let parse = if detached.is_some() { record::parse } else { record::parse_complete };
+    let mut old = parse(&plaintext).map_err(StatusError::internal)?;
     // An earlier version stored zero values as they were sent, which must not look like a change.
     call.kind.normalize(&mut old);
+
     let mut cx = call.server.context();
-    let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
+    let mut tracking = FieldTracking { owner: field_manager, detached: detached.as_mut() };
+    let mut object = updated_object(call, change, &old, &mut tracking, options, &cx)?;
     check_preconditions(call, &object, record)?;
     let finalizers = namespace_finalizers(call, &object);
-    write::admit(call, AdmissionOperation::Update, (&mut object, Some(&old)), Some(field_manager), &mut cx, state)
-        .await?;
+    write::admit(call, AdmissionOperation::Update, (&mut object, Some(&old)), Some(tracking), &mut cx, state).await?;
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
         let errors = objects::kinds::validate_namespace_finalize(&object, &old);
@@ -185,7 +207,8 @@ async fn try_update(
     if !options.dry_run {
         custom_resources::update_definition_status(call, &mut object, Some(&old), state);
     }
-    let EncodedObject { put, definition } = custom_resources::encode(call, &object, Some(record), state).await?;
+    let EncodedObject { put, definition } =
+        custom_resources::encode(call, &object, detached, Some(record), state).await?;
     if options.dry_run {
         write::check_quota(call, &put, state)?;
         return Ok(write::result(call, StatusCode::OK, put, record.revision).await?);
@@ -193,6 +216,9 @@ async fn try_update(
     let key = call.key();
     let is_removed =
         super::delete::is_ready_for_removal(&call.kind, &object) && !custom_resources::has_custom_objects(&key, state);
+
+    // The parsed objects are many times as large as their records, and are not held while the write commits.
+    drop((object, old));
     let op = if is_removed { StoreTransactionOp::delete(key.clone()) } else { StoreTransactionOp::put(put.clone()) };
     let preconditions = [Precondition::revision(key, record.revision)].into_iter().chain(definition).collect();
     let outcome = write::propose(call, &cx, preconditions, vec![op]).await?;
@@ -216,7 +242,7 @@ fn updated_object(
     call: &RequestContext,
     change: &RequestedObjectUpdate,
     old: &Value,
-    field_manager: &FieldOwner<'_>,
+    tracking: &mut FieldTracking<'_>,
     options: &WriteOptions,
     cx: &control::ReconcileContext,
 ) -> Result<Value> {
@@ -237,7 +263,7 @@ fn updated_object(
             (object, parsed.duplicates.clone())
         }
         RequestedObjectUpdate::Apply(applied) => {
-            return field_manager.apply(call, Some(old), applied, options.force, cx);
+            return tracking.apply(call, Some(old), applied, options.force, cx);
         }
     };
     if matches!(change, RequestedObjectUpdate::Patch(..)) {
@@ -362,7 +388,8 @@ async fn create_by_apply(
         let reason = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
         return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
     }
-    let mut object = field_manager.apply(call, None, applied, options.force, &call.server.context())?;
+    let mut tracking = FieldTracking { owner: field_manager, detached: None };
+    let mut object = tracking.apply(call, None, applied, options.force, &call.server.context())?;
     write::check_name_and_namespace(call, &mut object)?;
     create::create_object(call, &object, field_manager, options).await
 }

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use control::admission::dynamic::{AdmissionRequestOptions, GroupVersion};
+use control::admission::dynamic::{AdmissionRequestOptions, AdmissionTarget, GroupVersion};
 use control::admission::{
     self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission,
 };
 use control::budget;
 use control::object::encryption;
 use http::StatusCode;
-use objects::apply::{self, ApplyError};
+use objects::apply::{self, ApplyError, DetachedManagedFields};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
@@ -192,11 +192,11 @@ pub async fn admit(
     call: &RequestContext,
     operation: AdmissionOperation,
     (object, old): (&mut Value, Option<&Value>),
-    field_manager: Option<&FieldOwner<'_>>,
+    tracking: Option<FieldTracking<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
-    admit_with_options(call, (operation, || request_options(call)), (object, old), field_manager, cx, state).await
+    admit_with_options(call, (operation, || request_options(call)), (object, old), tracking, cx, state).await
 }
 
 /// Like [`admit`], for a request whose options are not only in its query. A deletion has no field manager.
@@ -207,7 +207,7 @@ pub async fn admit_with_options(
     call: &RequestContext,
     (operation, options): (AdmissionOperation, impl FnOnce() -> AdmissionRequestOptions),
     (object, old): (&mut Value, Option<&Value>),
-    field_manager: Option<&FieldOwner<'_>>,
+    tracking: Option<FieldTracking<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
@@ -215,6 +215,7 @@ pub async fn admit_with_options(
         call.warnings.add(meta::remove_duplicate_owners(object));
     }
     let seed = cx.next_random();
+    let field_manager = tracking.as_ref().map(|tracking| tracking.owner);
     let client = WriteContext {
         field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
         uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
@@ -234,6 +235,7 @@ pub async fn admit_with_options(
         settings: &cx.settings,
     };
     let mut write = WriteUnderAdmission::new(request, WriteOrigin::Client(client), state);
+    write.detached_fields = tracking.and_then(|tracking| tracking.detached);
     let admitted = if write.needs_dynamic_admission() || call.kind.has_slow_rules() {
         write.options = options();
         call.work.run_on_pool(Box::pin(admission::admit(&mut write))).await
@@ -253,6 +255,21 @@ pub async fn admit_with_options(
     })
 }
 
+/// Returns whether the `managedFields` of a write may be kept apart from its object, because nothing reads them there.
+/// Admission webhooks and policies, conversion webhooks and the status update of a CustomResourceDefinition do.
+pub fn may_detach_fields(call: &RequestContext, operation: AdmissionOperation, state: &State) -> bool {
+    let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
+    !call.kind.has_free_form_content() && !call.server.config.settings.dynamic_admission.may_match(&target, state)
+}
+
+/// The field manager of a write, and the place where it is recorded.
+pub struct FieldTracking<'a> {
+    /// The new owner of the written fields.
+    pub owner: &'a FieldOwner<'a>,
+    /// The `managedFields`, unless they are in the object; see [`may_detach_fields`].
+    pub detached: Option<&'a mut DetachedManagedFields>,
+}
+
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
 /// fields.
 pub struct FieldOwner<'a> {
@@ -264,22 +281,26 @@ pub struct FieldOwner<'a> {
     pub is_apply: bool,
 }
 
-impl FieldOwner<'_> {
+impl FieldTracking<'_> {
     /// Merges an applied configuration into the live object (server-side apply) and returns the result.
     ///
     /// # Errors
     /// 409 for conflicts with other field managers, 400 for a malformed configuration.
     pub fn apply(
-        &self,
+        &mut self,
         call: &RequestContext,
         live: Option<&Value>,
         applied: &Value,
         force: bool,
         cx: &control::ReconcileContext,
     ) -> Result<Value> {
-        let mut write = apply::FieldManagerContext::new(&call.kind, self.manager, self.subresource, cx.now);
+        let mut write = apply::FieldManagerContext::new(&call.kind, self.owner.manager, self.owner.subresource, cx.now);
         write.served_version = call.served_version.map(objects::NonStorageApiVersion::api_version);
-        apply::apply(live, applied, &write, force).map_err(|error| match &error {
+        let result = match &mut self.detached {
+            Some(entries) => entries.apply(live, applied, &write, force),
+            None => apply::apply(live, applied, &write, force),
+        };
+        result.map_err(|error| match &error {
             ApplyError::Malformed(reason) => StatusError::bad_request(reason),
             ApplyError::Conflicts(conflicts) => {
                 let status = StatusError::apply_conflict(error.to_string());
@@ -324,6 +345,16 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
 pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutObjectOp> {
     let put = admission::encode(kind, object).and_then(|put| admission::check_size(&put).map(|()| put));
     put.map_err(|error| write_error(kind, meta::name(object), error))
+}
+
+/// Adds the `managedFields` that were kept apart from an object to its `Put`.
+///
+/// # Errors
+/// 422 if they are nested too deeply, 413 if the object is too large with them.
+pub fn attach_fields(kind: &Kind, put: &mut PutObjectOp, entries: &DetachedManagedFields) -> Result<()> {
+    put.managed_fields = control::object::record::encode_managed_fields(entries)
+        .map_err(|error| StatusError::invalid(kind, &put.key.name, &[error]))?;
+    admission::check_size(put).map_err(|error| write_error(kind, &put.key.name, error))
 }
 
 /// Returns the response for an object that `put` has stored at `revision`.

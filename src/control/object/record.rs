@@ -14,6 +14,7 @@
 //! revision, and for zero values, which are stored as Go encodes them.
 
 use bytes::Bytes;
+use objects::apply::DetachedManagedFields;
 use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
 use objects::size::MAX_STORED_DEPTH;
@@ -87,7 +88,11 @@ fn check_depth(object: &Value) -> Result<(), FieldError> {
         Some((inner, _)) => format!("{outer}.{inner}"),
         None => outer.clone(),
     };
-    Err(FieldError::new(field, FieldErrorType::Invalid, format!("is nested more than {MAX_STORED_DEPTH} levels deep")))
+    Err(too_deep(&field))
+}
+
+fn too_deep(field: &str) -> FieldError {
+    FieldError::new(field, FieldErrorType::Invalid, format!("is nested more than {MAX_STORED_DEPTH} levels deep"))
 }
 
 fn is_deeper(value: &Value, levels: usize) -> bool {
@@ -206,16 +211,12 @@ pub(crate) fn has_owner(record: &Record, name: &str) -> bool {
     std::str::from_utf8(&record.managed_fields).is_ok_and(|entries| entries.contains(&format!("\"f:{name}\":")))
 }
 
-/// Encodes a `managedFields` list for a record, or returns `None` if it is nested too deeply.
-pub(crate) fn encode_managed_fields(entries: &Value) -> Option<Bytes> {
-    if meta::is_empty(entries) {
-        return Some(Bytes::new());
-    }
-    // The object and its metadata are the first two levels.
-    if is_deeper(entries, MAX_STORED_DEPTH - 2) {
-        return None;
-    }
-    serde_json::to_vec(entries).ok().map(Bytes::from)
+/// Encodes the `managedFields` for the record of an object that does not contain them.
+///
+/// # Errors
+/// Fails if they are nested too deeply.
+pub fn encode_managed_fields(entries: &DetachedManagedFields) -> Result<Bytes, FieldError> {
+    entries.encode().map(Bytes::from).ok_or_else(|| too_deep("metadata.managedFields"))
 }
 
 /// Reads a record as its `k8s-openapi` struct, for editing or for access to its raw JSON.
@@ -371,19 +372,27 @@ fn member(out: &mut Vec<u8>, name: &str, value: &Value, nulls: NullMembers) -> R
     write(out, value, nulls)
 }
 
+fn write_object<'a>(
+    out: &mut Vec<u8>,
+    members: impl IntoIterator<Item = (&'a String, &'a Value)>,
+    nulls: NullMembers,
+) -> Result<(), serde_json::Error> {
+    out.push(b'{');
+    for (i, (name, value)) in members.into_iter().enumerate() {
+        if i > 0 {
+            out.push(b',');
+        }
+        member(out, name, value, nulls)?;
+    }
+    out.push(b'}');
+    Ok(())
+}
+
 fn write(out: &mut Vec<u8>, value: &Value, nulls: NullMembers) -> Result<(), serde_json::Error> {
     match value {
-        Value::Object(map) => {
-            out.push(b'{');
-            for (i, (name, value)) in members(map, &[], nulls).into_iter().enumerate() {
-                if i > 0 {
-                    out.push(b',');
-                }
-                member(out, name, value, nulls)?;
-            }
-            out.push(b'}');
-            Ok(())
-        }
+        // Most parts of an updated object still have the order in which they were stored.
+        Value::Object(map) if nulls == NullMembers::Keep && map.keys().is_sorted() => write_object(out, map, nulls),
+        Value::Object(map) => write_object(out, members(map, &[], nulls), nulls),
         Value::Array(list) => {
             out.push(b'[');
             for (i, value) in list.iter().enumerate() {

@@ -4,19 +4,26 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use super::error::ManagedFieldsError;
 use super::set::FieldSet;
+use super::text::{Reader, push_quoted};
 use super::versions;
 use crate::meta;
+use crate::size::MAX_STORED_DEPTH;
 
 /// Maximum number of `Update` entries in `managedFields`. Beyond it, the oldest entries are merged.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
 /// Manager name of the entry into which old `Update` entries are merged.
 const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
+/// Maximum nesting depth of `fieldsV1`, which is inside the object, its metadata, the list and the entry.
+const MAX_FIELDS_DEPTH: usize = MAX_STORED_DEPTH - 4;
+/// The number of members that an entry can have.
+const ENTRY_MEMBERS: usize = 7;
 
 /// The kind of write that created a `managedFields` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +88,35 @@ impl ManagedFieldsEntry {
     }
 
     fn from_json(json: &Value) -> Result<ManagedFieldsEntry, ManagedFieldsError> {
-        let text = |name| meta::text(json, &[name]);
+        let text = |name: &str| meta::text(json, &[name]);
+        let fields = meta::at(json, &["fieldsV1"]).map(|fields| versions::to_storage(text("apiVersion"), fields));
+        let fields = fields.as_deref().map(FieldSet::from_json).transpose()?.unwrap_or_default();
+        Self::from_members(text, fields)
+    }
+
+    /// Reads the next entry of `text` without parsing its fields. Returns `None` if it needs [`Self::from_json`].
+    fn read(text: &Arc<str>, reader: &mut Reader<'_>) -> Option<ManagedFieldsEntry> {
+        let mut members = Vec::with_capacity(ENTRY_MEMBERS);
+        let mut fields = FieldSet::default();
+        let mut separator = b'{';
+        while reader.skip(separator).is_some() {
+            let name = reader.string()?;
+            reader.skip(b':')?;
+            if name == "fieldsV1" {
+                fields = FieldSet::from_text(text, reader.set()?.members);
+            } else {
+                members.push((name, reader.string()?));
+            }
+            separator = b',';
+        }
+        reader.skip(b'}')?;
+
+        let member = |name: &str| members.iter().find(|(known, _)| known == name).map_or("", |(_, value)| &**value);
+        Self::from_members(member, fields).ok().filter(|entry| !versions::is_translated(&entry.api_version))
+    }
+
+    /// Builds an entry whose other members `text` returns by name.
+    fn from_members<'a>(text: impl Fn(&str) -> &'a str, fields: FieldSet) -> Result<Self, ManagedFieldsError> {
         let operation = match text("operation") {
             "Apply" => ManagedFieldsOperation::Apply,
             "Update" => ManagedFieldsOperation::Update,
@@ -93,31 +128,55 @@ impl ManagedFieldsEntry {
         if text("fieldsType") != "FieldsV1" {
             return Err(ManagedFieldsError::UnknownFieldsType(text("fieldsType").to_owned()));
         }
-        let fields = meta::at(json, &["fieldsV1"]).map(|fields| versions::to_storage(text("apiVersion"), fields));
-        let fields = fields.as_deref().map(FieldSet::from_json).transpose()?.unwrap_or_default();
         Ok(ManagedFieldsEntry {
             manager: text("manager").to_owned(),
             operation,
             api_version: text("apiVersion").to_owned(),
             subresource: text("subresource").to_owned(),
-            time: meta::time(json, &["time"]),
+            time: text("time").parse().ok(),
             fields,
         })
     }
 
-    fn to_json(&self) -> Value {
-        const MEMBERS: usize = 7;
-        let mut json = Map::with_capacity(MEMBERS);
-        let mut put = |name: &str, value: &str| {
-            if !value.is_empty() {
-                json.insert(name.to_owned(), value.into());
-            }
-        };
-        put("manager", &self.manager);
+    /// Calls `put` with the name and value of each member that precedes `fieldsV1`.
+    fn leading_members(&self, mut put: impl FnMut(&str, &str)) {
+        if !self.manager.is_empty() {
+            put("manager", &self.manager);
+        }
         put("operation", self.operation.name());
         put("apiVersion", &self.api_version);
-        put("time", &self.time.map(meta::format_time).unwrap_or_default());
+        if let Some(time) = self.time {
+            put("time", &meta::format_time(time));
+        }
         put("fieldsType", "FieldsV1");
+    }
+
+    /// Appends the text of [`Self::to_json`].
+    fn encode(&self, out: &mut String) {
+        if versions::is_translated(&self.api_version) {
+            return out.push_str(&self.to_json().to_string());
+        }
+
+        out.push('{');
+        self.leading_members(|name, value| {
+            out.extend(["\"", name, "\":"]);
+            push_quoted(out, &[value]);
+            out.push(',');
+        });
+        out.push_str("\"fieldsV1\":");
+        self.fields.encode(false, out);
+        if !self.subresource.is_empty() {
+            out.push_str(",\"subresource\":");
+            push_quoted(out, &[&self.subresource]);
+        }
+        out.push('}');
+    }
+
+    fn to_json(&self) -> Value {
+        let mut json = Map::with_capacity(ENTRY_MEMBERS);
+        self.leading_members(|name, value| {
+            json.insert(name.to_owned(), value.into());
+        });
         json.insert("fieldsV1".to_owned(), versions::from_storage(&self.api_version, self.fields.to_json()));
         if !self.subresource.is_empty() {
             json.insert("subresource".to_owned(), self.subresource.as_str().into());
@@ -146,20 +205,71 @@ impl ManagedFields {
     /// Fails if an entry is malformed.
     pub fn from_json(json: Option<&Value>) -> Result<ManagedFields, ManagedFieldsError> {
         let listed = json.and_then(Value::as_array).into_iter().flatten();
-        let mut entries: Vec<ManagedFieldsEntry> =
-            listed.rev().map(ManagedFieldsEntry::from_json).collect::<Result<_, _>>()?;
-        // The input is reversed and the sort is stable, so the last entry listed for a manager wins.
+        listed.map(ManagedFieldsEntry::from_json).collect::<Result<_, _>>().map(Self::from_entries)
+    }
+
+    /// Reads a stored `managedFields` list, or returns `None` if it is malformed.
+    pub fn decode(text: &Arc<str>) -> Option<ManagedFields> {
+        Self::read(text).or_else(|| Self::from_json(Some(&serde_json::from_str(text).ok()?)).ok())
+    }
+
+    /// Reads a list without parsing the fields of its entries. Returns `None` if it needs [`Self::from_json`].
+    fn read(text: &Arc<str>) -> Option<ManagedFields> {
+        let mut reader = Reader::new(text, 0);
+        reader.skip(b'[')?;
+        let mut entries = vec![ManagedFieldsEntry::read(text, &mut reader)?];
+        while reader.skip(b',').is_some() {
+            entries.push(ManagedFieldsEntry::read(text, &mut reader)?);
+        }
+        reader.skip(b']')?;
+        reader.is_at_end().then(|| Self::from_entries(entries))
+    }
+
+    fn from_entries(mut entries: Vec<ManagedFieldsEntry>) -> ManagedFields {
+        // The sort is stable, so the last entry listed for a manager wins.
+        entries.reverse();
         entries.sort_by(|a, b| a.identity().cmp(&b.identity()));
         entries.dedup_by(|a, b| a.same_manager(b));
         entries.retain(|entry| !entry.fields.is_empty());
-        Ok(ManagedFields(entries))
+        ManagedFields(entries)
     }
 
     /// Serializes the entries as a `managedFields` list, or returns `None` if there are none.
     pub fn to_json(&self) -> Option<Value> {
-        let mut entries: Vec<&ManagedFieldsEntry> = self.0.iter().collect();
-        entries.sort_by(|a, b| a.order(b));
+        let entries = self.sorted(ManagedFieldsEntry::order);
         (!entries.is_empty()).then(|| entries.iter().map(|entry| entry.to_json()).collect())
+    }
+
+    /// Returns the text of [`Self::to_json`], which is empty without entries, or `None` if it is too deep to store.
+    pub fn encode(&self) -> Option<String> {
+        const TYPICAL_ENTRY_BYTES: usize = 1024;
+        let mut out = String::with_capacity(TYPICAL_ENTRY_BYTES * self.0.len());
+        for entry in self.sorted(ManagedFieldsEntry::order) {
+            if entry.fields.modified_depth() > MAX_FIELDS_DEPTH {
+                return None;
+            }
+            out.push(if out.is_empty() { '[' } else { ',' });
+            entry.encode(&mut out);
+        }
+        if !out.is_empty() {
+            out.push(']');
+        }
+        out.shrink_to_fit();
+        Some(out)
+    }
+
+    /// Returns whether both lists have the same entries, apart from their timestamps.
+    pub fn eq_ignoring_timestamps(&self, other: &ManagedFields) -> bool {
+        let by_manager = |a: &ManagedFieldsEntry, b: &ManagedFieldsEntry| a.identity().cmp(&b.identity());
+        let mut pairs = self.sorted(by_manager).into_iter().zip(other.sorted(by_manager));
+        self.0.len() == other.0.len()
+            && pairs.all(|(a, b)| a.same_manager(b) && a.api_version == b.api_version && a.fields == b.fields)
+    }
+
+    fn sorted(&self, order: fn(&ManagedFieldsEntry, &ManagedFieldsEntry) -> Ordering) -> Vec<&ManagedFieldsEntry> {
+        let mut entries: Vec<&ManagedFieldsEntry> = self.0.iter().collect();
+        entries.sort_by(|a, b| order(a, b));
+        entries
     }
 
     /// Returns whether no manager owns any field.

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::error::MalformedApplyConfiguration;
 use super::path::{self, FieldPathElement};
 use super::schema::{ApplySchemaType, AssociativeListSchema, ValueKind};
+use crate::meta;
 
 /// Validates that the items of every associative list have a key and that no key repeats.
 ///
@@ -27,7 +28,7 @@ fn validate_list_keys_at(
 ) -> Result<(), MalformedApplyConfiguration> {
     match (schema_type.shape([Some(applied)]), applied) {
         (ValueKind::Map, Value::Object(map)) => {
-            for (name, value) in map {
+            for (name, value) in map.iter().filter(|(_, value)| value.is_object() || value.is_array()) {
                 path.push(FieldPathElement::field(name));
                 validate_list_keys_at(schema_type.field_type(name), value, path)?;
                 path.pop();
@@ -39,14 +40,14 @@ fn validate_list_keys_at(
                 let wrong =
                     |reason| MalformedApplyConfiguration::InvalidItem { path: path::display(path), index, reason };
                 let element = items.element(item).map_err(wrong)?;
-                if !seen.insert(element.clone()) {
+                if seen.contains(&element) {
                     let path = path::display(path);
                     let key = element.to_string();
                     return Err(MalformedApplyConfiguration::DuplicateKey { path, key });
                 }
                 path.push(element);
                 validate_list_keys_at(items.item_type, item, path)?;
-                path.pop();
+                seen.extend(path.pop());
             }
         }
         _ => {}
@@ -54,8 +55,11 @@ fn validate_list_keys_at(
     Ok(())
 }
 
-/// Returns the result of merging the applied value into the live value.
+/// Returns the result of merging the applied value into the live value. It must pass [`validate_list_keys`].
 pub(super) fn merge(schema_type: ApplySchemaType<'_>, live: &Value, applied: &Value) -> Value {
+    if meta::json_eq(live, applied) {
+        return live.clone();
+    }
     match (schema_type.shape([Some(live), Some(applied)]), live, applied) {
         (ValueKind::Map, Value::Object(live), Value::Object(applied)) => {
             Value::Object(merge_maps(schema_type, live, applied))
@@ -75,11 +79,11 @@ fn merge_maps(
     live: &Map<String, Value>,
     applied: &Map<String, Value>,
 ) -> Map<String, Value> {
-    let merged = live.iter().map(|(name, value)| match applied.get(name) {
+    let merged = live.iter().map(|(name, value)| match meta::member(applied, name) {
         Some(applied) => (name.clone(), merge(schema_type.field_type(name), value, applied)),
         None => (name.clone(), value.clone()),
     });
-    let added = applied.iter().filter(|(name, _)| !live.contains_key(*name));
+    let added = applied.iter().filter(|(name, _)| meta::member(live, name).is_none());
     merged.chain(added.map(|(name, value)| (name.clone(), value.clone()))).collect()
 }
 

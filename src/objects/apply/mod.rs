@@ -15,6 +15,7 @@
 
 mod compare;
 mod conflict;
+mod detached;
 mod error;
 mod managers;
 mod merge;
@@ -25,6 +26,7 @@ mod schema;
 mod set;
 #[cfg(test)]
 mod tests;
+mod text;
 mod timestamps;
 mod versions;
 
@@ -36,6 +38,7 @@ use serde_json::Value;
 use crate::{Kind, meta};
 use compare::{FieldDiff, fields};
 pub use conflict::{ApplyError, FieldConflict};
+pub use detached::DetachedManagedFields;
 pub use error::{ItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
 pub use managers::ManagedFieldsOperation;
 use managers::{ManagedFields, ManagedFieldsEntry};
@@ -186,15 +189,33 @@ pub fn apply(
     write: &FieldManagerContext<'_>,
     force: bool,
 ) -> Result<Value, ApplyError> {
+    let mut managers = live.map(parse_managers).unwrap_or_default();
+    let mut new = apply_with(live, applied, write, &mut managers, force)?;
+    set_managed_fields(&mut new, &managers);
+    preserve_timestamps_if_unchanged(live, &mut new);
+    Ok(new)
+}
+
+/// Applies a configuration, updates the live object's `managers`, and returns the result without `managedFields`.
+fn apply_with(
+    live: Option<&Value>,
+    applied: &Value,
+    write: &FieldManagerContext<'_>,
+    managers: &mut ManagedFields,
+    force: bool,
+) -> Result<Value, ApplyError> {
     validate_configuration(applied, write)?;
-    let managers = live_managers(live, write);
+    if let Some(live) = live.filter(|_| managers.is_empty()) {
+        let before = FieldManagerContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..write.clone() };
+        managers.put(before.entry(ManagedFieldsOperation::Update, write.compare(None, live).written()));
+    }
+
     let mut new = merge_and_update_managers(live, applied, write, managers, force)?;
     if write.manager == KUBECTL_MANAGER && !meta::annotation(&new, LAST_APPLIED).is_empty() {
         let mut kept = applied.clone();
         meta::remove(&mut kept, &["metadata", "annotations", LAST_APPLIED]);
         meta::set(&mut new, &["metadata", "annotations", LAST_APPLIED], format!("{kept}\n").into());
     }
-    preserve_timestamps_if_unchanged(live, &mut new);
     Ok(new)
 }
 
@@ -215,16 +236,6 @@ fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> R
     merge::validate_list_keys(write.schema, applied)
 }
 
-/// Returns the field managers of the live object. If it has none, one `before-first-apply` entry owns all its fields.
-fn live_managers(live: Option<&Value>, write: &FieldManagerContext<'_>) -> ManagedFields {
-    let mut managers = live.map(parse_managers).unwrap_or_default();
-    if let (Some(live), true) = (live, managers.is_empty()) {
-        let before = FieldManagerContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..write.clone() };
-        managers.put(before.entry(ManagedFieldsOperation::Update, write.compare(None, live).written()));
-    }
-    managers
-}
-
 /// Parses an object's `managedFields`. Malformed entries yield an empty result.
 fn parse_managers(object: &Value) -> ManagedFields {
     ManagedFields::from_json(meta::at(object, MANAGED_FIELDS)).unwrap_or_default()
@@ -234,21 +245,32 @@ fn merge_and_update_managers(
     live: Option<&Value>,
     applied: &Value,
     write: &FieldManagerContext<'_>,
-    mut managers: ManagedFields,
+    managers: &mut ManagedFields,
     force: bool,
 ) -> Result<Value, ApplyError> {
-    let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
-    meta::remove(&mut merged, MANAGED_FIELDS);
-    let set = write.writable(fields(write.schema, applied));
-    let mut own_entry = write.entry(ManagedFieldsOperation::Apply, set.clone());
+    let mut new = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
+    meta::remove(&mut new, MANAGED_FIELDS);
+    let applied_fields = || write.writable(fields(write.schema, applied));
+    let mut own_entry = write.entry(ManagedFieldsOperation::Apply, applied_fields());
     let (last, last_time) = managers.take(&own_entry).map(|entry| (entry.fields, entry.time)).unwrap_or_default();
-    let new = prune::prune(write.schema, merged, &last, &managers.owned().union(&set));
+
+    // Most applies set the same fields as the previous one, so there is nothing to prune.
+    let has_same_fields = last.has_encoding_of(&own_entry.fields);
+    let may_prune = !has_same_fields && !last.is_empty();
+    if may_prune {
+        let mut owned = managers.owned();
+        owned.extend(&applied_fields());
+        new = prune::prune(write.schema, new, &last, &owned);
+    } else if has_same_fields {
+        own_entry.fields = last;
+    }
+
     let comparison = write.compare(live, &new);
     let written = comparison.written();
     if !force {
-        let mut conflicts = conflict::conflicts(&managers, &written);
+        let mut conflicts = conflict::conflicts(managers, &written);
         if !conflicts.is_empty() && write.manager == KUBECTL_MANAGER {
-            conflicts = conflict::conflicts(&managers, &written.difference(&last_applied(live, write)));
+            conflicts = conflict::conflicts(managers, &written.difference(&last_applied(live, write)));
         }
         if !conflicts.is_empty() {
             return Err(ApplyError::Conflicts(conflicts));
@@ -261,9 +283,10 @@ fn merge_and_update_managers(
     }
     managers.put(own_entry);
     // Pruning can remove an applied empty list or map that used to have content, so merge the configuration in again.
-    let mut new = merge::merge(write.schema, &new, applied);
+    if may_prune {
+        new = merge::merge(write.schema, &new, applied);
+    }
     drop_nulls(write.schema, &mut new);
-    set_managed_fields(&mut new, &managers);
     Ok(new)
 }
 
@@ -285,8 +308,18 @@ fn last_applied(live: Option<&Value>, write: &FieldManagerContext<'_>) -> FieldS
 /// if they are missing or malformed. An empty list or a single empty entry clears all entries. An existing object
 /// without entries is not tracked until its first apply.
 pub fn track_update(live: Option<&Value>, new: &mut Value, write: &FieldManagerContext<'_>) {
+    let managers = updated_managers(live, new, write, || live.map(parse_managers).unwrap_or_default());
+    set_managed_fields(new, &managers);
+}
+
+/// Takes the entries that the client sent out of `new`, and returns those after the write. `kept` gives the live ones.
+fn updated_managers(
+    live: Option<&Value>,
+    new: &mut Value,
+    write: &FieldManagerContext<'_>,
+    kept: impl FnOnce() -> ManagedFields,
+) -> ManagedFields {
     let sent = meta::remove(new, MANAGED_FIELDS);
-    let kept = || live.map(parse_managers).unwrap_or_default();
     let mut managers = match &sent {
         Some(sent) if write.subresource.is_empty() && is_reset(sent) => ManagedFields::default(),
         Some(sent) if write.subresource.is_empty() => {
@@ -294,41 +327,10 @@ pub fn track_update(live: Option<&Value>, new: &mut Value, write: &FieldManagerC
         }
         _ => kept(),
     };
-    if live.is_some() && managers.is_empty() {
-        return;
+    if live.is_none() || !managers.is_empty() {
+        write.take_ownership(&mut managers, write.compare(live, new), ManagedFieldsOperation::Update);
     }
-    write.take_ownership(&mut managers, write.compare(live, new), ManagedFieldsOperation::Update);
-    set_managed_fields(new, &managers);
-}
-
-/// Returns the `managedFields` list after the control plane has changed `old` to `new`, or `None` if the stored
-/// `entries` are malformed or no field has changed. Members that are equal in both objects may be left out.
-///
-/// Unlike a client, a controller can change the spec and the status at once. It then gets the two entries that
-/// Kubernetes' two requests would give it.
-pub fn track_server_write(
-    entries: Option<&Value>,
-    old: Option<&Value>,
-    new: &Value,
-    write: &FieldManagerContext<'_>,
-    operation: ManagedFieldsOperation,
-) -> Option<Value> {
-    let changes = write.compare(old, new);
-    let mut status_changes = FieldDiff::default();
-    if old.is_some() && write.has_status && write.subresource.is_empty() {
-        status_changes = FieldDiff::between(write.schema, old, Some(new)).filter(|all| all.inside(&STATUS_FIELDS));
-    }
-    if changes == FieldDiff::default() && status_changes == FieldDiff::default() {
-        return None;
-    }
-
-    let mut managers = ManagedFields::from_json(entries).ok()?;
-    write.take_ownership(&mut managers, changes, operation);
-    if status_changes != FieldDiff::default() {
-        let status_write = FieldManagerContext { subresource: "status", ..write.clone() };
-        status_write.take_ownership(&mut managers, status_changes, operation);
-    }
-    Some(managers.to_json().unwrap_or(Value::Array(Vec::new())))
+    managers
 }
 
 fn is_reset(sent: &Value) -> bool {

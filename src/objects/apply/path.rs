@@ -6,6 +6,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::error::ManagedFieldsError;
+use super::text::push_quoted;
 
 /// A JSON scalar that is used as a list key or set item in a field path. Sorts in the same order as in Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,9 +105,22 @@ impl FieldPathElement {
             FieldPathElement::Value(value) => format!("v:{value}"),
             FieldPathElement::Index(at) => format!("i:{at}"),
             FieldPathElement::Key(keys) => {
-                let json: Vec<String> =
-                    keys.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
-                format!("k:{{{}}}", json.join(","))
+                const TYPICAL_BYTES: usize = 64;
+                let mut out = String::with_capacity(TYPICAL_BYTES);
+                out.push_str("k:{");
+                for (index, (name, value)) in keys.iter().enumerate() {
+                    if index > 0 {
+                        out.push(',');
+                    }
+                    push_quoted(&mut out, &[name]);
+                    out.push(':');
+                    match value {
+                        JsonScalar::Text(text) => push_quoted(&mut out, &[text]),
+                        other => out.push_str(&other.to_string()),
+                    }
+                }
+                out.push('}');
+                out
             }
         }
     }

@@ -230,6 +230,7 @@ impl AssociativeListSchema<'_> {
             ListItemKeys::Value => {
                 return JsonScalar::from_value(item).map(FieldPathElement::Value).ok_or(ItemKeyError::NotAScalar);
             }
+            ListItemKeys::Builtin([only]) => key(only.name, only.default.as_ref()).map(|key| vec![key]),
             ListItemKeys::Builtin(keys) => {
                 // An item may lack some of several key fields.
                 let mut found: Vec<_> = keys.iter().map(|one| key(one.name, one.default.as_ref())).collect();

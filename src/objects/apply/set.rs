@@ -3,22 +3,76 @@
 //! The set is a tree. It can contain a path without that path's parents or children: a manager that sets a label owns
 //! the label, not the label map.
 //!
+//! A stored set is parsed one level at a time, when an operation reaches that level. The rest stays text, which is
+//! copied when the set is stored again.
+//!
 //! **Invariant:** every tree node is a member of the set or has a descendant that is.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use serde_json::{Map, Value};
 
 use super::error::ManagedFieldsError;
 use super::path::{self, FieldPathElement};
+use super::text::{Reader, SELF_MEMBER, push_quoted};
 use crate::meta;
 
 /// `FieldsV1` key that marks a node with children as being a member of the set itself.
 const SELF: &str = ".";
 
 /// A set of field paths, such as the fields that one field manager owns. Upstream: `fieldpath.Set`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldSet(BTreeMap<FieldPathElement, FieldSetNode>);
+#[derive(Clone, Debug, Default)]
+pub struct FieldSet {
+    /// The top-level elements, unless `encoded` has them.
+    parsed: Nodes,
+    encoded: Option<Arc<EncodedSet>>,
+}
+
+type Nodes = BTreeMap<FieldPathElement, FieldSetNode>;
+
+impl PartialEq for FieldSet {
+    fn eq(&self, other: &Self) -> bool {
+        let encodings = self.encoded.as_ref().zip(other.encoded.as_ref());
+        encodings.is_some_and(|(one, other)| one.members() == other.members()) || self.nodes() == other.nodes()
+    }
+}
+
+impl Eq for FieldSet {}
+
+/// A non-empty set that has not been modified since it was read from the store.
+#[derive(Debug)]
+struct EncodedSet {
+    text: Arc<str>,
+    /// The place in `text` of the set's members, which [`Reader::set`] has found.
+    members: Range<usize>,
+    nodes: OnceLock<Nodes>,
+}
+
+impl EncodedSet {
+    fn members(&self) -> &str {
+        &self.text[self.members.clone()]
+    }
+
+    /// Parses the top-level elements. One that is malformed names no field, and is left out.
+    fn parse(&self) -> Nodes {
+        let mut nodes = Nodes::new();
+        let mut reader = Reader::new(&self.text, self.members.start);
+        loop {
+            let element = reader.string().and_then(|name| FieldPathElement::parse(&name).ok()?);
+            let below = reader.skip(b':').and_then(|()| reader.set());
+            if let Some((element, below)) = element.zip(below) {
+                let is_member = below.has_self || below.members.is_empty();
+                let children = FieldSet::from_text(&self.text, below.members);
+                nodes.insert(element, FieldSetNode { is_member, children });
+            }
+            if reader.skip(b',').is_none() {
+                return nodes;
+            }
+        }
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FieldSetNode {
@@ -43,9 +97,29 @@ impl FieldSet {
         set
     }
 
+    /// Creates the set whose `members` [`Reader::set`] has found in `text`, without parsing them.
+    pub(super) fn from_text(text: &Arc<str>, members: Range<usize>) -> FieldSet {
+        if members.is_empty() {
+            return FieldSet::default();
+        }
+        let encoded = EncodedSet { text: text.clone(), members, nodes: OnceLock::new() };
+        FieldSet { parsed: Nodes::new(), encoded: Some(Arc::new(encoded)) }
+    }
+
+    fn nodes(&self) -> &Nodes {
+        self.encoded.as_ref().map_or(&self.parsed, |encoded| encoded.nodes.get_or_init(|| encoded.parse()))
+    }
+
+    fn nodes_mut(&mut self) -> &mut Nodes {
+        if let Some(encoded) = self.encoded.take() {
+            self.parsed = encoded.parse();
+        }
+        &mut self.parsed
+    }
+
     /// Returns whether the field set contains no paths.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.encoded.is_none() && self.parsed.is_empty()
     }
 
     /// Adds a path to the set. The empty path is ignored, because no manager owns the whole object.
@@ -53,16 +127,16 @@ impl FieldSet {
         let Some((last, parents)) = path.split_last() else { return };
         let mut here = self;
         for element in parents {
-            here = &mut here.0.entry(element.clone()).or_default().children;
+            here = &mut here.nodes_mut().entry(element.clone()).or_default().children;
         }
-        here.0.entry(last.clone()).or_default().is_member = true;
+        here.nodes_mut().entry(last.clone()).or_default().is_member = true;
     }
 
     /// Adds a top-level path element together with the set of paths below it.
     pub(super) fn attach(&mut self, element: FieldPathElement, is_in: bool, below: FieldSet) {
         let node = FieldSetNode { is_member: is_in, children: below };
         if !node.is_empty() {
-            self.0.insert(element, node);
+            self.nodes_mut().insert(element, node);
         }
     }
 
@@ -75,12 +149,12 @@ impl FieldSet {
 
     /// Returns whether the set contains the path that consists of this single element.
     pub(super) fn has_element(&self, element: &FieldPathElement) -> bool {
-        self.0.get(element).is_some_and(|node| node.is_member)
+        self.nodes().get(element).is_some_and(|node| node.is_member)
     }
 
     /// Returns the paths below a top-level element, or `None` if there are none.
     pub(super) fn children(&self, element: &FieldPathElement) -> Option<&FieldSet> {
-        self.0.get(element).map(|node| &node.children).filter(|below| !below.is_empty())
+        self.nodes().get(element).map(|node| &node.children).filter(|below| !below.is_empty())
     }
 
     /// Returns the paths that are in either field set.
@@ -92,14 +166,14 @@ impl FieldSet {
 
     /// Adds all paths of `other` to this field set.
     pub fn extend(&mut self, other: &FieldSet) {
-        for (element, theirs) in &other.0 {
-            match self.0.get_mut(element) {
+        for (element, theirs) in other.nodes() {
+            match self.nodes_mut().get_mut(element) {
                 Some(node) => {
                     node.is_member |= theirs.is_member;
                     node.children.extend(&theirs.children);
                 }
                 None => {
-                    self.0.insert(element.clone(), theirs.clone());
+                    self.nodes_mut().insert(element.clone(), theirs.clone());
                 }
             }
         }
@@ -107,7 +181,7 @@ impl FieldSet {
 
     /// Returns the paths that are in both field sets.
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
-        self.map_elements(|element, is_in, below| match other.0.get(element) {
+        self.map_elements(|element, is_in, below| match other.nodes().get(element) {
             Some(other) => (is_in && other.is_member, below.intersection(&other.children)),
             None => (false, FieldSet::default()),
         })
@@ -125,8 +199,8 @@ impl FieldSet {
         if other.is_empty() {
             return;
         }
-        self.0.retain(|element, node| {
-            if let Some(other) = other.0.get(element) {
+        self.nodes_mut().retain(|element, node| {
+            if let Some(other) = other.nodes().get(element) {
                 node.is_member &= !other.is_member;
                 node.children.subtract(&other.children);
             }
@@ -136,7 +210,7 @@ impl FieldSet {
 
     /// Returns the paths that are neither in `other` nor below a path in `other`.
     pub fn outside(mut self, other: &FieldSet) -> FieldSet {
-        self.0.retain(|element, node| match other.0.get(element) {
+        self.nodes_mut().retain(|element, node| match other.nodes().get(element) {
             Some(other) if other.is_member => false,
             Some(other) => {
                 node.children = std::mem::take(&mut node.children).outside(&other.children);
@@ -149,7 +223,7 @@ impl FieldSet {
 
     /// Returns the paths that are in `other` or below a path in `other`.
     pub fn inside(mut self, other: &FieldSet) -> FieldSet {
-        self.0.retain(|element, node| match other.0.get(element) {
+        self.nodes_mut().retain(|element, node| match other.nodes().get(element) {
             Some(other) if other.is_member => true,
             Some(other) => {
                 node.is_member = false;
@@ -172,7 +246,7 @@ impl FieldSet {
         change: impl Fn(&FieldPathElement, bool, &FieldSet) -> (bool, FieldSet),
     ) -> FieldSet {
         let mut set = FieldSet::default();
-        for (element, node) in &self.0 {
+        for (element, node) in self.nodes() {
             let (is_in, below) = change(element, node.is_member, &node.children);
             set.attach(element.clone(), is_in, below);
         }
@@ -195,8 +269,8 @@ impl FieldSet {
         here: &mut Vec<FieldPathElement>,
         each: &mut dyn FnMut(&[FieldPathElement]) -> bool,
     ) -> bool {
-        let ends = self.0.iter().filter(|(_, node)| node.is_member).map(|(element, _)| (element, None));
-        let continuations = self.0.iter().map(|(element, node)| (element, Some(&node.children)));
+        let ends = self.nodes().iter().filter(|(_, node)| node.is_member).map(|(element, _)| (element, None));
+        let continuations = self.nodes().iter().map(|(element, node)| (element, Some(&node.children)));
         ends.chain(continuations).all(|(element, below)| {
             here.push(element.clone());
             let keep_going = match below {
@@ -230,10 +304,52 @@ impl FieldSet {
         Value::Object(self.json(false))
     }
 
+    /// Appends the text of [`Self::to_json`]. `is_in` says whether the path that leads to this set is a member.
+    pub(super) fn encode(&self, is_in: bool, out: &mut String) {
+        out.push('{');
+        if is_in && !self.is_empty() {
+            out.extend([SELF_MEMBER, ","]);
+        }
+        self.encode_members(out);
+        out.push('}');
+    }
+
+    fn encode_members(&self, out: &mut String) {
+        if let Some(encoded) = &self.encoded {
+            return out.push_str(encoded.members());
+        }
+        for (index, (element, node)) in self.parsed.iter().enumerate() {
+            if index > 0 {
+                out.push(',');
+            }
+            match element {
+                FieldPathElement::Field(name) => push_quoted(out, &["f:", name]),
+                other => push_quoted(out, &[&other.name()]),
+            }
+            out.push(':');
+            node.children.encode(node.is_member, out);
+        }
+    }
+
+    /// Returns whether `other` would be stored with the same text as this set. A stored set is not parsed for it.
+    pub(super) fn has_encoding_of(&self, other: &FieldSet) -> bool {
+        let Some(encoded) = &self.encoded else { return self == other };
+        let mut text = String::with_capacity(encoded.members.len());
+        other.encode_members(&mut text);
+        text == encoded.members()
+    }
+
+    /// Returns the nesting depth of the set's JSON, without the parts that are still as they were stored.
+    pub(super) fn modified_depth(&self) -> usize {
+        1 + self.parsed.values().map(|node| node.children.modified_depth()).max().unwrap_or(0)
+    }
+
     fn json(&self, is_in: bool) -> Map<String, Value> {
         let self_marker = (is_in && !self.is_empty()).then(|| (SELF.to_owned(), Value::Object(Map::new())));
-        let steps =
-            self.0.iter().map(|(element, node)| (element.name(), Value::Object(node.children.json(node.is_member))));
+        let steps = self
+            .nodes()
+            .iter()
+            .map(|(element, node)| (element.name(), Value::Object(node.children.json(node.is_member))));
         self_marker.into_iter().chain(steps).collect()
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::MANAGED_FIELDS;
-use super::managers::{ManagedFields, ManagedFieldsEntry};
+use super::managers::ManagedFields;
 use crate::meta;
 
 /// Restores the old `managedFields` timestamps in `new` if nothing else differs from `live`, so that a no-op write
@@ -19,14 +19,8 @@ pub fn preserve_timestamps_if_unchanged(live: Option<&Value>, new: &mut Value) {
 
 /// Compares two `managedFields` lists, ignoring timestamps and the entry order that depends on them.
 fn equal_ignoring_timestamps(old: &Value, new: &Value) -> bool {
-    let timeless = |json: &Value| -> Option<Vec<ManagedFieldsEntry>> {
-        let managers = ManagedFields::from_json(Some(json)).ok()?;
-        let mut entries: Vec<ManagedFieldsEntry> =
-            managers.entries().map(|entry| ManagedFieldsEntry { time: None, ..entry.clone() }).collect();
-        entries.sort_by_cached_key(|entry| (entry.operation, entry.describe_manager(), entry.api_version.clone()));
-        Some(entries)
-    };
-    timeless(old).is_some_and(|old| Some(old) == timeless(new))
+    let parse = |json| ManagedFields::from_json(Some(json)).ok();
+    parse(old).zip(parse(new)).is_some_and(|(old, new)| old.eq_ignoring_timestamps(&new))
 }
 
 /// Compares two objects that both have `managedFields`.

@@ -18,11 +18,17 @@ const AUTOSCALER_METRICS: [(&str, &str, &str); 2] = [
     ("f:status", "f:currentCPUUtilizationPercentage", "f:currentMetrics"),
 ];
 
+/// Returns whether the paths of this API version differ from those of the storage version.
+pub(super) fn is_translated(api_version: &str) -> bool {
+    matches!(api_version, AUTOSCALING_V1 | EVENTS_V1)
+}
+
 /// Returns the fields of an entry with this API version as paths of the storage version.
 pub(super) fn to_storage<'a>(api_version: &str, fields: &'a Value) -> Cow<'a, Value> {
-    match api_version {
-        AUTOSCALING_V1 | EVENTS_V1 => Cow::Owned(translate(api_version, fields.clone(), true)),
-        _ => Cow::Borrowed(fields),
+    if is_translated(api_version) {
+        Cow::Owned(translate(api_version, fields.clone(), true))
+    } else {
+        Cow::Borrowed(fields)
     }
 }
 

@@ -7,13 +7,14 @@
 
 use bytes::Bytes;
 use objects::Kind;
-use objects::apply::{self, FieldManagerContext, ManagedFieldsOperation};
-use objects::schema::QuantityNormalization;
+use objects::apply::{DetachedManagedFields, FieldManagerContext, ManagedFieldsOperation};
+use objects::schema::ProtobufFieldType;
 use serde_json::Value;
 use state::{Key, PutObjectOp, Record};
 
 use crate::ReconcileContext;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
+use crate::object::write::ObjectWriteCategory;
 use crate::object::{encryption, private};
 
 /// The field manager of the API server's own controllers, and the component name of its writes.
@@ -62,29 +63,38 @@ impl FieldManager {
     /// belong to nobody.
     pub fn created(self, kind: &Kind, object: &mut Value, cx: &ReconcileContext) -> Option<Bytes> {
         kind.default(object);
-        if let Some(schema) = kind.fixed_schema() {
-            schema.normalize(object, QuantityNormalization::Unchanged);
-        }
 
         let write = FieldManagerContext::new(kind, self.name, "", cx.now);
-        record::encode_managed_fields(&apply::track_server_write(None, None, object, &write, self.operation)?)
+        let mut entries = DetachedManagedFields::default();
+        entries.track_server_write(None, object, &write, self.operation);
+        record::encode_managed_fields(&entries).ok()
     }
 
     /// Makes this manager the owner of the fields in which `put` differs from `stored`. As in Kubernetes, an object
     /// without entries gets none before its first server-side apply.
-    pub fn update(self, kind: &Kind, subresource: &str, stored: &Record, put: &mut PutObjectOp, cx: &ReconcileContext) {
+    pub fn update(
+        self,
+        kind: &Kind,
+        purpose: &ObjectWriteCategory,
+        stored: &Record,
+        put: &mut PutObjectOp,
+        cx: &ReconcileContext,
+    ) {
         if stored.managed_fields.is_empty() {
             return;
         }
 
         // The writer has parsed the same record, and a damaged one is reported there.
-        let Some((old, new)) = changed_statuses(stored, put).or_else(|| whole_objects(stored, put, cx)) else { return };
-        let Ok(entries) = serde_json::from_slice::<Value>(&stored.managed_fields) else { return };
+        let parse = || changed_statuses(stored, put).or_else(|| whole_objects(stored, put, cx));
+        let reported = reported_statuses(kind, purpose);
+        let parsed = if reported.is_none() { parse() } else { None };
+        let Some((old, new)) = parsed.as_ref().map(|(old, new)| (old, new)).or(reported) else { return };
+        let Some(mut entries) = DetachedManagedFields::decode(&stored.managed_fields) else { return };
 
-        let kind = cx.kinds.version_of(kind, &new);
-        let write = FieldManagerContext::new(kind, self.name, subresource, cx.now);
-        let entries = apply::track_server_write(Some(&entries), Some(&old), &new, &write, self.operation);
-        if let Some(entries) = entries.as_ref().and_then(record::encode_managed_fields)
+        let kind = cx.kinds.version_of(kind, new);
+        let write = FieldManagerContext::new(kind, self.name, purpose.subresource(), cx.now);
+        entries.track_server_write(Some(old), new, &write, self.operation);
+        if let Ok(entries) = record::encode_managed_fields(&entries)
             && put.body.len() + entries.len() <= MAX_OBJECT_BYTES
         {
             put.managed_fields = entries;
@@ -97,6 +107,16 @@ pub(super) fn set_initial(put: &mut PutObjectOp, entries: Option<Bytes>) {
     let entries = entries.unwrap_or_default();
     let fits = put.body.len() + entries.len() <= MAX_CREATED_BYTES;
     put.managed_fields = if fits { entries } else { Bytes::new() };
+}
+
+/// Returns the old and the new excerpt of a kubelet's report on a pod, if the status is stored exactly as reported.
+fn reported_statuses<'a>(kind: &Kind, purpose: &'a ObjectWriteCategory) -> Option<(&'a Value, &'a Value)> {
+    let ObjectWriteCategory::NodeReport { excerpt, old: Some(old), .. } = purpose else { return None };
+    let ProtobufFieldType::Message(schema) = kind.fixed_schema()?.json_field("status")?.kind else { return None };
+    let is_exact = kind.resource() == ("", "pods")
+        && [old, excerpt].iter().all(|pod| pod["status"].is_object())
+        && schema.descriptor().is_normalized(&excerpt["status"]);
+    is_exact.then_some((old, excerpt))
 }
 
 /// Returns both objects from their `status` member on, if they are equal up to there. Most writes are of this kind.

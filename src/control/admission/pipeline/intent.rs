@@ -207,7 +207,7 @@ impl SingleWriteAdmitter<'_> {
         // Internal records are of no served kind.
         let Some(kind) = self.cx.kinds.by_resource(&self.key.group, &self.key.resource) else { return };
         match (self.state.get(self.key), purpose) {
-            (Some(stored), _) => self.field_manager().update(kind, purpose.subresource(), stored, put, self.cx),
+            (Some(stored), _) => self.field_manager().update(kind, purpose, stored, put, self.cx),
             (None, ObjectWriteCategory::NodeReport { excerpt, .. }) if kind.resource() == ("", "nodes") => {
                 let entries = FieldManager::of(KUBELET, self.key).created(kind, &mut excerpt.clone(), self.cx);
                 field_managers::set_initial(put, entries);

@@ -98,6 +98,9 @@ pub struct WriteUnderAdmission<'a> {
     pub diagnostics: AdmissionOutput,
     /// The parts of a client's request that only webhooks and policies see.
     pub options: AdmissionRequestOptions,
+    /// Receives a client's `managedFields` if the request's objects lack them. Webhooks and policies must see the
+    /// entries, so this is only for a write that none of them may match.
+    pub detached_fields: Option<&'a mut apply::DetachedManagedFields>,
     state: &'a State,
     writer: WriteOrigin<'a>,
     /// A client's `managedFields` from before admission, which cannot change them.
@@ -111,7 +114,16 @@ impl<'a> WriteUnderAdmission<'a> {
     pub fn new(request: AdmissionRequest<'a>, writer: WriteOrigin<'a>, state: &'a State) -> Self {
         let diagnostics = AdmissionOutput::default();
         let options = AdmissionRequestOptions::default();
-        Self { request, diagnostics, options, state, writer, managed_fields: None, before_webhooks: None }
+        Self {
+            request,
+            diagnostics,
+            options,
+            detached_fields: None,
+            state,
+            writer,
+            managed_fields: None,
+            before_webhooks: None,
+        }
     }
 
     /// The first stage: applies defaults, records the field manager and runs the mutating plugins.
@@ -144,7 +156,10 @@ impl<'a> WriteUnderAdmission<'a> {
                 if let Some((manager, subresource)) = client.field_manager {
                     let mut context = apply::FieldManagerContext::new(kind, manager, subresource, now);
                     context.served_version = client.served_version.map(objects::NonStorageApiVersion::api_version);
-                    apply::track_update(old, object, &context);
+                    match &mut self.detached_fields {
+                        Some(entries) => entries.track_update(old, object, &context),
+                        None => apply::track_update(old, object, &context),
+                    }
                 }
                 self.managed_fields = meta::at(object, MANAGED_FIELDS).cloned();
             }
@@ -255,7 +270,10 @@ impl<'a> WriteUnderAdmission<'a> {
                     kind.prepare_update(object, old, target);
                     set_managed_fields(object, self.managed_fields.take());
                 }
-                apply::preserve_timestamps_if_unchanged(Some(old), object);
+                match &mut self.detached_fields {
+                    Some(entries) => entries.preserve_timestamps_if_unchanged(Some(old), object),
+                    None => apply::preserve_timestamps_if_unchanged(Some(old), object),
+                }
             }
             (WriteOrigin::Controller, None, _) => {
                 kind.default(object);

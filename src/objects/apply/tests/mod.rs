@@ -1,6 +1,7 @@
 //! Tests of server-side apply: table tests of the behaviour that Kubernetes documents, and property tests of its
 //! invariants.
 
+mod detached;
 mod fields;
 mod merging;
 mod owners;

@@ -26,7 +26,7 @@ fn element() -> impl Strategy<Value = FieldPathElement> {
     ]
 }
 
-fn set() -> impl Strategy<Value = FieldSet> {
+pub(super) fn set() -> impl Strategy<Value = FieldSet> {
     vec(vec(element(), 1..4), 0..8).prop_map(|paths| {
         let mut set = FieldSet::default();
         paths.iter().for_each(|path| set.insert(path));
@@ -39,7 +39,7 @@ fn names() -> impl Strategy<Value = Vec<String>> {
 }
 
 /// Generates a Deployment configuration with lists and maps of every type.
-fn config() -> impl Strategy<Value = Value> {
+pub(super) fn config() -> impl Strategy<Value = Value> {
     let container = (names(), names(), 0..3, "[a-d]").prop_map(|(env, args, image, value)| {
         let env: Vec<Value> = env.iter().map(|name| json!({"name": name, "value": value})).collect();
         json!({"image": format!("i:{image}"), "env": env, "args": args})
