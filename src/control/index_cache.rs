@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use state::{Key, Record, Revision, State, WatchTopic};
+use state::{ChangeEvent, Key, Record, Revision, State, WatchTopic};
 
 use crate::ReconcileContext;
+use crate::storage::CLAIMS;
 
 /// An index of fewer objects is built for each reconcile, so that ordinary workloads take no memory.
 const MIN_CACHED_OBJECTS: usize = 64;
@@ -58,14 +59,30 @@ impl IndexChange {
             Self::Remove => set.remove(&member),
         };
     }
+
+    /// Like [`Self::update_set`], if the object meets the set's condition.
+    pub fn update_set_if<K: Ord + Clone>(self, set: &mut BTreeSet<K>, member: &K, condition: bool) {
+        if condition {
+            self.update_set(set, member.clone());
+        }
+    }
 }
 
-/// A summary of some pods of one namespace that can be updated one pod at a time.
+/// The objects whose changes an index receives. Pods and claims are those of one namespace.
+#[derive(Clone, Copy)]
+pub(crate) enum IndexScope {
+    Pods,
+    PodsAndNodes,
+    PodsAndClaims,
+    AllObjects,
+}
+
+/// A summary of some objects, usually pods of one namespace, that can be updated one object at a time.
 pub(crate) trait PodIndex: Default + Send + 'static {
     /// Everything besides the indexed objects on which the index depends. It is built again when they change.
     type Inputs: PartialEq + Send + 'static;
-    /// Whether [`Self::apply`] also gets Nodes.
-    const INCLUDES_NODES: bool = false;
+    /// The objects that [`Self::apply`] gets.
+    const SCOPE: IndexScope = IndexScope::Pods;
 
     /// Returns every object that the index covers, once. Other objects of the same resources may be among them.
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)>;
@@ -175,7 +192,7 @@ impl<'a> PodIndexReader<'a> {
             && pair.1 == inputs
         {
             let mut apply = |key: &Key, record: &Arc<Record>, change| pair.0.apply(&inputs, key, record, change);
-            if let Some(objects) = self.replay(cached.revision, cached.objects, I::INCLUDES_NODES, &mut apply) {
+            if let Some(objects) = self.replay(cached.revision, cached.objects, I::SCOPE, &mut apply) {
                 return (pair, objects);
             }
         }
@@ -194,25 +211,43 @@ impl<'a> PodIndexReader<'a> {
         &self,
         revision: Revision,
         mut objects: usize,
-        includes_nodes: bool,
+        scope: IndexScope,
         apply: &mut dyn FnMut(&Key, &Arc<Record>, IndexChange) -> bool,
     ) -> Option<usize> {
-        let pods = (WatchTopic::namespace("", "pods", &self.key.namespace), "pods", self.key.namespace.as_str());
-        let nodes = includes_nodes.then(|| (WatchTopic::resource("", "nodes"), "nodes", ""));
         let mut events_left = objects.max(MIN_CACHED_OBJECTS) * MAX_EVENTS_PER_OBJECT;
-        for (topic, resource, namespace) in std::iter::once(pods).chain(nodes) {
-            for event in self.state.events_on(topic, revision).ok()? {
-                events_left = events_left.checked_sub(1)?;
-                let key = &event.key;
-                // Topics are hashes, which can collide.
-                if !key.group.is_empty() || key.resource != resource || key.namespace != namespace {
-                    continue;
-                }
-                let removed = event.old.as_ref().is_some_and(|old| apply(key, old, IndexChange::Remove));
-                let added = event.new.as_ref().is_some_and(|new| apply(key, new, IndexChange::Add));
-                objects = (objects + usize::from(added)).saturating_sub(usize::from(removed));
-            }
+        for event in self.events_after(revision, scope)? {
+            events_left = events_left.checked_sub(1)?;
+            let removed = event.old.as_ref().is_some_and(|old| apply(&event.key, old, IndexChange::Remove));
+            let added = event.new.as_ref().is_some_and(|new| apply(&event.key, new, IndexChange::Add));
+            objects = (objects + usize::from(added)).saturating_sub(usize::from(removed));
         }
         Some(objects)
+    }
+
+    /// Returns the events of a scope, in order within each resource, or `None` if they have been compacted.
+    fn events_after(
+        &self,
+        revision: Revision,
+        scope: IndexScope,
+    ) -> Option<Box<dyn Iterator<Item = &'a Arc<ChangeEvent>> + 'a>> {
+        let state = self.state;
+        let events_of = |resource: &'static str, namespace: &'a str| {
+            let topic = match namespace {
+                "" => WatchTopic::resource("", resource),
+                _ => WatchTopic::namespace("", resource, namespace),
+            };
+            // Topics are hashes, which can collide.
+            Some(state.events_on(topic, revision).ok()?.filter(move |event| {
+                event.key.group.is_empty() && event.key.resource == resource && event.key.namespace == namespace
+            }))
+        };
+
+        let namespace = self.key.namespace.as_str();
+        Some(match scope {
+            IndexScope::Pods => Box::new(events_of("pods", namespace)?),
+            IndexScope::PodsAndNodes => Box::new(events_of("pods", namespace)?.chain(events_of("nodes", "")?)),
+            IndexScope::PodsAndClaims => Box::new(events_of("pods", namespace)?.chain(events_of(CLAIMS, namespace)?)),
+            IndexScope::AllObjects => Box::new(state.events_after(revision).ok()?),
+        })
     }
 }

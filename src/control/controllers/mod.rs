@@ -7,6 +7,7 @@ pub(crate) mod batch;
 pub mod core;
 pub mod network;
 pub mod node;
+mod range_set;
 pub(crate) mod storage;
 #[cfg(test)]
 mod tests;

@@ -31,8 +31,17 @@ use crate::{ReconcileContext, Services, WriteBatch, invariants};
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
 /// The controllers that use the index cache. Each of their plans is compared with one that is computed without it.
-const INDEXED_CONTROLLERS: [&str; 6] =
-    ["daemonset", "deployment", "disruption", "endpointslice", "replicaset", "replicationcontroller"];
+const INDEXED_CONTROLLERS: [&str; 9] = [
+    "daemonset",
+    "deployment",
+    "disruption",
+    "endpointslice",
+    "gc",
+    "job",
+    "replicaset",
+    "replicationcontroller",
+    "statefulset",
+];
 
 pub struct ControllerTestHarness {
     pub state: State,

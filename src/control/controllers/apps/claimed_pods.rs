@@ -20,6 +20,14 @@ pub struct PodClaimRule {
     pub selector: LabelSelector,
     /// Whether the workload has no deletion timestamp. Otherwise it neither adopts nor releases pods.
     pub is_alive: bool,
+    /// The name of a StatefulSet, which claims only pods that are named after it and an ordinal.
+    pub ordinal_prefix: Option<String>,
+}
+
+/// Returns the ordinal in a name of the form `<prefix>-<ordinal>`.
+pub fn ordinal(prefix: &str, name: &str) -> Option<usize> {
+    let digits = name.strip_prefix(prefix)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|ordinal: &usize| ordinal.to_string() == digits)
 }
 
 impl PodClaimRule {
@@ -32,9 +40,11 @@ impl PodClaimRule {
     }
 
     /// Returns whether a pod counts as the workload's, which an orphan does even before it is adopted.
-    pub fn claims(&self, pod: &Record) -> bool {
+    pub fn claims(&self, key: &Key, pod: &Record) -> bool {
         let may_adopt = || self.is_alive && query::controller_of(pod).is_none() && pod.header.deletion_ms == 0;
-        (self.controls(pod) || may_adopt()) && query::is_selected(&self.selector, pod)
+        (self.controls(pod) || may_adopt())
+            && query::is_selected(&self.selector, pod)
+            && self.ordinal_prefix.as_ref().is_none_or(|prefix| ordinal(prefix, &key.name).is_some())
     }
 
     fn controls(&self, pod: &Record) -> bool {
@@ -56,7 +66,7 @@ pub struct ClaimedPods {
 impl ClaimedPods {
     /// Adds or removes one version of a pod, and returns whether the workload claims it.
     pub fn apply(&mut self, rule: &PodClaimRule, key: &Key, pod: &Record, change: IndexChange) -> bool {
-        let is_claimed = rule.claims(pod);
+        let is_claimed = rule.claims(key, pod);
         match (is_claimed, rule.controls(pod)) {
             (true, false) => change.update_set(&mut self.to_adopt, key.clone()),
             (false, true) if rule.is_alive => change.update_set(&mut self.to_release, key.clone()),

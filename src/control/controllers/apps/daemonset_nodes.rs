@@ -14,7 +14,7 @@ use state::{Key, Record, State};
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::history::REVISION_HASH_LABEL;
 use super::workload::{KeyedRecord, MIN_RECREATE_DELAY_MS};
-use crate::index_cache::{IndexChange, PodIndex};
+use crate::index_cache::{IndexChange, IndexScope, PodIndex};
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::record;
@@ -294,7 +294,7 @@ impl DaemonSetNodeIndex {
 
 impl PodIndex for DaemonSetNodeIndex {
     type Inputs = DaemonSetNodeInputs;
-    const INCLUDES_NODES: bool = true;
+    const SCOPE: IndexScope = IndexScope::PodsAndNodes;
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut objects = inputs.rule.scan(state, namespace);

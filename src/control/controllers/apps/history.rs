@@ -71,7 +71,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         &mut self,
         collision_count: fn(&mut T::Status) -> &mut Option<i32>,
     ) -> Result<Option<ControllerRevisionHistory<'a>>, DecodeError> {
-        let mut owned = self.claim(REVISIONS, |_| true)?;
+        let mut owned = self.claim(REVISIONS)?;
         // Beyond the read budget, those written longest ago are ignored until others have been deleted.
         owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
         owned.truncate(budget::readable_count(owned.iter().map(|(_, revision)| &***revision)));

@@ -12,6 +12,7 @@ mod replicaset_pods;
 pub(crate) mod restart_on_change;
 pub(crate) mod start_order;
 pub(crate) mod statefulset;
+mod statefulset_pods;
 pub(crate) mod template_hash;
 #[cfg(test)]
 mod tests;

@@ -101,13 +101,13 @@ fn reconcile<T: ReplicaOwner>(
     let desired = typed::size(Some(desired));
     let Pods { counts, reported, replaced, has_pods } = claim_and_count_pods(&mut set, desired)?;
     if set.is_alive() {
-        delete_pods(&mut set, &replaced);
+        set.delete_all(replaced.into_iter());
     }
 
     let mut created = Ok(());
     if set.is_alive() && counts.active > desired {
         let surplus = pods_to_delete(&set, (counts.active - desired).min(MAX_PLAN_COMMANDS));
-        delete_pods(&mut set, &surplus);
+        set.delete_all(surplus.into_iter());
     } else if set.is_alive() && desired > 0 && set.may_start(has_pods)? && counts.active < desired {
         let others = count_predecessor_pods(&set);
         if others > 0 {
@@ -189,15 +189,6 @@ fn replaced_pods(index: &ReplicaSetPodIndex, counts: &PodCounts, desired: usize)
     let is_scaling_down = counts.active > desired || desired == 0;
     let moving = index.moving.iter().filter(|_| is_scaling_down && unavailable == 0);
     lost.chain(moving).take(MAX_PLAN_COMMANDS).cloned().collect()
-}
-
-fn delete_pods(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, keys: &[Key]) {
-    let state = set.state;
-    for key in keys {
-        if let Some(pod) = state.get(key) {
-            set.delete((key, pod));
-        }
-    }
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.

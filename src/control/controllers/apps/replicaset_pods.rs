@@ -213,13 +213,13 @@ impl PodIndex for PodDeletionOrder {
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut pods = inputs.rule.scan(state, namespace);
-        pods.retain(|(_, pod)| inputs.rule.claims(pod));
+        pods.retain(|(key, pod)| inputs.rule.claims(key, pod));
         pods.extend(inputs.siblings.iter().flat_map(|uid| query::controlled_by(state, uid, PODS)));
         pods
     }
 
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
-        let is_own = inputs.rule.claims(pod);
+        let is_own = inputs.rule.claims(key, pod);
         if !is_own && !query::controller_of(pod).is_some_and(|uid| inputs.siblings.contains(uid)) {
             return false;
         }

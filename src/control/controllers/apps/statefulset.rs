@@ -7,8 +7,7 @@
 //! **Invariant:** each identity is a pod name, so it has at most one pod. The next pod is created only when the
 //! previous one is gone, which means that it is known to have stopped.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::Bound;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec};
@@ -19,17 +18,18 @@ use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDi
 use serde_json::Value;
 use state::{Key, Record, State};
 
+use super::claimed_pods::PodClaimRule;
 use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconciler};
+use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSetPodIndex, StatefulSetPodInputs};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::scheduler::MAX_CLAIMS;
-use crate::storage::{self, CLAIMS};
-use crate::{Controller, ReconcileContext, ReconcilePlan};
+use crate::storage::CLAIMS;
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
-const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,27 +45,11 @@ pub const CONTROLLER: Controller = Controller {
 
 struct StatefulSetReconciler<'a, 'b> {
     workload: &'b mut WorkloadReconciler<'a, StatefulSet>,
-    pods: BTreeMap<usize, KeyedRecord<'a>>,
-    ordinals: Range<usize>,
-    /// Pods with this ordinal or a higher one get the newest template.
-    partition: usize,
-    ordered: bool,
+    pods: &'b mut StatefulSetPodIndex,
+    inputs: &'b StatefulSetPodInputs,
     is_rolling: bool,
-    /// Whether the retention policy deletes the claims together with the StatefulSet.
-    deletes_claims_when_deleted: bool,
-    /// Whether the retention policy deletes a pod's claims when the StatefulSet is scaled down.
-    deletes_claims_when_scaled: bool,
     current: &'b DecodedControllerRevision<'a>,
     newest: &'b DecodedControllerRevision<'a>,
-}
-
-fn ordinal(set: &Key, pod: &Key) -> Option<usize> {
-    let digits = pod.name.strip_prefix(&set.name)?.strip_prefix('-')?;
-    digits.parse().ok().filter(|ordinal: &usize| ordinal.to_string() == digits)
-}
-
-fn has_revision(pod: &Record, revision: &DecodedControllerRevision<'_>) -> bool {
-    pod.header.labels.get(REVISION_HASH_LABEL) == Some(revision.name())
 }
 
 fn has_rolling_updates(spec: &StatefulSetSpec) -> bool {
@@ -80,8 +64,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let workload = WorkloadReconciler::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
     let Some(mut workload) = workload else { return Ok(ReconcilePlan::default()) };
     if !workload.is_alive() {
-        let pods = workload.claim(PODS, |pod| ordinal(key, pod).is_some())?;
-        count_pods(&mut workload, &pods);
+        let inputs = index_inputs(&workload, DesiredPods::default());
+        workload.indexes().read::<StatefulSetPodIndex, _>(inputs, |pods, inputs| {
+            refresh(&mut workload, pods, inputs);
+            set_counts(&mut workload, &pods.counts);
+        });
         return Ok(workload.finish());
     }
     if typed::items(&workload.spec().volume_claim_templates).len() > MAX_CLAIMS {
@@ -92,55 +79,72 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(history) = workload.sync_revisions(|status| &mut status.collision_count)? else {
         return Ok(workload.plan);
     };
-    let pods = workload.claim(PODS, |pod| ordinal(key, pod).is_some())?;
-    let spec = workload.spec();
+
+    let newest = &history.newest;
     let current = workload.status.current_revision.as_deref();
+    let current = history.older.iter().find(|old| Some(old.name()) == current).unwrap_or(newest);
+    let inputs = index_inputs(&workload, desired_pods(&workload, current.name(), newest.name())?);
+    let indexes = workload.indexes();
+    indexes.read::<StatefulSetPodIndex, _>(inputs, |pods, inputs| {
+        refresh(&mut workload, pods, inputs);
+        workload.claim_indexed(&pods.claimed)?;
+        let is_rolling = has_rolling_updates(workload.spec());
+        StatefulSetReconciler { workload: &mut workload, pods, inputs, is_rolling, current, newest }.reconcile()?;
+        set_counts(&mut workload, &pods.counts);
+
+        let current = workload.status.current_revision.clone();
+        let limit = workload.spec().revision_history_limit;
+        let used = pods.counts.by_revision.keys().chain([&current]).filter_map(Option::as_deref);
+        workload.truncate_history(&history, &used.collect(), limit);
+        Ok(workload.finish())
+    })
+}
+
+fn desired_pods(
+    workload: &WorkloadReconciler<'_, StatefulSet>,
+    current: &str,
+    newest: &str,
+) -> Result<DesiredPods, DecodeError> {
+    let spec = workload.spec();
     let replicas = spec.replicas.ok_or_else(|| DecodeError::missing::<StatefulSet>("spec.replicas"))?;
     let first = typed::size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
-    let mut set = StatefulSetReconciler {
-        pods: pods.iter().filter_map(|pod| Some((ordinal(key, pod.0)?, *pod))).collect(),
+    let volumes = typed::items(&spec.volume_claim_templates).iter().map(|claim| typed::text(&claim.metadata.name));
+    Ok(DesiredPods {
         ordinals: first..first + typed::size(Some(replicas)),
         partition: first + typed::size(rolling_update_strategy(spec).and_then(|strategy| strategy.partition)),
         ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
-        is_rolling: has_rolling_updates(spec),
+        current: current.to_owned(),
+        newest: newest.to_owned(),
+        claim_prefixes: volumes.map(|volume| format!("{volume}-{}", workload.key.name)).collect(),
         deletes_claims_when_deleted: retention.when_deleted.as_deref() == Some("Delete"),
         deletes_claims_when_scaled: retention.when_scaled.as_deref() == Some("Delete"),
-        current: history.older.iter().find(|old| Some(old.name()) == current).unwrap_or(&history.newest),
-        newest: &history.newest,
-        workload: &mut workload,
-    };
-    // No pod is deleted before its claims have the owner references that the retention policy requires.
-    if set.workload.may_start(!pods.is_empty())?
-        && set.sync_claim_owners()?
-        && set.create_missing_pods()
-        && set.scale_down()
-        && set.is_rolling
-    {
-        set.rolling_update();
+    })
+}
+
+fn index_inputs(workload: &WorkloadReconciler<'_, StatefulSet>, desired: DesiredPods) -> StatefulSetPodInputs {
+    let rule = PodClaimRule { ordinal_prefix: Some(workload.key.name.clone()), ..workload.claim_rule() };
+    StatefulSetPodInputs { set: workload.key.clone(), rule, min_ready_ms: workload.min_ready_ms(), desired }
+}
+
+/// Brings the index up to date, and requeues the set for the next pod that becomes available.
+fn refresh(
+    workload: &mut WorkloadReconciler<'_, StatefulSet>,
+    pods: &mut StatefulSetPodIndex,
+    inputs: &StatefulSetPodInputs,
+) {
+    if let Some(at_ms) = pods.refresh(inputs, workload.state, workload.cx.now_ms()) {
+        workload.plan.is_due(at_ms, workload.cx);
     }
-    set.update_revisions();
-    count_pods(&mut workload, &pods);
-    let current = workload.status.current_revision.clone();
-    let limit = workload.spec().revision_history_limit;
-    let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
-    workload.truncate_history(&history, &of_pods.chain(current.as_deref()).collect(), limit);
-    Ok(workload.finish())
 }
 
 /// Sets the counts in the status of a StatefulSet. As in Kubernetes, a terminating pod can count as ready.
-fn count_pods(workload: &mut WorkloadReconciler<'_, StatefulSet>, pods: &[KeyedRecord<'_>]) {
-    let all = || pods.iter().map(|(_, pod)| pod);
-    let with_revision = |name: &Option<String>| {
-        let staying = all().filter(|pod| pod.header.deletion_ms == 0);
-        typed::nonzero(staying.filter(|pod| pod.header.labels.get(REVISION_HASH_LABEL) == name.as_deref()).count())
-    };
-    let ready = all().filter(|pod| PodHeader::new(pod).is_ready() && !PodHeader::new(pod).is_finished()).count();
-    let available = all().filter(|pod| workload.has_been_ready(pod)).count();
+fn set_counts(workload: &mut WorkloadReconciler<'_, StatefulSet>, counts: &PodCounts) {
+    let with_revision = |name: &Option<String>| counts.staying_by_revision.get(name).copied().map(typed::int32);
     let status = &mut workload.status;
-    status.replicas = typed::int32(pods.len());
-    status.available_replicas = Some(typed::int32(available));
-    status.ready_replicas = typed::nonzero(ready);
+    status.replicas = typed::int32(counts.total);
+    status.available_replicas = Some(typed::int32(counts.available));
+    status.ready_replicas = typed::nonzero(counts.ready);
     status.current_replicas = with_revision(&status.current_revision);
     status.updated_replicas = with_revision(&status.update_revision);
     status.collision_count = Some(typed::int32(status.collision_count.unwrap_or(0)));
@@ -157,15 +161,27 @@ struct PodClaim {
 }
 
 impl StatefulSetReconciler<'_, '_> {
+    fn reconcile(mut self) -> Result<(), DecodeError> {
+        // No pod is deleted before its claims have the owner references that the retention policy requires.
+        if self.workload.may_start(self.pods.counts.total > 0)?
+            && self.sync_claim_owners()?
+            && self.create_missing_pods()
+            && self.scale_down()
+            && self.is_rolling
+        {
+            self.rolling_update();
+        }
+        self.update_revisions();
+        Ok(())
+    }
+
     fn claim_templates(&self) -> &[PersistentVolumeClaim] {
         typed::items(&self.workload.spec().volume_claim_templates)
     }
 
     fn claims(&self, ordinal: usize) -> impl Iterator<Item = PodClaim> {
-        let set = self.workload.key;
-        self.claim_templates().iter().enumerate().map(move |(template_index, template)| {
-            let volume_name = template.metadata.name.clone().unwrap_or_default();
-            let key = storage::claim_key(&set.namespace, &format!("{volume_name}-{}-{ordinal}", set.name));
+        self.inputs.claim_keys(ordinal).enumerate().map(|(template_index, key)| {
+            let volume_name = self.claim_templates()[template_index].metadata.name.clone().unwrap_or_default();
             PodClaim { key, template_index, volume_name }
         })
     }
@@ -173,109 +189,105 @@ impl StatefulSetReconciler<'_, '_> {
     /// Sets each claim's owner according to the retention policy: its pod, the StatefulSet, or none. Returns whether
     /// all claims were already correct.
     fn sync_claim_owners(&mut self) -> Result<bool, DecodeError> {
-        let state = self.workload.state;
-        let set_key = self.workload.key;
-        let set = self.workload.current;
-        // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
-        let may_shrink = !self.ordered
-            || self
-                .ordinals
-                .clone()
-                .all(|ordinal| self.pods.get(&ordinal).is_some_and(|(_, pod)| self.workload.is_available(pod)));
-        let with_set = self.deletes_claims_when_deleted.then_some(set);
-        let left = state.dependents_of_resource(&set.header.uid, "", CLAIMS).map(|(key, _)| key);
-        let left = left.filter(|key| key.namespace == self.workload.key.namespace);
-        let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
-        for (ordinal, (_, pod)) in &self.pods {
-            let goes_with_pod = !self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled;
-            for PodClaim { key, .. } in self.claims(*ordinal) {
-                let Some(claim) = state.get(&key) else { continue };
-                let is_handed_over = query::controller_of(claim) == Some(pod.header.uid.as_str());
-                let owner = if goes_with_pod && (may_shrink || is_handed_over) { Some(&***pod) } else { with_set };
-                owners.insert(key, (owner, &***pod));
-            }
-        }
         let mut were_correct = true;
-        for (key, (desired, pod)) in &owners {
-            if !were_correct && !self.workload.has_budget() {
-                continue;
-            }
-            let Some(current) = state.get(key) else { continue };
-            let is_managed_owner = |uid: &str| uid == set.header.uid || uid == pod.header.uid;
-            let has = current.header.owners.iter().map(|owner| &owner.uid).filter(|uid| is_managed_owner(uid));
-            if has.eq(desired.map(|owner| &owner.header.uid))
-                || query::controller_of(current).is_some_and(|uid| !is_managed_owner(uid))
-            {
-                continue;
-            }
-            let mut claim = record::read::<PartialObjectMetadata>(current)?;
-            let references = claim.edit().metadata.owner_references.get_or_insert_default();
-            references.retain(|reference| !is_managed_owner(&reference.uid));
-            match desired {
-                Some(owner) if owner.header.uid == set.header.uid => references.push(self.workload.owner_reference()),
-                Some(owner) => references.push(typed::controller_reference(&record::decode::<Pod>(owner)?)),
-                None => {}
-            }
-            if let Some(update) = write::update(key, current, &claim.into_json(), self.workload.cx) {
+        let mut after = Bound::<Key>::Unbounded;
+        while (were_correct || self.workload.has_budget())
+            && let Some(key) = self.pods.unchecked_claims.range((after, Bound::Unbounded)).next().cloned()
+        {
+            if let Some(update) = self.claim_owner_update(&key)? {
                 // In the meantime the policy or the replicas may have changed, or the claims may have been orphaned.
-                self.workload.plan.writes.push(update.if_unchanged(set_key, set));
+                self.workload.plan.writes.push(update.if_unchanged(self.workload.key, self.workload.current));
                 self.workload.plan.requeue_after(Duration::ZERO);
                 were_correct = false;
+            } else {
+                self.pods.unchecked_claims.remove(&key);
             }
+            after = Bound::Excluded(key);
         }
         Ok(were_correct)
+    }
+
+    /// Returns the write that corrects a claim's owner. A claim without a pod is changed only if the set owns it.
+    fn claim_owner_update(&self, key: &Key) -> Result<Option<WriteBatch>, DecodeError> {
+        let state = self.workload.state;
+        let set = self.workload.current;
+        let desired = &self.inputs.desired;
+        let Some(current) = state.get(key) else { return Ok(None) };
+        let ordinal = desired.claim_ordinal(&key.name);
+        let pod = ordinal.and_then(|ordinal| self.inputs.pod(state, ordinal)).map(|(_, pod)| &**pod);
+        let controller = query::controller_of(current);
+
+        let is_condemned = ordinal.is_some_and(|ordinal| !desired.ordinals.contains(&ordinal));
+        let is_handed_over = pod.is_some_and(|pod| controller == Some(pod.header.uid.as_str()));
+        // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
+        let goes_with_pod =
+            is_condemned && desired.deletes_claims_when_scaled && (self.pods.may_shrink || is_handed_over);
+        let owner = pod.filter(|_| goes_with_pod).or(desired.deletes_claims_when_deleted.then_some(set));
+
+        let is_managed_owner = |uid: &str| uid == set.header.uid || pod.is_some_and(|pod| uid == pod.header.uid);
+        let owners = || current.header.owners.iter().map(|owner| &owner.uid).filter(|uid| is_managed_owner(uid));
+        if (pod.is_none() && owners().next().is_none())
+            || owners().eq(owner.map(|owner| &owner.header.uid))
+            || controller.is_some_and(|uid| !is_managed_owner(uid))
+        {
+            return Ok(None);
+        }
+
+        let mut claim = record::read::<PartialObjectMetadata>(current)?;
+        let references = claim.edit().metadata.owner_references.get_or_insert_default();
+        references.retain(|reference| !is_managed_owner(&reference.uid));
+        match owner {
+            Some(owner) if owner.header.uid == set.header.uid => references.push(self.workload.owner_reference()),
+            Some(owner) => references.push(typed::controller_reference(&record::decode::<Pod>(owner)?)),
+            None => {}
+        }
+        Ok(write::update(key, current, &claim.into_json(), self.workload.cx))
     }
 
     /// Creates missing pods and replaces failed ones. Returns whether the reconciliation may continue with scaling down
     /// and updating.
     fn create_missing_pods(&mut self) -> bool {
-        for ordinal in self.ordinals.clone() {
-            match self.pods.get(&ordinal).copied() {
+        let inputs = self.inputs;
+        let mut ordinal = self.pods.next_unsettled(inputs.desired.ordinals.start);
+        while ordinal < inputs.desired.ordinals.end {
+            let may_continue = match inputs.pod(self.workload.state, ordinal) {
+                _ if !self.workload.has_budget() => false,
                 Some((key, pod)) if self.workload.is_available(pod) => {
-                    self.restore_identity((key, pod), ordinal);
-                    continue;
+                    self.restore_identity((&key, pod), ordinal);
+                    true
                 }
                 Some((key, pod)) => {
-                    let ended = PodHeader::new(pod).is_finished()
-                        && self.workload.plan.is_delay_over(
-                            pod.header.creation_ms,
-                            MIN_RECREATE_DELAY_MS,
-                            self.workload.cx,
-                        );
-                    // A pod of the current revision is replaced only if no pod has ever run that revision successfully.
-                    let fails = PodHeader::new(pod).is_pending() || PodHeader::new(pod).is_crash_looping();
-                    let is_proven = has_revision(pod, self.current) && (self.pods.len() > 1 || !fails);
-                    let stuck = self.is_rolling
-                        && ordinal >= self.partition
-                        && !PodHeader::new(pod).is_ready()
-                        && !has_revision(pod, self.newest)
-                        && !is_proven;
-                    // A user abandons a lost node's volume by deleting its claim. The pod is then recreated with a new
-                    // claim.
-                    let is_unscheduled = pod.header.node.is_empty();
-                    let has_lost_claim = is_unscheduled
-                        && self.claims(ordinal).any(|claim| self.workload.state.get(&claim.key).is_none());
-                    if is_unscheduled {
-                        self.workload.plan.requeue_after(workload::CREATE_RETRY_DELAY);
-                    }
-                    if ended || stuck || has_lost_claim {
-                        self.workload.delete((key, pod));
-                        self.is_rolling = false;
-                    }
+                    self.delete_if_failed((&key, pod), ordinal);
+                    !inputs.desired.ordered
                 }
-                None if !self.workload.has_budget() || !self.create_pod(ordinal) => return false,
-                None => {}
-            }
-            if self.ordered {
+                None => self.create_pod(ordinal) && !inputs.desired.ordered,
+            };
+            if !may_continue {
                 return false;
             }
+            ordinal = self.pods.next_unsettled(ordinal + 1);
         }
         true
     }
 
+    /// Deletes an unavailable pod that has finished, is stuck or has lost a claim, so that it is created again.
+    fn delete_if_failed(&mut self, (key, pod): KeyedRecord<'_>, ordinal: usize) {
+        if pod.header.node.is_empty() {
+            self.workload.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+        }
+
+        let has_ended = PodHeader::new(pod).is_finished()
+            && self.workload.plan.is_delay_over(pod.header.creation_ms, MIN_RECREATE_DELAY_MS, self.workload.cx);
+        let is_stuck = self.is_rolling && self.inputs.desired.is_stuck(ordinal, pod, self.pods.counts.total == 1);
+        if has_ended || is_stuck || self.inputs.has_lost_claim(self.workload.state, ordinal, pod) {
+            self.workload.delete((key, pod));
+            self.is_rolling = false;
+        }
+    }
+
     /// Restores the labels with a pod's name and ordinal if the former is wrong. Upstream: `updateIdentity`.
     fn restore_identity(&mut self, (key, pod): KeyedRecord<'_>, ordinal: usize) {
-        if pod.header.labels.get(POD_NAME_LABEL) == Some(key.name.as_str()) || !self.workload.has_budget() {
+        if pod.header.labels.get(POD_NAME_LABEL) == Some(key.name.as_str()) {
             return;
         }
         // An unreadable pod keeps its labels, and does not hold up the others.
@@ -314,7 +326,7 @@ impl StatefulSetReconciler<'_, '_> {
             self.workload.plan.requeue_after(if created { Duration::ZERO } else { workload::CREATE_RETRY_DELAY });
             return created;
         }
-        let revision = if ordinal < self.partition { self.current } else { self.newest };
+        let revision = if ordinal < self.inputs.desired.partition { self.current } else { self.newest };
         let subdomain = self.workload.spec().service_name.clone();
         self.workload.create_pod(Some(&revision.template), &format!("{}-", set.name), |pod| {
             workload::set_label(&mut pod.metadata, REVISION_HASH_LABEL, revision.name());
@@ -361,7 +373,7 @@ impl StatefulSetReconciler<'_, '_> {
             annotations: template.annotations.clone(),
             ..self.workload.child_metadata(&claim.key.name)
         };
-        metadata.owner_references.take_if(|_| !self.deletes_claims_when_deleted);
+        metadata.owner_references.take_if(|_| !self.inputs.desired.deletes_claims_when_deleted);
         let mut object = PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }.to_json();
         let raw_template = &self.workload.object.raw()["spec"]["volumeClaimTemplates"][claim.template_index];
         meta::copy(&mut object, raw_template, &["spec"]);
@@ -373,59 +385,52 @@ impl StatefulSetReconciler<'_, '_> {
     /// An OrderedReady set deletes one at a time, and an unavailable pod only if no lower ordinal is unavailable too.
     /// Upstream: `processCondemned`.
     fn scale_down(&mut self) -> bool {
-        let condemned = self.pods.iter().filter(|(ordinal, _)| !self.ordinals.contains(ordinal));
-        let condemned = Vec::from_iter(condemned.map(|(_, pod)| *pod));
-        if !self.ordered {
-            for pod in condemned.into_iter().rev() {
-                self.workload.delete(pod);
-            }
+        let inputs = self.inputs;
+        if !inputs.desired.ordered {
+            self.workload.delete_all(self.pods.to_scale_down.iter().rev().map(|ordinal| inputs.pod_key(*ordinal)));
             return true;
         }
-        let Some((&highest, lower)) = condemned.split_last() else { return true };
+
+        let highest = self.pods.condemned.last().and_then(|ordinal| inputs.pod(self.workload.state, *ordinal));
+        let Some((key, pod)) = highest else { return true };
         // All desired pods are available, or `create_missing_pods` would have stopped the reconciliation.
-        if self.workload.is_available(highest.1) || lower.iter().all(|(_, pod)| self.workload.is_available(pod)) {
-            self.workload.delete(highest);
+        if self.workload.is_available(pod) || self.pods.counts.condemned_unavailable == 1 {
+            self.workload.delete((&key, pod));
         }
         false
     }
 
     /// Deletes pods of older revisions, highest ordinal first, within `maxUnavailable`.
     fn rolling_update(&mut self) {
+        let ordinals = &self.inputs.desired.ordinals;
         let strategy = rolling_update_strategy(self.workload.spec());
         let allowed = strategy.and_then(|strategy| strategy.max_unavailable.as_ref()).map_or(1, |limit| {
-            workload::resolve_int_or_percent(Some(limit), self.ordinals.len() as i64, PercentRoundingDirection::Down)
-                .max(1) as usize
+            workload::resolve_int_or_percent(Some(limit), ordinals.len() as i64, PercentRoundingDirection::Down).max(1)
+                as usize
         });
-        let available =
-            self.pods.range(self.ordinals.clone()).filter(|(_, (_, pod))| self.workload.is_available(pod)).count();
-        let mut spare = allowed.saturating_sub(self.ordinals.len() - available);
-        let mut in_flight = 0;
-        for ordinal in (self.partition..self.ordinals.end).rev() {
-            match self.pods.get(&ordinal).copied() {
-                Some((_, pod)) if has_revision(pod, self.newest) && self.workload.is_available(pod) => continue,
-                // Deleting a pod that is already unavailable does not count against the limit.
-                Some((key, pod))
-                    if !has_revision(pod, self.newest) && (spare > 0 || !PodHeader::new(pod).is_ready()) =>
-                {
-                    spare = spare.saturating_sub(self.workload.is_available(pod).into());
-                    self.workload.delete((key, pod));
-                }
-                Some((_, pod)) if !has_revision(pod, self.newest) && pod.header.deletion_ms == 0 => continue,
-                _ => {}
+        let unavailable = ordinals.len() - self.pods.counts.wanted_available;
+        let mut spare = allowed.saturating_sub(unavailable);
+
+        // Unready pods are deleted even without a spare one, but only among the `allowed` highest that do not serve.
+        let mut left = 0..ordinals.end;
+        if unavailable > allowed && !self.pods.outdated_unready.is_empty() {
+            left.start = self.pods.serving.start_of_last_missing(allowed, ordinals.end);
+        }
+        while self.workload.has_budget() {
+            let candidates = if spare > 0 { &self.pods.outdated } else { &self.pods.outdated_unready };
+            let Some(&ordinal) = candidates.range(left.clone()).next_back() else { return };
+            if let Some((key, pod)) = self.inputs.pod(self.workload.state, ordinal) {
+                spare = spare.saturating_sub(self.workload.is_available(pod).into());
+                self.workload.delete((&key, pod));
             }
-            in_flight += 1;
-            if in_flight == allowed {
-                return;
-            }
+            left.end = ordinal;
         }
     }
 
     /// Sets the revisions in the status. As in Kubernetes, only a rolling update advances the current one.
     fn update_revisions(&mut self) {
-        let is_updated = |(_, pod): &KeyedRecord<'_>| {
-            PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready() && has_revision(pod, self.newest)
-        };
-        let is_complete = self.pods.len() == self.ordinals.len() && self.pods.values().all(is_updated);
+        let counts = &self.pods.counts;
+        let is_complete = counts.total == self.inputs.desired.ordinals.len() && counts.updated == counts.total;
         let current = if is_complete && has_rolling_updates(self.workload.spec()) { self.newest } else { self.current };
         let status = &mut self.workload.status;
         status.current_revision = Some(current.name().to_owned());

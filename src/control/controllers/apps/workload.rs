@@ -258,6 +258,17 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
         }
     }
 
+    /// Deletes objects like [`Self::delete`], and stops reading them when the plan is full.
+    pub fn delete_all(&mut self, mut keys: impl Iterator<Item = Key>) {
+        while self.has_budget()
+            && let Some(key) = keys.next()
+        {
+            if let Some(owned) = self.state.get(&key) {
+                self.delete((&key, owned));
+            }
+        }
+    }
+
     /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
     pub fn push(&mut self, mut intent: WriteBatch, reason: &str, message: &str) {
         if self.plan.writes.len() < MAX_EVENTS_PER_SYNC {
@@ -322,34 +333,28 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     }
 
     /// Returns the workload's objects of a resource, after adopting matching orphans and releasing objects that no
-    /// longer match. Upstream: `ClaimPods`.
+    /// longer match. Pods are claimed with [`Self::claim_indexed`].
     ///
     /// # Errors
     /// Fails if the record of an orphan is damaged.
-    pub fn claim(
-        &mut self,
-        resource: (&'a str, &'a str),
-        may_have: impl Fn(&Key) -> bool,
-    ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
+    pub fn claim(&mut self, resource: (&'a str, &'a str)) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let selector = self.selector();
         let uid = &self.current.header.uid;
-        let fits = |(key, owned): &KeyedRecord<'_>| query::is_selected(selector, owned) && may_have(key);
+        let fits = |(_, owned): &KeyedRecord<'_>| query::is_selected(selector, owned);
         let (mut owned, others): (Vec<_>, Vec<_>) = query::controlled_by(self.state, uid, resource).partition(fits);
         if !self.is_alive() {
             return Ok(owned);
         }
         let releases = others.into_iter().filter_map(|(key, other)| write::remove_owner(key, other, uid, self.cx));
         self.plan.writes.extend(releases);
-        owned.extend(self.adopt_orphans(resource, may_have)?);
-        let pending = owned.iter().filter(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).is_pending());
-        self.pending_bytes += pending.map(|(_, pod)| pod.stored_bytes()).sum::<u64>();
+        owned.extend(self.adopt_orphans(resource)?);
         Ok(owned)
     }
 
     /// Returns the rule by which an index selects the workload's pods.
     pub fn claim_rule(&self) -> PodClaimRule {
         let uid = self.current.header.uid.clone();
-        PodClaimRule { uid, selector: self.selector().clone(), is_alive: self.is_alive() }
+        PodClaimRule { uid, selector: self.selector().clone(), is_alive: self.is_alive(), ordinal_prefix: None }
     }
 
     /// Adopts and releases pods like [`Self::claim`], but visits only those that an index has found to need it.
@@ -369,15 +374,9 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the record of an orphan is damaged.
-    pub fn adopt_orphans(
-        &mut self,
-        resource: (&'a str, &'a str),
-        may_have: impl Fn(&Key) -> bool,
-    ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
+    pub fn adopt_orphans(&mut self, resource: (&'a str, &'a str)) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let mut orphans = query::selected(self.state, resource, &self.key.namespace, self.selector());
-        orphans.retain(|(key, found)| {
-            query::controller_of(found).is_none() && found.header.deletion_ms == 0 && may_have(key)
-        });
+        orphans.retain(|(_, found)| query::controller_of(found).is_none() && found.header.deletion_ms == 0);
         self.adopt(orphans.iter().copied())?;
         Ok(orphans)
     }

@@ -13,12 +13,14 @@
 //! **Invariant:** an object with a solid or an unresolvable owner is never deleted.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use objects::typed::{DecodeError, PartialObjectMetadata};
 use objects::{ServedKindSet, crd, kind_name_allocation};
 use state::{ChangeEvent, ChangeKind, Key, Record, State, WatchTopic};
 
 use crate::aggregation::RemoteApiService;
+use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
 use crate::object::{query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
@@ -194,24 +196,55 @@ fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileC
 
 /// Deletes an owner's dependents in the foreground, and removes its finalizer once no blocking dependent is left.
 fn delete_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut ReconcilePlan) {
-    let uid = &current.header.uid;
-    let ancestor_uids = ancestors(state, current);
-    let mut blocked = false;
-    for (dependent, record) in state.dependents(uid) {
+    let owner = Owner { uid: current.header.uid.clone(), namespace: key.namespace.clone() };
+    let is_blocked = PodIndexReader::new(state, key, cx).read::<Dependents, _>(owner, |dependents, _| {
+        plan.writes.extend(dependents.alive.iter().filter_map(|key| collect(state, key, state.get(key)?, cx)));
+
         // Objects that own each other must not wait for ever.
-        let cycle = dependent == key || ancestor_uids.contains(record.header.uid.as_str());
-        // A namespaced object cannot own anything outside its namespace.
-        let is_valid = key.namespace.is_empty() || key.namespace == dependent.namespace;
-        let blocks = record.header.owners.iter().any(|owner| owner.uid == *uid && owner.block_deletion);
-        blocked |= blocks && is_valid && !cycle;
-        if !plan.writes.is_full() {
-            plan.writes.extend(collect(state, dependent, record, cx));
-        } else if blocked {
-            return;
-        }
-    }
-    if !blocked {
+        let ancestor_uids = ancestors(state, current);
+        dependents.blocking.iter().any(|uid| !ancestor_uids.contains(uid.as_str()))
+    });
+    if !is_blocked {
         plan.writes.extend(write::remove_finalizer(key, current, FOREGROUND_FINALIZER, cx));
+    }
+}
+
+/// An object that is being deleted in the foreground.
+#[derive(PartialEq)]
+struct Owner {
+    uid: String,
+    namespace: String,
+}
+
+/// The dependents of an [`Owner`], of any kind.
+#[derive(Default)]
+struct Dependents {
+    /// The dependents that have no deletion timestamp yet.
+    alive: BTreeSet<Key>,
+    /// The UIDs of the dependents whose reference has `blockOwnerDeletion`.
+    blocking: BTreeSet<String>,
+}
+
+impl PodIndex for Dependents {
+    type Inputs = Owner;
+    const SCOPE: IndexScope = IndexScope::AllObjects;
+
+    fn scan<'a>(owner: &'a Owner, state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+        state.dependents(&owner.uid).collect()
+    }
+
+    fn apply(&mut self, owner: &Owner, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool {
+        let references = || record.header.owners.iter().filter(|reference| reference.uid == owner.uid);
+        if references().next().is_none() {
+            return false;
+        }
+
+        // A namespaced object cannot own anything outside its namespace.
+        let is_valid = owner.namespace.is_empty() || owner.namespace == key.namespace;
+        let blocks = is_valid && references().any(|reference| reference.block_deletion);
+        change.update_set_if(&mut self.blocking, &record.header.uid, blocks);
+        change.update_set_if(&mut self.alive, key, record.header.deletion_ms == 0);
+        true
     }
 }
 

@@ -12,7 +12,7 @@ use objects::typed::text;
 use state::{Key, Record, Revision, State};
 
 use super::endpointslice::{MAX_ENDPOINTS_PER_SLICE, zone_of};
-use crate::index_cache::{IndexChange, PodIndex};
+use crate::index_cache::{IndexChange, IndexScope, PodIndex};
 use crate::network::backends::{self, ServiceBackendPort};
 use crate::object::query;
 
@@ -110,7 +110,7 @@ impl SettledSlices {
 impl PodIndex for SettledSlices {
     /// The revision of the Service, and its selector.
     type Inputs = (Revision, LabelSelector);
-    const INCLUDES_NODES: bool = true;
+    const SCOPE: IndexScope = IndexScope::PodsAndNodes;
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
         query::candidates(state, ("", "pods"), namespace, &inputs.1)

@@ -7,6 +7,7 @@ mod budgets;
 mod custom_kinds;
 #[cfg(test)]
 mod indexes;
+mod large_workloads;
 mod lost_pods;
 mod node_failures;
 mod replacements;

@@ -275,7 +275,7 @@ fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, Decod
     let others = query::controlled_by(state, uid, REPLICA_SETS).filter(|(_, set)| !query::is_selected(&selector, set));
     deployment.plan.writes.extend(others.filter_map(|(key, set)| write::remove_owner(key, set, uid, deployment.cx)));
 
-    deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
+    deployment.adopt_orphans(REPLICA_SETS)?;
     Ok(!deployment.plan.writes.is_empty())
 }
 

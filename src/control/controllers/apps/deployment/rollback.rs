@@ -4,6 +4,8 @@
 //! **Invariant:** a revision that was restored is never rolled back automatically, and one that was rolled back is
 //! never restored automatically.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -14,6 +16,7 @@ use state::{Key, Record, State};
 use super::revisions::REVISION;
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, is_paused, status};
 use crate::controllers::apps::{template_hash, workload};
+use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
 use crate::object::conditions::{self, Condition};
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::private::{KEPT, UNDONE};
@@ -58,19 +61,55 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
         return Ok(None);
     }
     deployment.plan.requeue_after(POLL_INTERVAL);
-    let state = deployment.state;
-    let mut active = 0;
-    let mut failing = 0;
-    let pods = new.record.iter().flat_map(|set| query::controlled_by(state, &set.header.uid, ("", "pods")));
-    for (_, pod) in pods.filter(|(_, pod)| PodHeader::new(pod).is_active()) {
-        active += 1;
-        failing += usize::from(is_failing(state, pod, deployment.cx)?);
+
+    let Some(set) = &new.record else { return Ok(None) };
+    let indexes = PodIndexReader::new(deployment.state, &new.key, deployment.cx);
+    indexes.read::<ActivePods, _>(set.header.uid.clone(), |pods, _| pods.failure(deployment.state, deployment.cx))
+}
+
+/// The active pods whose controller has a given UID.
+#[derive(Default)]
+struct ActivePods {
+    count: usize,
+    /// Those that are bound to a node and not ready. No other pod can be failing.
+    unready: BTreeSet<Key>,
+}
+
+impl ActivePods {
+    /// Returns the reason for a rollback if at least half of the pods are failing.
+    fn failure(&self, state: &State, cx: &ReconcileContext) -> Result<Option<String>, DecodeError> {
+        let active = self.count;
+        if self.unready.len() * 2 < active {
+            return Ok(None);
+        }
+
+        let mut failing = 0;
+        for pod in self.unready.iter().filter_map(|key| state.get(key)) {
+            failing += usize::from(is_failing(state, pod, cx)?);
+        }
+        if failing == 0 || failing * 2 < active {
+            return Ok(None);
+        }
+        Ok(Some(format!("{failing} of its {active} pods keep crashing or lost their readiness")))
+    }
+}
+
+impl PodIndex for ActivePods {
+    type Inputs = String;
+
+    fn scan<'a>(uid: &'a Self::Inputs, state: &'a State, _: &'a str) -> Vec<workload::KeyedRecord<'a>> {
+        query::controlled_by(state, uid, workload::PODS).collect()
     }
 
-    if failing == 0 || failing * 2 < active {
-        return Ok(None);
+    fn apply(&mut self, uid: &Self::Inputs, key: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
+        let is_controlled = query::controller_of(pod) == Some(uid.as_str());
+        let header = PodHeader::new(pod);
+        if is_controlled && header.is_active() {
+            change.count_if(&mut self.count, true);
+            change.update_set_if(&mut self.unready, key, !header.is_ready() && !pod.header.node.is_empty());
+        }
+        is_controlled
     }
-    Ok(Some(format!("{failing} of its {active} pods keep crashing or lost their readiness")))
 }
 
 /// Exempts a finished rollout from automatic rollback when the Deployment is paused, because resuming restarts the

@@ -5,7 +5,7 @@
 //! finalizer. Each pod is therefore counted exactly once, despite deletions and leader changes, and
 //! `uncountedTerminatedPods` stays empty.
 
-mod indexes;
+mod pods;
 mod policy;
 #[cfg(test)]
 mod tests;
@@ -23,14 +23,14 @@ use state::{ChangeEvent, Key, Record, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
-use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadReconciler};
+use crate::controllers::apps::workload::{self, PODS, WorkloadReconciler};
 use crate::controllers::keys_of;
-use crate::node::fencing_lease;
+use crate::controllers::range_set::RangeSet;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
-use indexes::CompletionIndexSet;
+use pods::{ActivePod, JobPodIndex, JobPodInputs, UncountedPod};
 use policy::{JobTerminationDecision, PodFailureAction};
 
 /// API group and resource name of Jobs.
@@ -83,16 +83,17 @@ fn resync(state: &State) -> Vec<Key> {
     abandoned.map(|(key, _)| key.clone()).chain(keys_of(state, JOBS.0, JOBS.1)).collect()
 }
 
-struct JobReconciler<'a> {
+struct JobReconciler<'a, 'b> {
     workload: WorkloadReconciler<'a, Job>,
-    pods: Vec<KeyedRecord<'a>>,
-    active: Vec<KeyedRecord<'a>>,
+    pods: &'b JobPodIndex,
+    /// The number for `status.terminating`.
+    terminating: usize,
     /// The Job's `spec.completions` if it is an Indexed Job.
     index_count: Option<usize>,
     succeeded: usize,
     failed: usize,
-    completed_indexes: CompletionIndexSet,
-    failed_indexes: CompletionIndexSet,
+    completed_indexes: RangeSet,
+    failed_indexes: RangeSet,
     /// The Job's failure message, which is set if a failed pod matched a `FailJob` rule.
     fail_job_message: Option<String>,
     /// The failed indexes that may be retried, each with its failure count and its last pod.
@@ -115,18 +116,15 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if !matches!(workload.spec().managed_by.as_deref(), None | Some("" | "kubernetes.io/job-controller")) {
         return Ok(ReconcilePlan::default());
     }
-    let mut job = JobReconciler::read(workload)?;
-    if !job.workload.is_alive() {
-        return Ok(job.finish());
-    }
-    let may_run = job.sync_start()?;
-    let all_counted = job.count_finished_pods()?;
-    match job.termination() {
-        Some(termination) => job.terminate(&termination),
-        None if all_counted => job.manage_pods(may_run)?,
-        None => {}
-    }
-    Ok(job.finish())
+
+    let spec = workload.spec();
+    let inputs = JobPodInputs {
+        rule: workload.claim_rule(),
+        index_count: (spec.completion_mode.as_deref() == Some("Indexed")).then_some(typed::size(spec.completions)),
+        waits_for_failure: spec.pod_replacement_policy.as_deref() == Some("Failed"),
+    };
+    let indexes = workload.indexes();
+    indexes.read::<JobPodIndex, _>(inputs, |pods, inputs| JobReconciler::new(workload, pods, inputs).reconcile())
 }
 
 /// Deletes a finished Job after `ttlSecondsAfterFinished`, but not before the workloads that start after it have
@@ -159,20 +157,21 @@ fn has_succeeded(pod: &Record) -> bool {
     PodHeader::new(pod).phase() == Some(PodPhase::Succeeded)
 }
 
-fn is_terminating(pod: &Record) -> bool {
-    pod.header.deletion_ms != 0 && PodHeader::new(pod).may_run()
+/// Returns a pod's completion index if it is valid for an Indexed Job with `index_count` completions.
+fn completion_index(pod: &Record, index_count: Option<usize>) -> Option<usize> {
+    let end = index_count?;
+    pod.header.labels.get(COMPLETION_INDEX)?.parse().ok().filter(|index| *index < end)
 }
 
-impl<'a> JobReconciler<'a> {
-    fn read(mut workload: WorkloadReconciler<'a, Job>) -> Result<Self, DecodeError> {
-        let pods = workload.claim(PODS, |_| true)?;
+impl<'a, 'b> JobReconciler<'a, 'b> {
+    fn new(workload: WorkloadReconciler<'a, Job>, pods: &'b JobPodIndex, inputs: &JobPodInputs) -> Self {
         let status = &workload.status;
         let completions = typed::size(workload.spec().completions);
-        let indexes = |text: Option<&str>| CompletionIndexSet::parse(text.unwrap_or(""), completions);
-        Ok(Self {
-            active: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_active()).copied().collect(),
+        let indexes = |text: Option<&str>| RangeSet::parse(text.unwrap_or(""), completions);
+        Self {
             pods,
-            index_count: (workload.spec().completion_mode.as_deref() == Some("Indexed")).then_some(completions),
+            terminating: pods.terminating.len(),
+            index_count: inputs.index_count,
             succeeded: typed::size(status.succeeded),
             failed: typed::size(status.failed),
             completed_indexes: indexes(status.completed_indexes.as_deref()),
@@ -181,22 +180,29 @@ impl<'a> JobReconciler<'a> {
             retries: BTreeMap::new(),
             status_writes: WriteBatch::default(),
             workload,
-        })
+        }
+    }
+
+    fn reconcile(mut self) -> Result<ReconcilePlan, DecodeError> {
+        self.workload.claim_indexed(&self.pods.claimed)?;
+        if !self.workload.is_alive() {
+            return Ok(self.finish());
+        }
+
+        let may_run = self.sync_start()?;
+        let all_counted = self.count_finished_pods()?;
+        match self.termination() {
+            Some(termination) => self.terminate(&termination),
+            None if all_counted => self.manage_pods(may_run)?,
+            None => {}
+        }
+        Ok(self.finish())
     }
 
     /// Returns the pod's completion index if that index has neither completed nor finally failed.
     fn pending_index(&self, pod: &Record) -> Option<usize> {
-        let index = pod.header.labels.get(COMPLETION_INDEX)?.parse().ok()?;
-        if index >= self.index_count? || self.completed_indexes.contains(index) || self.failed_indexes.contains(index) {
-            return None;
-        }
-        Some(index)
-    }
-
-    /// Returns whether a terminating pod must not be replaced or counted yet, so that it may still succeed.
-    fn delays_replacement(&self, pod: &Record) -> bool {
-        let waits_for_failure = self.workload.spec().pod_replacement_policy.as_deref() == Some("Failed");
-        is_terminating(pod) && (waits_for_failure || fencing_lease::is_exclusive(pod))
+        completion_index(pod, self.index_count)
+            .filter(|index| !self.completed_indexes.contains(*index) && !self.failed_indexes.contains(*index))
     }
 
     fn with_status(&mut self, intent: Option<WriteBatch>) {
@@ -233,7 +239,7 @@ impl<'a> JobReconciler<'a> {
                 Some(["Normal", "Resumed", "Job resumed"]),
             );
         }
-        let may_run = !suspended && self.workload.may_start(!self.pods.is_empty())?;
+        let may_run = !suspended && self.workload.may_start(self.pods.total > 0)?;
         if may_run {
             self.workload.status.start_time.get_or_insert(typed::time(self.workload.cx.now));
         }
@@ -246,28 +252,20 @@ impl<'a> JobReconciler<'a> {
     /// Counts finished pods and removes their tracking finalizers. Returns false if the size limit stopped the counting
     /// early.
     fn count_finished_pods(&mut self) -> Result<bool, DecodeError> {
-        let mut ended = self.pods.clone();
-        ended.retain(|(_, pod)| {
-            PodHeader::new(pod).is_tracked_by_job() && !PodHeader::new(pod).is_active() && !self.delays_replacement(pod)
-        });
-        ended.sort_by_key(|(_, pod)| (!has_succeeded(pod), pod.created));
-        let tracked = BTreeSet::from_iter(
-            self.pods
-                .iter()
-                .filter(|(_, pod)| PodHeader::new(pod).is_tracked_by_job())
-                .filter_map(|(_, pod)| Some((self.pending_index(pod)?, pod.created))),
-        );
+        let state = self.workload.state;
+        let pods = self.pods;
         let [has_failed, has_met_criteria] =
             [false, true].map(|succeeds| self.has_condition(JobTerminationDecision::conditions(succeeds)[0]));
         let mut bytes = 0;
-        for (key, pod) in ended {
+        for UncountedPod { key, .. } in &pods.uncounted {
+            let Some(pod) = state.get(key) else { continue };
             if has_succeeded(pod) {
                 self.succeeded += 1;
                 if let Some(index) = self.pending_index(pod) {
                     self.completed_indexes.insert(index);
                 }
             } else if !has_met_criteria {
-                let is_followed = |index| tracked.range((index, pod.created + 1)..(index + 1, 0)).next().is_some();
+                let is_followed = |index| pods.has_successor(index, pod);
                 if !self.count_failure(pod, has_failed || self.pending_index(pod).is_some_and(is_followed))? {
                     continue;
                 }
@@ -319,24 +317,13 @@ impl<'a> JobReconciler<'a> {
         let was_known = self.has_condition(known.kind);
         self.set_condition(&known, None);
         if was_known {
-            for pod in &self.active {
-                self.workload.delete(*pod);
-            }
+            self.workload.delete_all(self.pods.active.iter().map(|pod| pod.key.clone()));
         }
 
-        let is_node_ready = |pod: &Record| {
-            self.workload.state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready())
-        };
-        if self.pods.iter().any(|(_, pod)| {
-            if is_terminating(pod) {
-                is_node_ready(pod)
-            } else {
-                PodHeader::new(pod).is_tracked_by_job() || PodHeader::new(pod).is_active()
-            }
-        }) {
+        if self.waits_for_pods() {
             return self.workload.plan.requeue_after(TERMINATION_POLL_INTERVAL);
         }
-        self.pods.clear();
+        self.terminating = 0;
         let event =
             if *succeeds { ["Normal", "Completed", "Job completed"] } else { ["Warning", over.reason, over.message] };
         self.set_condition(&over, Some(event));
@@ -345,41 +332,32 @@ impl<'a> JobReconciler<'a> {
         }
     }
 
+    /// Returns whether a pod is active, is terminating on a Ready node, or has stopped without being counted.
+    fn waits_for_pods(&self) -> bool {
+        let state = self.workload.state;
+        let pods = self.pods;
+        let mut nodes = pods.terminating.iter().filter_map(|key| state.get(&Key::node(&state.get(key)?.header.node)));
+        !pods.active.is_empty()
+            || nodes.any(|node| NodeHeader::new(node).is_ready())
+            || pods.uncounted.iter().any(|pod| !pods.terminating.contains(&pod.key))
+    }
+
     /// Creates or deletes pods to match the Job's parallelism and remaining completions. Upstream: `manageJob`.
     fn manage_pods(&mut self, may_run: bool) -> Result<(), DecodeError> {
         let spec = self.workload.spec();
         let left = match spec.completions {
             _ if !may_run => 0,
             // In a work queue Job, a successful pod means that the queue is empty.
-            None if self.succeeded > 0 => self.active.len(),
+            None if self.succeeded > 0 => self.pods.active.len(),
             None => usize::MAX,
             completions => typed::size(completions).saturating_sub(self.succeeded),
         };
         let desired = left.min(typed::size(spec.parallelism));
-        let mut busy = BTreeSet::new();
-        let mut kept = 0;
-        self.active.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.header.node.is_empty(), pod.created));
-        for (key, pod) in self.active.clone() {
-            if kept == desired
-                || (self.index_count.is_some() && !self.pending_index(pod).is_some_and(|index| busy.insert(index)))
-            {
-                self.delete_surplus_pod(key, pod);
-                continue;
-            }
-            kept += 1;
-            if !PodHeader::new(pod).is_tracked_by_job() && self.workload.has_budget() {
-                let mut adopted = record::read::<PartialObjectMetadata>(pod)?;
-                adopted.edit().metadata.finalizers.get_or_insert_default().push(JOB_TRACKING_FINALIZER.into());
-                self.workload.plan.update(key, pod, &adopted.into_json(), self.workload.cx);
-            }
-        }
-        let awaited = Vec::from_iter(
-            self.pods.iter().filter(|(_, pod)| self.delays_replacement(pod)).map(|(_, pod)| self.pending_index(pod)),
-        );
-        let missing = desired.saturating_sub(kept + awaited.len()).min(MAX_PLAN_COMMANDS);
-        busy.extend(awaited.into_iter().flatten());
-        if missing > 0 && self.has_backed_off()? {
-            for index in self.next_indexes(missing, busy)? {
+        let kept = if self.keeps_all_pods(desired) { self.pods.active.len() } else { self.select_pods(desired)? };
+
+        let missing = desired.saturating_sub(kept + self.pods.awaited).min(MAX_PLAN_COMMANDS);
+        if missing > 0 && self.workload.has_budget() && self.has_backed_off()? {
+            for index in self.next_indexes(missing)? {
                 if !self.create_pod(index) {
                     break;
                 }
@@ -388,11 +366,46 @@ impl<'a> JobReconciler<'a> {
         Ok(())
     }
 
+    /// Returns whether [`Self::select_pods`] would change no pod, without reading any.
+    fn keeps_all_pods(&self, desired: usize) -> bool {
+        let active = self.pods.active.len();
+        let indexes = &self.pods.active_indexes;
+        let each_has_a_pending_index = indexes.count() == active
+            && self.completed_indexes.intersection_count(&indexes.ranges) == 0
+            && self.failed_indexes.intersection_count(&indexes.ranges) == 0;
+        active <= desired && self.pods.untracked == 0 && (self.index_count.is_none() || each_has_a_pending_index)
+    }
+
+    /// Keeps and tracks at most `desired` active pods, one for each pending index, and deletes the others. Returns the
+    /// number of kept pods, which is incomplete if the plan is full.
+    fn select_pods(&mut self, desired: usize) -> Result<usize, DecodeError> {
+        let state = self.workload.state;
+        let pods = self.pods;
+        let mut busy = BTreeSet::new();
+        let mut kept = 0;
+        for ActivePod { key, .. } in &pods.active {
+            if !self.workload.has_budget() {
+                break;
+            }
+            let Some(pod) = state.get(key) else { continue };
+            if kept == desired
+                || (self.index_count.is_some() && !self.pending_index(pod).is_some_and(|index| busy.insert(index)))
+            {
+                self.delete_surplus_pod(key, pod);
+                continue;
+            }
+            kept += 1;
+            if !PodHeader::new(pod).is_tracked_by_job() {
+                let mut adopted = record::read::<PartialObjectMetadata>(pod)?;
+                adopted.edit().metadata.finalizers.get_or_insert_default().push(JOB_TRACKING_FINALIZER.into());
+                self.workload.plan.update(key, pod, &adopted.into_json(), self.workload.cx);
+            }
+        }
+        Ok(kept)
+    }
+
     /// Deletes a surplus pod without counting it as failed.
     fn delete_surplus_pod(&mut self, key: &Key, pod: &Record) {
-        if !self.workload.has_budget() {
-            return;
-        }
         let mut untracked = pod.clone();
         untracked.header.finalizers.retain(|finalizer| finalizer != JOB_TRACKING_FINALIZER);
         let finalizers = Value::from(untracked.header.finalizers.clone());
@@ -404,11 +417,8 @@ impl<'a> JobReconciler<'a> {
 
     /// Returns whether the backoff for the failures since the last success has elapsed, and requeues the Job if not.
     fn has_backed_off(&mut self) -> Result<bool, DecodeError> {
-        let pods = || self.pods.iter().map(|(_, pod)| pod);
-        let ended = || pods().filter(|pod| PodHeader::new(pod).is_finished() && pod.header.deletion_ms == 0);
-        let success = ended().filter(|pod| has_succeeded(pod)).map(|pod| pod.revision).max();
-        let failures = Vec::from_iter(ended().filter(|pod| Some(pod.revision) > success));
-        match failures.iter().max_by_key(|pod| pod.revision) {
+        let failures = Vec::from_iter(self.pods.recent_failures().take(policy::MAX_BACKOFF_FAILURES));
+        match failures.first().and_then(|key| self.workload.state.get(key)) {
             Some(last) if self.workload.spec().backoff_limit_per_index.is_none() => {
                 let retry_at_ms = policy::retry_at_ms(last, failures.len(), self.workload.cx.now_ms())?;
                 Ok(self.workload.plan.is_due(retry_at_ms, self.workload.cx))
@@ -418,23 +428,30 @@ impl<'a> JobReconciler<'a> {
     }
 
     /// Returns the lowest completion indexes that can start now, or `None` for each new pod of a non-indexed Job.
-    fn next_indexes(&mut self, count: usize, mut busy: BTreeSet<usize>) -> Result<Vec<Option<usize>>, DecodeError> {
+    fn next_indexes(&mut self, count: usize) -> Result<Vec<Option<usize>>, DecodeError> {
         let Some(end) = self.index_count else { return Ok(vec![None; count]) };
+        let mut backing_off = RangeSet::default();
         for (index, (failures, pod)) in &self.retries {
             let retry_at_ms = policy::retry_at_ms(pod, *failures, self.workload.cx.now_ms())?;
             if !self.workload.plan.is_due(retry_at_ms, self.workload.cx) {
-                busy.insert(*index);
+                backing_off.insert(*index);
             }
         }
-        // Whole ranges are skipped at once, because a status can name two billion indexes in a few bytes.
-        let all = std::iter::successors(Some(0), |index| {
-            Some(self.failed_indexes.next_missing(self.completed_indexes.next_missing(index + 1)))
-        })
-        .take_while(|index| *index < end);
-        let free = all.filter(|index| {
-            !self.completed_indexes.contains(*index) && !self.failed_indexes.contains(*index) && !busy.contains(index)
-        });
-        Ok(free.map(Some).take(count).collect())
+
+        let active = &self.pods.active_indexes.ranges;
+        let awaited = &self.pods.awaited_indexes.ranges;
+        let taken = [&self.completed_indexes, &self.failed_indexes, active, awaited, &backing_off];
+        let mut free = Vec::new();
+        let mut index = 0;
+        while index < end && free.len() < count {
+            // Whole ranges are skipped at once, because a status can name two billion indexes in a few bytes.
+            let next = taken.iter().fold(index, |index, set| set.next_missing(index));
+            if next == index {
+                free.push(Some(index));
+            }
+            index = next.max(index + 1);
+        }
+        Ok(free)
     }
 
     /// Creates a pod, for a completion index if the Job is indexed. Returns whether it was added to the plan.
@@ -454,13 +471,11 @@ impl<'a> JobReconciler<'a> {
     }
 
     fn finish(mut self) -> ReconcilePlan {
-        let ready = self.active.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
-        let terminating = self.pods.iter().filter(|(_, pod)| is_terminating(pod)).count();
         let counts_per_index = self.workload.spec().backoff_limit_per_index.is_some();
         let status = &mut self.workload.status;
-        status.ready = Some(typed::int32(ready));
-        status.terminating = Some(typed::int32(terminating));
-        status.active = typed::nonzero(self.active.len());
+        status.ready = Some(typed::int32(self.pods.ready));
+        status.terminating = Some(typed::int32(self.terminating));
+        status.active = typed::nonzero(self.pods.active.len());
         status.succeeded = typed::nonzero(self.succeeded);
         status.failed = typed::nonzero(self.failed);
         status.completed_indexes = Some(self.completed_indexes.text()).filter(|text| !text.is_empty());

@@ -6,15 +6,16 @@ use objects::typed::{self, DecodeError};
 use state::Record;
 
 use super::JobReconciler;
-use super::indexes::CompletionIndexSet;
+use crate::controllers::range_set::RangeSet;
 use crate::object::conditions::{self, Condition};
-use crate::object::header::PodHeader;
 use crate::object::record;
 use crate::timers;
 
 /// Initial delay before a Job replaces a failed pod, in milliseconds. It doubles with each consecutive failure.
 const INITIAL_BACKOFF_MS: i64 = 10_000;
 const MAX_BACKOFF_MS: i64 = 600_000;
+/// The number of consecutive failures after which the backoff has reached its maximum.
+pub const MAX_BACKOFF_FAILURES: usize = 7;
 
 /// The action that a Job's `podFailurePolicy` selects for a failed pod.
 #[derive(PartialEq, Eq)]
@@ -93,11 +94,11 @@ pub fn retry_at_ms(pod: &Record, failures: usize, now_ms: i64) -> Result<i64, De
     }
     let object = record::decode::<Pod>(pod)?;
     let ended_ms = terminated_containers(&object).filter_map(|(_, state)| typed::time_ms(&state.finished_at)).max();
-    let backoff_ms = MAX_BACKOFF_MS.min(INITIAL_BACKOFF_MS << failures.saturating_sub(1).min(10));
+    let backoff_ms = MAX_BACKOFF_MS.min(INITIAL_BACKOFF_MS << (failures.clamp(1, MAX_BACKOFF_FAILURES) - 1));
     Ok(timers::delay_end_ms(ended_ms.unwrap_or(pod.header.creation_ms), backoff_ms, now_ms))
 }
 
-impl JobReconciler<'_> {
+impl JobReconciler<'_, '_> {
     /// Returns how the Job ends, or `None` while it is still running. A recorded decision never changes.
     pub fn termination(&mut self) -> Option<JobTerminationDecision> {
         let start_ms = typed::time_ms(&self.workload.status.start_time);
@@ -111,20 +112,20 @@ impl JobReconciler<'_> {
                 conditions::find(&status.conditions, JobTerminationDecision::conditions(succeeds)[0])?.spec();
             (condition.status == "True").then_some((succeeds, condition.reason, condition.message))
         });
-        let restarts: i64 = self.active.iter().map(|(_, pod)| PodHeader::new(pod).restarts()).sum();
+        let restarts = self.pods.restarts;
         let restart_policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
         let restarted_out =
             restart_policy == Some("OnFailure") && restarts >= i64::from(spec.backoff_limit.unwrap_or(0).max(1));
         let lost = self.failed_indexes.count();
         let completions = typed::size(spec.completions);
         let is_done = match spec.completions {
-            None => self.succeeded > 0 && self.active.is_empty(),
+            None => self.succeeded > 0 && self.pods.active.is_empty(),
             Some(_) => self.succeeded >= completions,
         };
         let rule = spec.success_policy.iter().flat_map(|policy| &policy.rules).position(|rule| {
-            let desired = rule.succeeded_indexes.as_deref().map(|text| CompletionIndexSet::parse(text, completions));
+            let desired = rule.succeeded_indexes.as_deref().map(|text| RangeSet::parse(text, completions));
             let count = rule.succeeded_count.map(|count| typed::size(Some(count)));
-            let needed = count.or(desired.as_ref().map(CompletionIndexSet::count));
+            let needed = count.or(desired.as_ref().map(RangeSet::count));
             Some(desired.map_or(self.succeeded, |desired| desired.intersection_count(&self.completed_indexes)))
                 >= needed
         });
