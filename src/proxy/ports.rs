@@ -385,8 +385,11 @@ impl NodePortServers {
         // An entry outlives its socket, but there are no more entries than port numbers.
         self.listeners.insert(address, Arc::downgrade(&socket));
         let listener = TcpListener::from_std(socket.try_clone()?.into())?;
+        // A replaced dataplane must not exit between the acceptance of a connection and its tracking.
+        let accepting = self.channels.connections.token();
         Ok(task::spawn("node-port", async move {
             let _owned = socket;
+            let _accepting = accepting;
             sockets::serve(listener, MAX_CONNECTIONS, serve).await;
         }))
     }
@@ -404,8 +407,14 @@ impl NodePortServers {
             Some(target) => self.serve(loopback, move |client| {
                 draining.track_future(async move {
                     let attempts = Vec::from([target; MAX_RELAY_ATTEMPTS].map(TcpStream::connect));
-                    if let Ok((_, server)) = dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
-                        forward::relay(client, server).await;
+                    match dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
+                        Ok((_, server)) => forward::relay(client, server).await,
+                        Err(errors) => {
+                            tracing::debug!(%target, ?errors, "failed to relay a connection to a node port");
+                            // With a reset, the client does not take the failure for an empty response. Either way
+                            // the connection closes.
+                            let _ = socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO));
+                        }
                     }
                 })
             })?,

@@ -68,9 +68,14 @@ impl<'a> RepeatingClient<'a> {
     fn run(&self, stop: &AtomicBool) {
         self.from.within(|| {
             while !stop.load(Ordering::Relaxed) {
+                let started = jiff::Timestamp::now();
                 match (self.request)() {
                     Ok(()) => drop(self.successes.fetch_add(1, Ordering::Relaxed)),
-                    Err(error) => self.failures.lock().push(error.to_string()),
+                    Err(error) => {
+                        let failure = format!("{error:?} from {started} to {}", jiff::Timestamp::now());
+                        println!("{}: {failure}", self.name);
+                        self.failures.lock().push(failure);
+                    }
                 }
                 std::thread::sleep(CLIENT_PAUSE);
             }
