@@ -255,6 +255,8 @@ struct MessageLoop<'a> {
     node_json: Bytes,
     /// When the registration is repeated.
     register_at: Option<Instant>,
+    /// A node that has resumed is registered at its first heartbeat after this time.
+    deferred_until: Option<Instant>,
     /// The last rejection of a registration that was logged.
     registration_error: String,
     /// Whether the Node has been Unknown since the last heartbeat.
@@ -312,6 +314,7 @@ impl<'a> MessageLoop<'a> {
             restart_writes: FuturesUnordered::new(),
             node_json: hello.node_json,
             register_at: None,
+            deferred_until: None,
             registration_error: String::new(),
             was_marked_unknown: false,
             earlier_restart,
@@ -324,7 +327,7 @@ impl<'a> MessageLoop<'a> {
         if self.session.registration_delay.is_zero() {
             self.register();
         } else {
-            self.register_at = Some(Instant::now() + self.session.registration_delay);
+            self.deferred_until = Some(Instant::now() + self.session.registration_delay);
         }
 
         loop {
@@ -387,7 +390,8 @@ impl<'a> MessageLoop<'a> {
         }
 
         // Only a heartbeat proves liveness: the session of a machine that lost power stays open until it times out.
-        if self.was_marked_unknown {
+        let is_due = self.deferred_until.take_if(|until| *until <= Instant::now()).is_some();
+        if is_due || self.was_marked_unknown {
             self.was_marked_unknown = false;
             self.register_at = Some(Instant::now());
         }

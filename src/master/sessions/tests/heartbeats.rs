@@ -13,9 +13,12 @@ struct TestSession {
 
 impl TestSession {
     async fn open(sessions: &SessionManager, name: &str) -> Self {
+        Self::open_with(sessions, name, pb::Hello::default()).await
+    }
+
+    async fn open_with(sessions: &SessionManager, name: &str, hello: pb::Hello) -> Self {
         let (up, messages) = mpsc::channel(1);
-        let hello =
-            pb::Hello { node: name.into(), uid: name.into(), wire_version: rpc::version::WIRE, ..Default::default() };
+        let hello = pb::Hello { node: name.into(), uid: name.into(), wire_version: rpc::version::WIRE, ..hello };
         up.send(Ok(pb::NodeMessage { message: Some(Up::Hello(hello)) })).await.expect("room");
         let down = sessions.open(name.into(), name.into(), ReceiverStream::new(messages)).await.expect("a session");
         Self { up, down }
@@ -97,4 +100,24 @@ async fn only_a_ready_node_that_resumes_in_the_same_epoch_registers_later() {
         let hello = pb::Hello { node: node.into(), epoch, resume, ..Default::default() };
         assert_eq!(sessions.repeat_delay_ms(&sessions.state(), &hello), delay_ms, "{hello:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_falls_silent_after_it_resumes_is_not_registered() {
+    let (sessions, _senders) = sessions(cluster());
+    let _other = TestSession::open(&sessions, "n2").await;
+    let revision = || sessions.state().get(&Key::node("n1")).expect("a Node").revision;
+    let before = revision();
+
+    let mut node = json!({"metadata": {"name": "n1"}, "status": node_status("192.0.2.1", "n1")});
+    node["status"]["nodeInfo"]["kernelVersion"] = "newer".into();
+    let resume = Some(pb::Resume::default());
+    let hello = pb::Hello { epoch: 1, resume, node_json: node.to_string().into(), ..Default::default() };
+    let mut session = TestSession::open_with(&sessions, "n1", hello).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(revision(), before);
+
+    session.heartbeat(0).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(revision() > before);
 }
