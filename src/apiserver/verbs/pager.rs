@@ -79,14 +79,16 @@ impl<'a> Pager<'a> {
 
     /// Estimates the cost of [`Self::read`], as bytes of input for the worker pool.
     pub fn cost(&self) -> usize {
-        if self.index.is_some() {
+        if matches!(self.index, Some(ListIndex::Name(_) | ListIndex::Node(_))) {
             return 0;
         }
 
         // Matching selectors and counting the remaining objects can each visit the whole collection.
         let may_scan = !self.options.selectors.is_empty() || self.known_remaining().is_none();
         let visits = if may_scan { self.collection_size() } else { self.collection_size().min(self.limit()) };
-        visits * VISIT_COST_BYTES
+        // A read at a past revision can also visit every later change.
+        let changes = self.state.revision().saturating_sub(self.revision) as usize;
+        (visits + changes) * VISIT_COST_BYTES
     }
 
     /// Reads the page. As in Kubernetes, it has a `remainingItemCount` only if it has no selectors and is not the last.
@@ -333,5 +335,15 @@ mod tests {
             let cost = Pager::new(&state, kind("pods"), "", &options(query), state.revision()).cost();
             assert_eq!(cost, visits * VISIT_COST_BYTES, "{query}");
         }
+    }
+
+    #[test]
+    fn a_label_index_and_later_changes_are_charged() {
+        let state = cluster();
+        let cost = |namespace: &str, query: &str, revision| {
+            Pager::new(&state, kind("pods"), namespace, &options(query), revision).cost() / VISIT_COST_BYTES
+        };
+        assert_eq!(cost("a", "limit=1&labelSelector=app%3Dweb", state.revision()), PODS);
+        assert_eq!(cost("empty", "limit=1", state.revision() - 7), 7);
     }
 }
