@@ -165,10 +165,8 @@ impl ListChunkEncoder {
             gzip: None,
         };
         if encoding == ResponseEncoding::Protobuf {
-            let json = std::mem::take(&mut chunks.head);
-            let list = protobuf::ProtobufListEncoder::new(json).map_err(StatusError::internal)?;
             let length = chunks.measure(&call.server.encodings.read_ahead).await?;
-            list.write_head(length, &mut chunks.head).map_err(StatusError::internal)?;
+            chunks.head = protobuf::list_head(&chunks.head, length).map_err(StatusError::internal)?;
         }
         Ok(chunks)
     }

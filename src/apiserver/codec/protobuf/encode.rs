@@ -37,55 +37,25 @@ pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Encodes a list as protobuf, one item at a time.
-pub struct ProtobufListEncoder {
-    /// The JSON of the list without its items.
-    head: Vec<u8>,
-    api_version: String,
-    kind: String,
-    message: &'static ProtobufMessageDescriptor,
-    items: &'static ProtobufFieldDescriptor,
-}
+/// Returns the bytes of a protobuf list that precede its first item. `json` is the list without items, and
+/// `items_length` the total size of the [items](super::list_item) that follow.
+///
+/// # Errors
+/// Fails if the kind has no protobuf message or the list metadata does not match the schema.
+pub fn list_head(json: &[u8], items_length: usize) -> Result<Vec<u8>> {
+    let mut reader = JsonReader::new(json)?;
+    let TypeMeta { kind, api_version } = TypeMeta::read(&mut reader)?;
+    let message = find_message(&api_version, &kind)?;
+    reader.rewind();
+    let mut object = Vec::new();
+    write_fields(message, &mut reader, &mut object)?;
 
-impl ProtobufListEncoder {
-    /// Creates a list encoder from the JSON of the empty list.
-    ///
-    /// # Errors
-    /// Fails if the JSON does not name a list kind that has a protobuf message.
-    pub fn new(head: Vec<u8>) -> Result<Self> {
-        let TypeMeta { kind, api_version } = TypeMeta::read(&mut JsonReader::new(&head)?)?;
-        let kind = kind.into_owned();
-        let api_version = api_version.into_owned();
-        let message = find_message(&api_version, &kind)?;
-        let items = message.json_field("items");
-        let items = items.ok_or_else(|| serde_json::Error::custom(format!("{kind} is not a list kind")))?;
-        Ok(Self { head, api_version, kind, message, items })
-    }
-
-    /// Writes the bytes that precede the first item. `items_length` is the total encoded size of all items.
-    ///
-    /// # Errors
-    /// Fails if the list metadata does not match the schema.
-    pub fn write_head(&self, items_length: usize, out: &mut Vec<u8>) -> Result<()> {
-        let mut object = Vec::new();
-        write_fields(self.message, &mut JsonReader::new(&self.head)?, &mut object)?;
-        write_type_meta(&self.api_version, &self.kind, out);
-        encode_key(OBJECT_TAG, WireType::LengthDelimited, out);
-        encode_varint((object.len() + items_length) as u64, out);
-        out.extend_from_slice(&object);
-        Ok(())
-    }
-
-    /// Encodes one item of the list from its JSON.
-    ///
-    /// # Errors
-    /// Fails if the item does not match the schema.
-    pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        let mut reader = JsonReader::new(json)?;
-        out.reserve(json.len());
-        write_value(self.items.tag, self.items.kind, &mut reader, out)?;
-        reader.finish()
-    }
+    let mut out = Vec::new();
+    write_type_meta(&api_version, &kind, &mut out);
+    encode_key(OBJECT_TAG, WireType::LengthDelimited, &mut out);
+    encode_varint((object.len() + items_length) as u64, &mut out);
+    out.extend_from_slice(&object);
+    Ok(out)
 }
 
 /// The `kind` and `apiVersion` of a JSON document.

@@ -20,7 +20,8 @@ mod scalar;
 mod wire;
 
 pub use decode::decode;
-pub use encode::{ProtobufListEncoder, encode};
+pub use encode::{encode, list_head};
+pub use framing::list_item;
 pub use wire::{MAGIC, ProtobufDecodeError};
 
 /// The media type of Kubernetes protobuf bodies.

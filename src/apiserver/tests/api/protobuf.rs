@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use apiserver::codec::protobuf::{ProtobufListEncoder, decode, encode};
+use apiserver::codec::protobuf::{decode, encode, list_head, list_item};
 use k8s_pb::api::core::v1 as core;
 use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::schemas::{OpenApiType, schemas};
@@ -95,7 +95,6 @@ fn differences(path: &str, sent: &Value, back: &Value, out: &mut Vec<String>) {
 #[test]
 fn other_decoders_read_lists_written_item_by_item() {
     let head = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {"resourceVersion": "7"}, "items": []});
-    let list = ProtobufListEncoder::new(head.to_string().into_bytes()).expect("a list");
     let pod = |name: &str| {
         json!({
             "kind": "Pod", "apiVersion": "v1",
@@ -108,10 +107,10 @@ fn other_decoders_read_lists_written_item_by_item() {
     };
     let mut items = Vec::new();
     for name in ["a", "b"] {
-        list.write_item(pod(name).to_string().as_bytes(), &mut items).expect("written");
+        let body = encode(pod(name).to_string().as_bytes()).expect("encoded");
+        items.extend(list_item(body.into()).expect("an envelope"));
     }
-    let mut out = Vec::new();
-    list.write_head(items.len(), &mut out).expect("written");
+    let mut out = list_head(head.to_string().as_bytes(), items.len()).expect("a list");
     out.extend(items);
     let unknown = k8s_pb::apimachinery::pkg::runtime::Unknown::decode(&out[4..]).expect("an envelope");
     let of = unknown.type_meta.expect("a type");
