@@ -20,3 +20,5 @@ jobs:
           persist-credentials: false
       - run: make release
       - run: make test-long
+        env:
+          DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
