@@ -56,7 +56,7 @@ fn wal(dir: &Path) -> PathBuf {
 }
 
 /// Damages the write-ahead log of ten entries and opens it again.
-async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64, &str>) {
+async fn check(damage: impl FnOnce(&mut Vec<u8>), old_watermark: bool, expect: Result<u64, &str>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let before_last = fill(RocksDbBackend::new(), dir.path(), 10).await;
     if old_watermark {
@@ -100,6 +100,30 @@ async fn corruption_is_distinguished_from_a_torn_tail() {
     check(last_flipped, false, Err("10 had been synced")).await;
     check(emptied, true, Err("9 had been synced")).await;
     check(middle_flipped, true, Err("valid records follow")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_torn_tail_is_dropped_whatever_its_record_type() {
+    for kind in (1..=12).chain(130..=132) {
+        // Within one block of the file, and across several.
+        for length in [17, 70_000] {
+            check(|bytes| bytes.extend(vec![kind; length]), false, Ok(10)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_torn_manifest_does_not_stall_the_start() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fill(RocksDbBackend::new(), dir.path(), 10).await;
+    let name = fs::read_to_string(dir.path().join("log/CURRENT")).expect("read");
+    let manifest = dir.path().join("log").join(name.trim());
+    let mut bytes = fs::read(&manifest).expect("read");
+    bytes.extend([8; 17]);
+    fs::write(manifest, bytes).expect("write");
+
+    let log = open(RocksDbBackend::new(), dir.path()).await.expect("opened");
+    assert_eq!(log.last().map(|id| id.index), Some(9));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -169,6 +169,7 @@ impl StorageBackend for RocksDbBackend {
         if !dir.join("CURRENT").exists() && self.files(dir)?.iter().any(|(name, _)| name.ends_with(".sst")) {
             return Err(corrupt(dir, "the file CURRENT is missing"));
         }
+        wal::invalidate_recyclable_records(dir)?;
         let db = match self.open(dir, purpose, DBRecoveryMode::TolerateCorruptedTailRecords) {
             Ok(db) => db,
             Err(error) if error.kind() == rocksdb::ErrorKind::Corruption => match purpose {

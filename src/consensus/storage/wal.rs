@@ -1,17 +1,23 @@
 //! Scans RocksDB's write-ahead log for a damaged record, and finds out whether valid records follow it.
 //!
 //! The format is small and stable: blocks of 32 KiB, each a sequence of records `crc32c(4) length(2) type(1) payload`.
-//! Trailing bytes of a block that are too few for a header are zeros. Recyclable records (types 5 to 8) have four more
-//! header bytes. After a damaged record the rest of its block cannot be parsed, so the search continues at the next
-//! block.
+//! Trailing bytes of a block that are too few for a header are zeros. After a damaged record the rest of its block
+//! cannot be parsed, so the search continues at the next block. A `MANIFEST` file has the same format.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::Error;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
+/// Position of the type in a record's header.
+const TYPE_OFFSET: usize = 6;
+/// The record types of recycled log files (`db/log_format.h`). hactl does not recycle files.
+const RECYCLABLE_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
+/// A record type that RocksDB neither knows nor ignores.
+const INVALID_TYPE: u8 = 127;
 
 /// The location of a damaged record in RocksDB's write-ahead log.
 pub struct WalCorruption {
@@ -48,6 +54,32 @@ pub fn first_damage(dir: &Path) -> Result<Option<WalCorruption>, Error> {
     Ok(found)
 }
 
+/// Gives an invalid type to each damaged record in `dir` that has a recyclable one. Intact records are not changed.
+///
+/// RocksDB 11.8 reads such a record again and again (`Reader::ReadPhysicalRecord`), so the database would never open.
+/// With the invalid type, it handles the record like any other damaged one.
+///
+/// # Errors
+/// When a log or manifest file cannot be read or written.
+pub fn invalidate_recyclable_records(dir: &Path) -> Result<(), Error> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if !name.ends_with(".log") && !name.starts_with("MANIFEST-") {
+            continue;
+        }
+        for (index, block) in fs::read(&path)?.chunks(BLOCK_BYTES).enumerate() {
+            let Some(record) = damage_in(block) else { continue };
+            if block.get(record + TYPE_OFFSET).is_some_and(|kind| RECYCLABLE_TYPES.contains(kind)) {
+                let offset = index * BLOCK_BYTES + record + TYPE_OFFSET;
+                // Every start repeats this, so it needs no sync.
+                fs::OpenOptions::new().write(true).open(&path)?.write_all_at(&[INVALID_TYPE], offset as u64)?;
+            }
+        }
+    }
+    Ok(())
+}
+
 enum WalScanStep {
     Record(usize),
     /// Zeros: preallocated, or the end of a block.
@@ -64,17 +96,10 @@ fn step(bytes: &[u8], at: usize) -> WalScanStep {
     if left[..HEADER_BYTES].iter().all(|byte| *byte == 0) {
         return WalScanStep::Blank;
     }
-    let length = usize::from(u16::from_le_bytes([left[4], left[5]]));
-    let header = if (5..=8).contains(&left[6]) { HEADER_BYTES + 4 } else { HEADER_BYTES };
-    if left.len() < header + length {
-        return WalScanStep::Bad;
-    }
+    let length = HEADER_BYTES + usize::from(u16::from_le_bytes([left[4], left[5]]));
+    let Some(covered) = left.get(TYPE_OFFSET..length) else { return WalScanStep::Bad };
     let stored = u32::from_le_bytes([left[0], left[1], left[2], left[3]]);
-    if unmask(stored) == crc32c(&left[6..header + length]) {
-        WalScanStep::Record(at + header + length)
-    } else {
-        WalScanStep::Bad
-    }
+    if unmask(stored) == crc_fast::crc32_iscsi(covered) { WalScanStep::Record(at + length) } else { WalScanStep::Bad }
 }
 
 fn damage_in(bytes: &[u8]) -> Option<usize> {
@@ -100,7 +125,7 @@ fn valid_after_in_block(bytes: &[u8], bad: usize) -> bool {
     (bad + 1..block_end.saturating_sub(HEADER_BYTES)).any(|at| {
         // A zero-length record of zeros would be found in any blank space.
         bytes[at + 4..at + 6] != [0, 0]
-            && (1..=8).contains(&bytes[at + 6])
+            && (1..=4).contains(&bytes[at + TYPE_OFFSET])
             && matches!(step(bytes, at), WalScanStep::Record(_))
     })
 }
@@ -108,26 +133,4 @@ fn valid_after_in_block(bytes: &[u8], bad: usize) -> bool {
 /// RocksDB stores checksums rotated and offset, so that a checksum of checksums stays useful.
 fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_right(17)
-}
-
-/// Computes CRC-32C bit by bit. Speed does not matter, because it runs only on a damaged log.
-fn crc32c(bytes: &[u8]) -> u32 {
-    let mut crc = !0u32;
-    for byte in bytes {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            crc = (crc >> 1) ^ (0x82f6_3b78 & (crc & 1).wrapping_neg());
-        }
-    }
-    !crc
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn crc32c_matches_the_published_vector() {
-        assert_eq!(crc32c(b"123456789"), 0xe306_9283);
-    }
 }
