@@ -18,7 +18,7 @@ use rand::seq::SliceRandom as _;
 use rpc::pki::PkiError;
 use rpc::readiness::Prober;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
@@ -37,6 +37,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a connection waits while no master accepts it, so that a restart of the masters is a delay and not an
 /// error.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time between two retries of all waiting connections together.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// `hactl run` confirms the feed every second. After this long it may be frozen, together with this machine's master.
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -143,38 +144,83 @@ impl Channels {
     }
 }
 
-pub(crate) async fn serve_api(channels: Channels, connections: TaskTracker, listener: TcpListener) {
-    let recently_failed = Arc::new(RecentlyFailedServers::default());
-    let forward = |client| {
-        let channels = channels.clone();
-        let recently_failed = recently_failed.clone();
-        connections.track_future(async move {
-            let requested = requested_master(&channels.view.borrow(), &client);
-            if let Some(address) = requested {
-                if let Some((_, master)) = connect_any(&[address], |_| ATTEMPT_DELAY).await {
-                    relay_to_master(client, master, address, channels.avoided).await;
-                }
-                return;
-            }
+/// Limits the retries while no master accepts connections. Their cost must not grow with the number of waiting
+/// clients, because this process also serves DNS and node ports.
+#[derive(Default)]
+struct RetryLimiter {
+    turn: tokio::sync::Mutex<()>,
+    /// Notified whenever a master accepts a connection.
+    connected: Notify,
+}
 
-            let deadline = Instant::now() + MASTER_TIMEOUT;
-            while Instant::now() < deadline {
-                let (masters, healthy) = channels.masters(&recently_failed);
-                // A frozen or unready master accepts at once, and must not overtake a healthy one that is far away.
-                let delay = move |index: usize| if index < healthy { HEDGE_DELAY } else { ATTEMPT_DELAY };
-                let connected = connect_any(&masters, delay).await;
-                let passed_over = connected.as_ref().map_or(masters.len(), |(index, _)| *index);
-                for master in &masters[..passed_over] {
-                    recently_failed.add(*master);
-                    channels.hints.report(master.ip());
-                }
-                if let Some((index, master)) = connected {
-                    return relay_to_master(client, master, masters[index], channels.avoided).await;
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
+impl RetryLimiter {
+    /// Repeats `attempt` until it succeeds. Callers take turns, and the success of one lets all others retry at once.
+    async fn retry<T, F: Future<Output = Option<T>>>(&self, attempt: impl Fn() -> F) -> T {
+        loop {
+            let connected = self.connected.notified();
+            if let Some(connection) = attempt().await {
+                self.connected.notify_waiters();
+                return connection;
             }
-        })
-    };
+            let next_turn = async {
+                let _turn = self.turn.lock().await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            };
+            tokio::select! {
+                () = connected => {}
+                () = next_turn => {}
+            }
+        }
+    }
+}
+
+/// The state that all forwarded connections share.
+struct Forwarder {
+    channels: Channels,
+    recently_failed: RecentlyFailedServers,
+    retries: RetryLimiter,
+}
+
+impl Forwarder {
+    /// Relays `client` to a master, or closes it if none accepts in time.
+    async fn serve(self: Arc<Self>, client: TcpStream) {
+        let connected = tokio::select! {
+            connected = self.connect(&client) => connected,
+            // A client that leaves without sending anything, as a TCP probe does, needs no master.
+            Ok(0) | Err(_) = async { client.peek(&mut [0]).await } => None,
+        };
+        if let Some((address, master)) = connected {
+            relay_to_master(client, master, address, self.channels.avoided.clone()).await;
+        }
+    }
+
+    async fn connect(&self, client: &TcpStream) -> Option<(SocketAddr, TcpStream)> {
+        let requested = requested_master(&self.channels.view.borrow(), client);
+        match requested {
+            Some(address) => connect_any(&[address], |_| ATTEMPT_DELAY).await.map(|(_, master)| (address, master)),
+            None => tokio::time::timeout(MASTER_TIMEOUT, self.retries.retry(|| self.try_masters())).await.ok(),
+        }
+    }
+
+    /// Connects to the first master that accepts, and reports those that were passed over.
+    async fn try_masters(&self) -> Option<(SocketAddr, TcpStream)> {
+        let (masters, healthy) = self.channels.masters(&self.recently_failed);
+        // A frozen or unready master accepts at once, and must not overtake a healthy one that is far away.
+        let delay = move |index: usize| if index < healthy { HEDGE_DELAY } else { ATTEMPT_DELAY };
+        let connected = connect_any(&masters, delay).await;
+        let passed_over = connected.as_ref().map_or(masters.len(), |(index, _)| *index);
+        for master in &masters[..passed_over] {
+            self.recently_failed.add(*master);
+            self.channels.hints.report(master.ip());
+        }
+        connected.map(|(index, master)| (masters[index], master))
+    }
+}
+
+/// Forwards each connection of `listener` to a master, and tracks it in `connections`. Never returns.
+pub(crate) async fn serve_api(channels: Channels, connections: TaskTracker, listener: TcpListener) {
+    let forwarder = Arc::new(Forwarder { channels, recently_failed: Default::default(), retries: Default::default() });
+    let forward = |client| connections.track_future(forwarder.clone().serve(client));
     sockets::serve(listener, MAX_CONNECTIONS, forward).await;
 }
 
@@ -222,6 +268,8 @@ pub async fn relay_to_master(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use rpc::pb::{self, feed_item::Item};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -234,6 +282,40 @@ mod tests {
         let mut view = NetworkState::default();
         view.set("slice/default/kubernetes/1", Some(Item::Slice(slice)));
         view
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_clients_share_their_retries_and_resume_together() {
+        const CLIENTS: u32 = 1000;
+        const RETRIES: u32 = 50;
+        let outage_end = Instant::now() + RETRY_INTERVAL * RETRIES;
+        let failures = Cell::new(0);
+        let attempt = || {
+            let is_up = Instant::now() >= outage_end;
+            failures.set(failures.get() + u32::from(!is_up));
+            std::future::ready(is_up.then_some(()))
+        };
+
+        let limiter = RetryLimiter::default();
+        futures::future::join_all((0..CLIENTS).map(|_| limiter.retry(attempt))).await;
+        assert!(failures.get() <= CLIENTS + RETRIES, "{failures:?}");
+        assert!(outage_end.elapsed() <= RETRY_INTERVAL);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_has_left_does_not_wait_for_a_master() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
+        let channels = Channels {
+            view: watch::Sender::default().subscribe(),
+            suspects: watch::Sender::default().subscribe(),
+            hints: Hints::channel().0,
+            avoided: watch::Sender::default().subscribe(),
+        };
+        tokio::spawn(serve_api(channels, TaskTracker::new(), listener));
+
+        client.shutdown().await.expect("closed");
+        tokio::time::timeout(MASTER_TIMEOUT / 2, client.read_u8()).await.expect("in time").expect_err("closed");
     }
 
     #[tokio::test]
