@@ -158,7 +158,8 @@ pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
     OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
 }
 
-/// A hashed secondary index key: an object's UID, an owner, its node, a label, or the label that its selector requires.
+/// A hashed secondary index key: an object's UID, an owner, its node, a label, the label that its selector requires, or
+/// a PersistentVolumeClaim that it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SecondaryIndexKey(u64);
 
@@ -188,10 +189,24 @@ impl SecondaryIndexKey {
     pub fn selector(group: &str, resource: &str, namespace: &str, pair: &str) -> Self {
         Self(hash::index_key(b's', &[group, resource, namespace, pair]))
     }
+
+    /// Returns the index key of the pods that name this PersistentVolumeClaim.
+    pub fn volume_claim(namespace: &str, name: &str) -> Self {
+        Self(hash::index_key(b'v', &[namespace, name]))
+    }
+
+    /// Returns the index key of the pods that name more than [`MAX_INDEXED_CLAIMS`] claims.
+    pub fn too_many_claims(namespace: &str) -> Self {
+        Self(hash::index_key(b'm', &[namespace]))
+    }
 }
 
 /// Header field of objects that select others by label: one `name=value` label that the selector requires, or `""`.
 const SELECTOR: &str = "selector";
+/// Header field of pods: the names of their PersistentVolumeClaims, separated by commas.
+const VOLUME_CLAIMS: &str = "volume-claims";
+/// Maximum number of index entries for the claims of one pod, which can name any number of them.
+pub(crate) const MAX_INDEXED_CLAIMS: usize = 256;
 
 /// All secondary index entries in one ordered set. A separate set per index key would cost a tree node for only a few
 /// objects.
@@ -228,7 +243,17 @@ fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
     let namespace = &key.namespace;
     all.extend(header.labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, label)));
     all.extend(header.fields.get(SELECTOR).map(|pair| SecondaryIndexKey::selector(group, resource, namespace, pair)));
+    if volume_claims(header).count() > MAX_INDEXED_CLAIMS {
+        all.push(SecondaryIndexKey::too_many_claims(namespace));
+    } else {
+        all.extend(volume_claims(header).map(|name| SecondaryIndexKey::volume_claim(namespace, name)));
+    }
     all
+}
+
+/// Iterates over the names of a pod's PersistentVolumeClaims.
+pub(crate) fn volume_claims(header: &RecordHeader) -> impl Iterator<Item = &str> {
+    header.fields.get(VOLUME_CLAIMS).unwrap_or("").split_terminator(',')
 }
 
 /// Returns whether two versions of an object have the same index keys, without computing the hashes.
@@ -237,6 +262,7 @@ fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
         && old.node == new.node
         && old.labels == new.labels
         && old.fields.get(SELECTOR) == new.fields.get(SELECTOR)
+        && old.fields.get(VOLUME_CLAIMS) == new.fields.get(VOLUME_CLAIMS)
         && old.owners.iter().map(|owner| &owner.uid).eq(new.owners.iter().map(|owner| &owner.uid))
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::index::{SecondaryIndex, SecondaryIndexKey, keys, keys_from};
+use crate::index::{SecondaryIndex, SecondaryIndexKey, keys, keys_from, volume_claims};
 use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
 use crate::outcomes::{OutcomeIndex, OutcomeTable};
@@ -273,6 +273,20 @@ impl State {
         self.lookup_index(SecondaryIndexKey::node(node))
             .filter(move |(_, record)| record.header.node == node)
             .map(|(key, _)| key)
+    }
+
+    /// Iterates over the pods in any phase that name this PersistentVolumeClaim, in key order. The namespace is scanned
+    /// only if one of its pods has too many claims to index.
+    pub fn pods_with_claim<'a>(&'a self, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+        let namespace = claim.namespace.as_str();
+        let is_indexed = keys(&self.index, SecondaryIndexKey::too_many_claims(namespace)).next().is_none();
+        let indexed = is_indexed.then(|| self.lookup_index(SecondaryIndexKey::volume_claim(namespace, &claim.name)));
+        let scanned = (!is_indexed).then(|| self.list("", "pods", Some(namespace)));
+
+        let candidates = indexed.into_iter().flatten().chain(scanned.into_iter().flatten());
+        candidates
+            .filter(move |(key, _)| key.group.is_empty() && key.resource == "pods" && key.namespace == namespace)
+            .filter(move |(_, pod)| volume_claims(&pod.header).any(|name| name == claim.name))
     }
 
     /// Returns a resource's objects in a namespace (`""` if cluster-scoped) that have all the given labels, in key

@@ -183,12 +183,9 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     volumes.any(|volume| record::decode(volume).map_or(true, is_local))
 }
 
-/// Returns the bound, unfinished pods that reference a claim. Scans the headers of all pods in the namespace.
+/// Returns the bound, unfinished pods that reference a claim.
 pub(crate) fn pods_using<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-    state.list("", "pods", Some(&claim.namespace)).filter(move |(_, pod)| {
-        let header = PodHeader::new(pod);
-        !pod.header.node.is_empty() && !header.is_finished() && header.claim_names().any(|name| name == claim.name)
-    })
+    state.pods_with_claim(claim).filter(|(_, pod)| !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished())
 }
 
 /// A pod cannot use a PersistentVolumeClaim until the pod that holds it exclusively has ended.

@@ -248,6 +248,27 @@ fn indexes_track_changes() {
 }
 
 #[test]
+fn pods_are_found_by_their_volume_claims() {
+    let mut state = state([vec![test_object("@a").put(), test_object("@b").put()]]);
+    let claim = Key::new("", "persistentvolumeclaims", "a", "data");
+    let pod = |short: &str, claims: &str| test_object(short).field("volume-claims", claims).put();
+    for (change, expected) in [
+        (pod("a/y", "data,logs"), "y"),
+        (pod("b/x", "data"), "y"),
+        (pod("a/x", "data-1"), "y"),
+        (pod("a/x", "cache,data,data"), "x y"),
+        (pod("a/y", "logs"), "x"),
+        (pod("a/w", &format!("{}data", "logs,".repeat(crate::index::MAX_INDEXED_CLAIMS))), "w x"),
+        (delete("a/w"), "x"),
+        (delete("a/x"), ""),
+    ] {
+        assert_eq!(apply(&mut state, &command(vec![change])).outcome.rejection, None);
+        let names = Vec::from_iter(state.pods_with_claim(&claim).map(|(key, _)| key.name.as_str()));
+        assert_eq!(names.join(" "), expected);
+    }
+}
+
+#[test]
 fn a_resource_hash_changes_only_with_the_objects_of_its_resource() {
     let mut state = seeded_state();
     let hashes = |state: &State| ["pods", "nodes", "secrets"].map(|resource| state.resource_hash("", resource));

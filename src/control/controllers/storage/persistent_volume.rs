@@ -123,16 +123,10 @@ fn sync_claim(
     })
 }
 
-/// Returns the pods that name a claim, bound or not. Scans the headers of all pods in the namespace.
-fn consumers<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Record)> {
-    let pods = state.list("", "pods", Some(&claim.namespace)).map(|(key, pod)| (key, &**pod));
-    pods.filter(move |(_, pod)| PodHeader::new(pod).claim_names().any(|name| name == claim.name))
-}
-
 /// Returns whether a pod keeps a claim from being deleted. Even a finished pod does, except for its ephemeral volumes,
 /// whose deletion it may be waiting for.
 fn is_protected(state: &State, claim: &Key) -> bool {
-    consumers(state, claim).any(|(_, pod)| {
+    state.pods_with_claim(claim).any(|(_, pod)| {
         let is_shut_down = pod.header.deletion_ms != 0 && !PodHeader::new(pod).may_run();
         !pod.header.node.is_empty() && (!is_shut_down || !storage::is_ephemeral(state, claim, pod))
     })
@@ -186,7 +180,7 @@ fn is_unscheduled(pod: &Record) -> bool {
 
 /// Returns the reason and message of the Event for a claim that waits for the scheduler.
 fn waiting_for_consumer(state: &State, key: &Key) -> (&'static str, String) {
-    let unscheduled = consumers(state, key).filter(|(_, pod)| is_unscheduled(pod));
+    let unscheduled = state.pods_with_claim(key).filter(|(_, pod)| is_unscheduled(pod));
     match Vec::from_iter(unscheduled.take(MAX_NAMED_PODS).map(|(pod, _)| pod.name.as_str())).as_slice() {
         [] => ("WaitForFirstConsumer", "waiting for first consumer to be created before binding".into()),
         [pod] => ("WaitForPodScheduled", format!("waiting for pod {pod} to be scheduled")),

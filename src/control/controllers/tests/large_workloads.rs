@@ -9,7 +9,7 @@ use state::Key;
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pick, with};
 use crate::object::write::{FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
-use crate::storage::CLAIMS;
+use crate::storage::{self, CLAIMS};
 
 const RANDOM_STEPS: usize = 300;
 
@@ -104,6 +104,20 @@ fn a_pod_costs_a_parallel_stateful_set_the_same_however_many_are_unready() {
         world.visits["statefulset"]
     };
     assert_eq!(cost(4), cost(16));
+}
+
+#[test]
+fn finding_the_pods_of_a_claim_reads_no_other_pod() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    create_stateful_set(&mut world, "Parallel", 12);
+    world.settle();
+
+    let claim = storage::claim_key("default", "data-db-1");
+    let before = state::visits::count();
+    let names = Vec::from_iter(storage::pods_using(&world.state, &claim).map(|(key, _)| key.name.as_str()));
+    let reads = state::visits::count() - before;
+    assert_eq!(names, ["db-1"]);
+    assert!(reads <= 4, "{reads} reads, but only the pod and three index entries are needed");
 }
 
 #[test]

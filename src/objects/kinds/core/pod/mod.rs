@@ -247,7 +247,7 @@ pub mod pod_fields {
     pub const SCHEDULING_GATES: &str = "scheduling-gates";
     /// The pod's priority; absent if 0.
     pub const PRIORITY: &str = "priority";
-    /// The names of the pod's PersistentVolumeClaims, separated by commas.
+    /// The names of the pod's PersistentVolumeClaims, separated by commas. The store indexes this field.
     pub const VOLUME_CLAIMS: &str = "volume-claims";
     /// The pod's CPU request in millicores; absent if 0.
     pub const CPU_REQUEST: &str = "requests.cpu";
