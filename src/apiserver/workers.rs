@@ -28,6 +28,8 @@ use crate::response::status::{Result, StatusError};
 
 /// Maximum input size that is processed on the async thread, in bytes. Larger work runs on the worker pool.
 pub const MAX_INLINE_BYTES: usize = 32 << 10;
+/// The input that counts as one unit of Tokio's cooperative budget, in bytes. A task yields after 128 units.
+const BUDGET_UNIT_BYTES: usize = 1 << 10;
 /// The cost of compiling the schemas of a CustomResourceDefinition, as bytes of input.
 pub const SCHEMA_COMPILE_BYTES: usize = 4 * MAX_INLINE_BYTES;
 /// Maximum total input of one user's large requests in progress, in bytes. Parsed JSON takes up to 50 times the size of
@@ -177,11 +179,13 @@ impl WorkerHandle {
         off_thread(step)
     }
 
-    /// Like [`Self::run`], for one of many consecutive steps. Other tasks get their turn between those that run in
-    /// place.
+    /// Like [`Self::run`], for one of many consecutive steps. Those that run in place let other tasks have a turn
+    /// whenever their `bytes` add up to 128 KiB.
     pub async fn run_batch<T>(&self, bytes: usize, step: impl FnOnce() -> T) -> T {
-        if (MAX_INLINE_BYTES / 4..=MAX_INLINE_BYTES).contains(&bytes) && !self.is_large() {
-            tokio::task::yield_now().await;
+        if bytes <= MAX_INLINE_BYTES && !self.is_large() {
+            for _ in 0..bytes.div_ceil(BUDGET_UNIT_BYTES) {
+                tokio::task::coop::consume_budget().await;
+            }
         }
         self.run(bytes, step).await
     }
