@@ -23,6 +23,8 @@ const ENTRY_BYTES: usize = 384 + size_of::<Record>();
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of entries that a sweep visits before it releases the lock and yields.
 const SWEEP_STEP: usize = 1024;
+/// More than the number of objects whose metadata a cache can hold.
+const DOORKEEPER_SLOTS: usize = 1 << 17;
 
 /// Which entries a cache keeps.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -105,7 +107,7 @@ impl<F: Copy + Ord + Send + Sync + 'static, V: Cached> Cache<F, V> {
     ///
     /// # Errors
     /// The error of `compute`, which is not cached.
-    pub fn get<E>(&self, key: Key<F>, record: &Arc<Record>, compute: impl Fn() -> Result<V, E>) -> Result<V, E> {
+    pub fn get<E>(&self, key: Key<F>, record: &Arc<Record>, mut compute: impl FnMut() -> Result<V, E>) -> Result<V, E> {
         if let Some(value) = self.entries.read().value(key, record) {
             return Ok(value.clone());
         }
@@ -206,6 +208,33 @@ impl<F: Copy + Ord, V> Entries<F, V> {
     }
 }
 
+/// Tells first reads from repeated ones, so that a cache need not admit what is read only once. It remembers revisions
+/// approximately, and a wrong result costs only time.
+pub struct Doorkeeper {
+    /// Each slot holds the upper part of the last revision whose lower part is its index.
+    slots: Box<[AtomicU8]>,
+}
+
+impl Default for Doorkeeper {
+    fn default() -> Self {
+        Self { slots: std::iter::repeat_with(|| AtomicU8::new(u8::MAX)).take(DOORKEEPER_SLOTS).collect() }
+    }
+}
+
+impl Doorkeeper {
+    /// Records a read of `records`, and returns whether most of them were read before.
+    pub fn admit(&self, records: &[Arc<Record>]) -> bool {
+        let mut repeated = 0;
+        for record in records {
+            let revision = record.revision as usize;
+            let tag = (revision / DOORKEEPER_SLOTS % usize::from(u8::MAX)) as u8;
+            let previous = self.slots[revision % DOORKEEPER_SLOTS].swap(tag, Ordering::Relaxed);
+            repeated += usize::from(previous == tag);
+        }
+        repeated > records.len() / 2
+    }
+}
+
 /// Removes expired entries until the cache is empty or dropped.
 async fn sweep<F: Copy + Ord, V>(entries: Weak<RwLock<Entries<F, V>>>, retention: Retention) {
     loop {
@@ -260,6 +289,16 @@ mod tests {
             assert!(cache.entries.read().bytes <= cache.max_bytes);
         }
         count.get()
+    }
+
+    #[test]
+    fn the_doorkeeper_admits_only_what_was_read_before() {
+        let doorkeeper = Doorkeeper::default();
+        let all = records(30);
+        assert!(!doorkeeper.admit(&all[..10]));
+        assert!(doorkeeper.admit(&all[..12]), "few are new");
+        assert!(!doorkeeper.admit(&all), "most are new");
+        assert!(!doorkeeper.admit(&[record(0, DOORKEEPER_SLOTS as u64)]), "it shares a slot with revision 0");
     }
 
     #[tokio::test]

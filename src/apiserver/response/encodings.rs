@@ -6,6 +6,8 @@
 //!         └─ Table cells of a pod: cached, without ages ──┴─▶ a watch event: cached
 //! ```
 //!
+//! A list caches metadata only when it reads it again, because that costs about as much as encoding it.
+//!
 //! **Invariant:** nothing of a Secret is cached, and nothing cached is served for a quarantined object.
 
 use std::sync::Arc;
@@ -16,10 +18,10 @@ use objects::kinds::PodCells;
 use state::{Record, Revision};
 use tokio::sync::Semaphore;
 
-use crate::codec::protobuf::{self, framing};
+use crate::codec::protobuf::{self, Memo, framing};
 use crate::context::{ApiServer, RequestContext};
 use crate::request::negotiate::{ResponseEncoding, ResponseRepresentation};
-use crate::response::cache::{Cache, Key, Retention};
+use crate::response::cache::{Cache, Doorkeeper, Key, Retention};
 use crate::response::render::{IncludeObjectPolicy, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
 use crate::workers::record_bytes;
@@ -38,6 +40,7 @@ const SCAN_DISCOUNT: usize = 2;
 /// The cached encodings of one API server. Each part has its own budget, so that lists cannot displace watch events.
 pub struct Encodings {
     protobuf: Cache<Form, Bytes>,
+    listed_metadata: Doorkeeper,
     pod_cells: Cache<(), Arc<PodCells>>,
     events: Cache<EventForm, Bytes>,
     /// The bytes of items that all protobuf lists together may keep between measuring and sending them.
@@ -46,8 +49,10 @@ pub struct Encodings {
 
 impl Default for Encodings {
     fn default() -> Self {
+        protobuf::load_schema();
         Self {
             protobuf: Cache::new(Retention::Objects, MAX_PROTOBUF_BYTES),
+            listed_metadata: Doorkeeper::default(),
             pod_cells: Cache::new(Retention::Objects, MAX_POD_CELL_BYTES),
             events: Cache::new(Retention::Changes, MAX_EVENT_BYTES),
             read_ahead: Arc::new(Semaphore::new(MAX_READ_AHEAD_BYTES)),
@@ -130,13 +135,46 @@ impl RecordEncoder {
 
     /// Returns the protobuf body of an object, with `revision` as its resourceVersion.
     pub fn protobuf(&self, record: &Arc<Record>, revision: Revision) -> Result<Bytes> {
-        let transcode = |served: &Record| -> Result<Bytes> {
+        self.protobuf_with(record, revision, &mut Memo::default())
+    }
+
+    /// Returns consecutive items of a protobuf list, in any number of parts.
+    pub fn protobuf_items(&self, records: &[Arc<Record>]) -> Result<Vec<Bytes>> {
+        let mut memo = Memo::for_list();
+        let is_metadata = matches!(self.renderer.representation, ResponseRepresentation::Metadata(_));
+        if is_metadata && !self.server.encodings.listed_metadata.admit(records) {
+            return Ok(vec![self.metadata_items(records, &mut memo)?]);
+        }
+        let encode = |record: &Arc<Record>| {
+            let body = self.protobuf_with(record, record.revision, &mut memo)?;
+            framing::list_item(body).ok_or_else(|| StatusError::internal("a protobuf body has no envelope"))
+        };
+        records.iter().map(encode).collect()
+    }
+
+    fn metadata_items(&self, records: &[Arc<Record>], memo: &mut Memo) -> Result<Bytes> {
+        let mut json = Vec::new();
+        let mut out = Vec::with_capacity(records.iter().map(|record| record_bytes(record)).sum());
+        for record in records {
+            let transcode = |served: &Record| {
+                json.clear();
+                self.renderer.write_object(served, record.revision, None, false, &mut json);
+                protobuf::write_metadata_item(&json, memo, &mut out)
+            };
+            self.with_record(record, transcode)?.map_err(StatusError::internal)?;
+        }
+        // The copy has no spare capacity, which the budget for reading ahead would not count.
+        Ok(Bytes::copy_from_slice(&out))
+    }
+
+    fn protobuf_with(&self, record: &Arc<Record>, revision: Revision, memo: &mut Memo) -> Result<Bytes> {
+        let mut transcode = |served: &Record| -> Result<Bytes> {
             let mut json = Vec::with_capacity(record_bytes(served) + 128);
             self.renderer.write_object(served, revision, None, false, &mut json);
             // The copy has no spare capacity, which the cache would not count.
-            Ok(Bytes::copy_from_slice(&protobuf::encode(&json).map_err(StatusError::internal)?))
+            Ok(Bytes::copy_from_slice(&protobuf::encode_with(&json, memo).map_err(StatusError::internal)?))
         };
-        let encode = || self.with_record(record, transcode)?;
+        let mut encode = || self.with_record(record, &mut transcode)?;
         if revision != record.revision || !self.is_cacheable(record) {
             return encode();
         }

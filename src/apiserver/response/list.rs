@@ -10,12 +10,12 @@ use bytes::Bytes;
 use control::object::quarantine;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt, stream};
-use http::StatusCode;
+use http::{StatusCode, header};
 use objects::selector::FieldSelector;
 use state::Record;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::codec::protobuf::{self, framing};
+use crate::codec::protobuf;
 use crate::codec::yaml;
 use crate::context::RequestContext;
 use crate::filters::limits::hold_until_sent;
@@ -59,6 +59,7 @@ impl ResponseEncoder<'_> {
             return call.work.run(cost, || self.buffered_response(StatusCode::OK, media, first)).await;
         }
 
+        let content_length = chunks.length.filter(|_| !gzip);
         chunks.gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
         let first = chunks.compress(first).await.map_err(StatusError::internal)?;
         let rest = stream::try_unfold(chunks, move |mut chunks| async move {
@@ -75,7 +76,10 @@ impl ResponseEncoder<'_> {
             Ok::<_, std::io::Error>(None)
         });
         let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
-        let response = self.build_response(StatusCode::OK, media, gzip, body);
+        let mut response = self.build_response(StatusCode::OK, media, gzip, body);
+        if let Some(length) = content_length {
+            response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+        }
         Ok(hold_until_sent(response, close_when_compacted(call, meta.revision)))
     }
 }
@@ -117,6 +121,8 @@ struct ListChunkEncoder {
     encoder: RecordEncoder,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
+    /// The size of the uncompressed list in bytes, if it is known in advance.
+    length: Option<usize>,
     /// The batches of encoded protobuf items that precede `items`. Only the last one can lack a permit.
     read_ahead: VecDeque<(Vec<Bytes>, Option<OwnedSemaphorePermit>)>,
     items: ItemSource,
@@ -158,6 +164,7 @@ impl ListChunkEncoder {
             work: call.work.clone(),
             encoder: RecordEncoder::new(call, renderer, encoding),
             head,
+            length: None,
             read_ahead: VecDeque::new(),
             items,
             custom,
@@ -167,6 +174,7 @@ impl ListChunkEncoder {
         if encoding == ResponseEncoding::Protobuf {
             let length = chunks.measure(&call.server.encodings.read_ahead).await?;
             chunks.head = protobuf::list_head(&chunks.head, length).map_err(StatusError::internal)?;
+            chunks.length = Some(chunks.head.len() + length);
         }
         Ok(chunks)
     }
@@ -181,8 +189,6 @@ impl ListChunkEncoder {
         let mut length = 0;
         let mut rest = None;
         while !self.items.is_exhausted() {
-            // Cached items wait for nothing, so a long list would keep its thread.
-            tokio::task::coop::consume_budget().await;
             let items = self.next_protobuf().await?;
             let bytes: usize = items.iter().map(Bytes::len).sum();
             length += bytes;
@@ -233,11 +239,7 @@ impl ListChunkEncoder {
 
     async fn next_protobuf(&mut self) -> Result<Vec<Bytes>> {
         let (batch, cost) = self.next_batch().await?;
-        let encode = |record: &Arc<Record>| {
-            let body = self.encoder.protobuf(record, record.revision)?;
-            framing::list_item(body).ok_or_else(|| StatusError::internal("a protobuf body has no envelope"))
-        };
-        self.work.run_batch(cost, || batch.records.iter().map(encode).collect()).await
+        self.work.run_batch(cost, || self.encoder.protobuf_items(&batch.records)).await
     }
 
     async fn write_protobuf(&mut self, out: &mut Vec<u8>) -> Result<()> {

@@ -4,6 +4,7 @@
 //! JSON inlines into its parent is written as a separate nested message; protobuf decoders merge these.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,17 +15,34 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use serde::de::Error;
 
 use super::json_reader::JsonReader;
+use super::memo::Memo;
 use super::scalar;
 use super::wire::{MAGIC, write_bytes, write_double, write_nested, write_varint};
 
 /// The result of encoding JSON as protobuf.
 pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
 
+static METADATA: LazyLock<Option<&ProtobufMessageDescriptor>> =
+    LazyLock::new(|| schema::find_kind("meta.k8s.io/v1", "PartialObjectMetadata"));
+
+/// Loads the schema, so that the first request does not block an async thread for several milliseconds.
+pub fn load_schema() {
+    LazyLock::force(&METADATA);
+}
+
 /// Encodes a JSON object with `apiVersion` and `kind` as a protobuf body, including the envelope.
 ///
 /// # Errors
 /// Fails if the kind has no protobuf message or a value does not match the schema.
 pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
+    encode_with(json, &mut Memo::default())
+}
+
+/// Like [`encode()`], for one of several objects that share `memo`.
+///
+/// # Errors
+/// Fails if the kind has no protobuf message or a value does not match the schema.
+pub fn encode_with(json: &[u8], memo: &mut Memo) -> Result<Vec<u8>> {
     let mut reader = JsonReader::new(json)?;
     let TypeMeta { kind, api_version } = TypeMeta::read(&mut reader)?;
     let message = find_message(&api_version, &kind)?;
@@ -32,9 +50,28 @@ pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
 
     let mut out = Vec::with_capacity(json.len());
     write_type_meta(&api_version, &kind, &mut out);
-    write_nested(OBJECT_TAG, &mut out, |out| write_fields(message, &mut reader, out))?;
-    reader.finish()?;
+    write_object(message, reader, memo, &mut out)?;
     Ok(out)
+}
+
+/// Appends the JSON of a `PartialObjectMetadata` as an [item](super::list_item) of a protobuf list.
+///
+/// # Errors
+/// Fails if a value does not match the schema.
+pub fn write_metadata_item(json: &[u8], memo: &mut Memo, out: &mut Vec<u8>) -> Result<()> {
+    let message = METADATA.ok_or_else(|| serde_json::Error::custom("PartialObjectMetadata has no protobuf form"))?;
+    write_object(message, JsonReader::new(json)?, memo, out)
+}
+
+fn write_object(
+    message: &'static ProtobufMessageDescriptor,
+    mut reader: JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    memo.next_object();
+    write_nested(OBJECT_TAG, out, |out| write_fields(message, &mut reader, memo, out))?;
+    reader.finish()
 }
 
 /// Returns the bytes of a protobuf list that precede its first item. `json` is the list without items, and
@@ -48,7 +85,7 @@ pub fn list_head(json: &[u8], items_length: usize) -> Result<Vec<u8>> {
     let message = find_message(&api_version, &kind)?;
     reader.rewind();
     let mut object = Vec::new();
-    write_fields(message, &mut reader, &mut object)?;
+    write_fields(message, &mut reader, &mut Memo::default(), &mut object)?;
 
     let mut out = Vec::new();
     write_type_meta(&api_version, &kind, &mut out);
@@ -105,46 +142,93 @@ fn write_type_meta(api_version: &str, kind: &str, out: &mut Vec<u8>) {
 }
 
 /// Encodes the members of a JSON object as the fields of a message.
-fn write_fields(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
-    reader.object(|reader, name| if reader.accept_null() { Ok(()) } else { write_member(message, name, reader, out) })
+fn write_fields(
+    message: &'static ProtobufMessageDescriptor,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    reader.object(
+        |reader, name| if reader.accept_null() { Ok(()) } else { write_member(message, name, reader, memo, out) },
+    )
 }
 
 /// Encodes the value of the JSON member `name`, which is not null.
 fn write_member(
-    message: &ProtobufMessageDescriptor,
+    message: &'static ProtobufMessageDescriptor,
     name: &str,
     reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     // Skip members without a field, such as `kind` and `apiVersion`, which the envelope or the list carries.
     let Some(field) = message.enclosing_field(name) else { return reader.raw().map(drop) };
-    match (field.mode, field.kind) {
-        (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner)) => {
-            write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, reader, out))
-        }
-        (ProtobufFieldCardinality::Repeated, _) => write_list(field, reader, out),
-        (ProtobufFieldCardinality::Map, _) => write_map(field, reader, out),
-        _ => write_value(field.tag, field.kind, reader, out),
+    if let (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner)) = (field.mode, field.kind) {
+        return write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, reader, memo, out));
+    }
+    if !matches!(reader.peek(), Some(b'{' | b'[')) {
+        return write_field(field, reader, memo, out);
+    }
+
+    let json = reader.rest();
+    if let Some((length, encoded)) = memo.find(field, json) {
+        reader.skip(length);
+        out.extend_from_slice(encoded);
+        return Ok(());
+    }
+    let start = out.len();
+    write_field(field, reader, memo, out)?;
+    memo.insert(field, &json[..json.len() - reader.rest().len()], &out[start..]);
+    Ok(())
+}
+
+#[inline]
+fn write_field(
+    field: &ProtobufFieldDescriptor,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    match field.mode {
+        ProtobufFieldCardinality::Repeated => write_list(field, reader, memo, out),
+        ProtobufFieldCardinality::Map => write_map(field, reader, memo, out),
+        _ => write_value(field.tag, field.kind, reader, memo, out),
     }
 }
 
-fn write_list(field: &ProtobufFieldDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
-    reader.array(|reader| write_element(field.tag, field.kind, reader, out))
+fn write_list(
+    field: &ProtobufFieldDescriptor,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    reader.array(|reader| write_element(field.tag, field.kind, reader, memo, out))
 }
 
-fn write_map(field: &ProtobufFieldDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn write_map(
+    field: &ProtobufFieldDescriptor,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
     reader.object(|reader, key| {
         write_nested(field.tag, out, |out| {
             write_bytes(1, key.as_bytes(), out);
-            write_element(2, field.kind, reader, out)
+            write_element(2, field.kind, reader, memo, out)
         })
     })
 }
 
 /// Encodes an item of a list or a value of a map. Go reads null there as the zero value.
-fn write_element(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn write_element(
+    tag: u32,
+    kind: ProtobufFieldType,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
     if !reader.accept_null() {
-        return write_value(tag, kind, reader, out);
+        return write_value(tag, kind, reader, memo, out);
     }
     match kind {
         ProtobufFieldType::Integer | ProtobufFieldType::Bool => write_varint(tag, 0, out),
@@ -155,7 +239,13 @@ fn write_element(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>,
 }
 
 /// Encodes one JSON value as one field. A zero value is written too, because the field may be a pointer in Go.
-fn write_value(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn write_value(
+    tag: u32,
+    kind: ProtobufFieldType,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
     match kind {
         ProtobufFieldType::String => write_bytes(tag, reader.string()?.as_bytes(), out),
         ProtobufFieldType::Bool => write_varint(tag, reader.boolean()?.into(), out),
@@ -177,7 +267,11 @@ fn write_value(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, o
         ProtobufFieldType::Message(id) => {
             let message = id.descriptor();
             write_nested(tag, out, |out| {
-                if message.is_opaque { write_opaque(message, reader, out) } else { write_fields(message, reader, out) }
+                if message.is_opaque {
+                    write_opaque(message, reader, memo, out)
+                } else {
+                    write_fields(message, reader, memo, out)
+                }
             })?;
         }
     }
@@ -185,7 +279,12 @@ fn write_value(tag: u32, kind: ProtobufFieldType, reader: &mut JsonReader<'_>, o
 }
 
 /// Writes the fields of a message whose JSON form is not an object with these fields.
-fn write_opaque(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn write_opaque(
+    message: &'static ProtobufMessageDescriptor,
+    reader: &mut JsonReader<'_>,
+    memo: &mut Memo,
+    out: &mut Vec<u8>,
+) -> Result<()> {
     let name = message.name;
     let type_error = |reader: &JsonReader<'_>| reader.error(format_args!("expected a {name}"));
     match reader.peek() {
@@ -198,7 +297,7 @@ fn write_opaque(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>
         // Named Go slice types and the union types of JSON Schema hold a list in their last field.
         Some(b'[') => {
             let list = message.fields.last().filter(|field| field.mode == ProtobufFieldCardinality::Repeated);
-            write_list(list.ok_or_else(|| type_error(reader))?, reader, out)?;
+            write_list(list.ok_or_else(|| type_error(reader))?, reader, memo, out)?;
         }
         // The union types of JSON Schema hold an object in their field `schema`.
         Some(b'{') => {
@@ -206,11 +305,11 @@ fn write_opaque(message: &ProtobufMessageDescriptor, reader: &mut JsonReader<'_>
             if name == SCHEMA_OR_BOOL {
                 write_varint(1, 1, out);
             }
-            write_value(schema.tag, schema.kind, reader, out)?;
+            write_value(schema.tag, schema.kind, reader, memo, out)?;
         }
         _ => match name {
-            SCHEMA_OR_BOOL => write_value(1, ProtobufFieldType::Bool, reader, out)?,
-            scalar::INT_OR_STRING => write_value(2, ProtobufFieldType::Integer, reader, out)?,
+            SCHEMA_OR_BOOL => write_value(1, ProtobufFieldType::Bool, reader, memo, out)?,
+            scalar::INT_OR_STRING => write_value(2, ProtobufFieldType::Integer, reader, memo, out)?,
             scalar::QUANTITY => write_bytes(1, reader.number()?.to_string().as_bytes(), out),
             _ => return Err(type_error(reader)),
         },

@@ -38,6 +38,17 @@ impl<'a> JsonReader<'a> {
         self.depth = 0;
     }
 
+    /// Returns the text that has not been read.
+    #[inline]
+    pub fn rest(&self) -> &'a str {
+        &self.text[self.offset..]
+    }
+
+    /// Skips the next value, which the caller has found to be `length` bytes long.
+    pub fn skip(&mut self, length: usize) {
+        self.offset += length;
+    }
+
     /// Builds an error that names the current offset.
     #[cold]
     pub fn error(&self, message: impl Display) -> Error {

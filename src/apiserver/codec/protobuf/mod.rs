@@ -16,12 +16,14 @@ mod decode;
 mod encode;
 pub(crate) mod framing;
 mod json_reader;
+mod memo;
 mod scalar;
 mod wire;
 
 pub use decode::decode;
-pub use encode::{encode, list_head};
+pub use encode::{encode, encode_with, list_head, load_schema, write_metadata_item};
 pub use framing::list_item;
+pub use memo::Memo;
 pub use wire::{MAGIC, ProtobufDecodeError};
 
 /// The media type of Kubernetes protobuf bodies.

@@ -256,7 +256,9 @@ async fn protobuf_lists_beyond_the_read_ahead_are_complete_and_consistent() {
     read(&api, &format!("{MAPS}/m9"), PROTOBUF).await;
 
     for (response, gzip) in unread {
+        let length = response.headers().get("content-length").cloned();
         let mut body = response.into_body().collect().await.expect("a body").to_bytes();
+        assert_eq!(length, (!gzip).then(|| body.len().into()));
         if gzip {
             let mut plain = Vec::new();
             std::io::copy(&mut flate2::read::GzDecoder::new(&body[..]), &mut plain).expect("gzip");
