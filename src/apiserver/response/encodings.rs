@@ -6,7 +6,7 @@
 //!         └─ Table cells of a pod: cached, without ages ──┴─▶ a watch event: cached
 //! ```
 //!
-//! A list caches metadata only when it reads it again, because that costs about as much as encoding it.
+//! A list caches metadata only when it reads it again, because that costs more than encoding it.
 //!
 //! **Invariant:** nothing of a Secret is cached, and nothing cached is served for a quarantined object.
 
@@ -18,7 +18,7 @@ use objects::kinds::PodCells;
 use state::{Record, Revision};
 use tokio::sync::Semaphore;
 
-use crate::codec::protobuf::{self, Memo, framing};
+use crate::codec::protobuf::{self, Memo, MetadataEncoder, framing};
 use crate::context::{ApiServer, RequestContext};
 use crate::request::negotiate::{ResponseEncoding, ResponseRepresentation};
 use crate::response::cache::{Cache, Doorkeeper, Key, Retention};
@@ -140,11 +140,15 @@ impl RecordEncoder {
 
     /// Returns consecutive items of a protobuf list, in any number of parts.
     pub fn protobuf_items(&self, records: &[Arc<Record>]) -> Result<Vec<Bytes>> {
-        let mut memo = Memo::for_list();
         let is_metadata = matches!(self.renderer.representation, ResponseRepresentation::Metadata(_));
-        if is_metadata && !self.server.encodings.listed_metadata.admit(records) {
-            return Ok(vec![self.metadata_items(records, &mut memo)?]);
+        if is_metadata
+            && !self.renderer.converts()
+            && !self.server.encodings.listed_metadata.admit(records)
+            && let Some(parts) = self.metadata_items(records)
+        {
+            return Ok(parts);
         }
+        let mut memo = Memo::for_list();
         let encode = |record: &Arc<Record>| {
             let body = self.protobuf_with(record, record.revision, &mut memo)?;
             framing::list_item(body).ok_or_else(|| StatusError::internal("a protobuf body has no envelope"))
@@ -152,19 +156,13 @@ impl RecordEncoder {
         records.iter().map(encode).collect()
     }
 
-    fn metadata_items(&self, records: &[Arc<Record>], memo: &mut Memo) -> Result<Bytes> {
-        let mut json = Vec::new();
-        let mut out = Vec::with_capacity(records.iter().map(|record| record_bytes(record)).sum());
+    /// Returns `None` for an unreadable record, which the general encoder replaces by a placeholder or reports.
+    fn metadata_items(&self, records: &[Arc<Record>]) -> Option<Vec<Bytes>> {
+        let mut encoder = MetadataEncoder::new().ok()?;
         for record in records {
-            let transcode = |served: &Record| {
-                json.clear();
-                self.renderer.write_object(served, record.revision, None, false, &mut json);
-                protobuf::write_metadata_item(&json, memo, &mut out)
-            };
-            self.with_record(record, transcode)?.map_err(StatusError::internal)?;
+            self.with_record(record, |served| encoder.push(served)).ok()?.ok()?;
         }
-        // The copy has no spare capacity, which the budget for reading ahead would not count.
-        Ok(Bytes::copy_from_slice(&out))
+        Some(encoder.finish())
     }
 
     fn protobuf_with(&self, record: &Arc<Record>, revision: Revision, memo: &mut Memo) -> Result<Bytes> {

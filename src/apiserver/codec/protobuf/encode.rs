@@ -4,7 +4,6 @@
 //! JSON inlines into its parent is written as a separate nested message; protobuf decoders merge these.
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,12 +21,9 @@ use super::wire::{MAGIC, write_bytes, write_double, write_nested, write_varint};
 /// The result of encoding JSON as protobuf.
 pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
 
-static METADATA: LazyLock<Option<&ProtobufMessageDescriptor>> =
-    LazyLock::new(|| schema::find_kind("meta.k8s.io/v1", "PartialObjectMetadata"));
-
 /// Loads the schema, so that the first request does not block an async thread for several milliseconds.
 pub fn load_schema() {
-    LazyLock::force(&METADATA);
+    schema::find_kind("v1", "Pod");
 }
 
 /// Encodes a JSON object with `apiVersion` and `kind` as a protobuf body, including the envelope.
@@ -50,28 +46,10 @@ pub fn encode_with(json: &[u8], memo: &mut Memo) -> Result<Vec<u8>> {
 
     let mut out = Vec::with_capacity(json.len());
     write_type_meta(&api_version, &kind, &mut out);
-    write_object(message, reader, memo, &mut out)?;
-    Ok(out)
-}
-
-/// Appends the JSON of a `PartialObjectMetadata` as an [item](super::list_item) of a protobuf list.
-///
-/// # Errors
-/// Fails if a value does not match the schema.
-pub fn write_metadata_item(json: &[u8], memo: &mut Memo, out: &mut Vec<u8>) -> Result<()> {
-    let message = METADATA.ok_or_else(|| serde_json::Error::custom("PartialObjectMetadata has no protobuf form"))?;
-    write_object(message, JsonReader::new(json)?, memo, out)
-}
-
-fn write_object(
-    message: &'static ProtobufMessageDescriptor,
-    mut reader: JsonReader<'_>,
-    memo: &mut Memo,
-    out: &mut Vec<u8>,
-) -> Result<()> {
     memo.next_object();
-    write_nested(OBJECT_TAG, out, |out| write_fields(message, &mut reader, memo, out))?;
-    reader.finish()
+    write_nested(OBJECT_TAG, &mut out, |out| write_fields(message, &mut reader, memo, out))?;
+    reader.finish()?;
+    Ok(out)
 }
 
 /// Returns the bytes of a protobuf list that precede its first item. `json` is the list without items, and
@@ -127,7 +105,8 @@ const OBJECT_TAG: u32 = 2;
 /// The message of a schema's `additionalProperties`. Its first field is the boolean, which is true for a schema.
 const SCHEMA_OR_BOOL: &str = "apiextensions/v1.JsonSchemaPropsOrBool";
 
-fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessageDescriptor> {
+/// Returns the message of a built-in type.
+pub(super) fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessageDescriptor> {
     let found = schema::find_kind(api_version, kind);
     found.ok_or_else(|| Error::custom(format!("{kind} of {api_version} has no protobuf form")))
 }
@@ -142,7 +121,7 @@ fn write_type_meta(api_version: &str, kind: &str, out: &mut Vec<u8>) {
 }
 
 /// Encodes the members of a JSON object as the fields of a message.
-fn write_fields(
+pub(super) fn write_fields(
     message: &'static ProtobufMessageDescriptor,
     reader: &mut JsonReader<'_>,
     memo: &mut Memo,
@@ -154,7 +133,7 @@ fn write_fields(
 }
 
 /// Encodes the value of the JSON member `name`, which is not null.
-fn write_member(
+pub(super) fn write_member(
     message: &'static ProtobufMessageDescriptor,
     name: &str,
     reader: &mut JsonReader<'_>,

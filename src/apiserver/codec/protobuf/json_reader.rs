@@ -185,7 +185,7 @@ fn literal_end(bytes: &[u8], offset: usize) -> Option<usize> {
 }
 
 /// Returns the offset after the object or array whose content starts at `offset`.
-fn container_end(bytes: &[u8], mut offset: usize) -> Option<usize> {
+pub fn container_end(bytes: &[u8], mut offset: usize) -> Option<usize> {
     let mut depth = 1_usize;
     while depth > 0 {
         let byte = *bytes.get(offset)?;

@@ -80,12 +80,13 @@ mod tests {
             let mut memo = Memo::for_list();
             for texts in pods {
                 // Different fields have equal values, and one field has several.
-                let containers = texts.each_ref().map(|text| json!({"args": [text, "--flag"], "command": [texts[0], "--flag"]}));
+                let container = |text| json!({"args": [text, "--flag"], "command": [texts[0], "--flag"]});
+                let containers = texts.each_ref().map(container);
                 let managers = texts.each_ref().map(|text| json!({"fieldsV1": {"f:spec": {text: {}}}}));
                 let pod = json!({
                     "apiVersion": "v1",
                     "kind": "Pod",
-                    "metadata": {"labels": {"app": texts[0]}, "annotations": {"app": texts[1]}, "managedFields": managers},
+                    "metadata": {"labels": {"a": texts[0]}, "annotations": {"a": texts[1]}, "managedFields": managers},
                     "spec": {"containers": containers, "initContainers": containers},
                 });
                 let json = pod.to_string().into_bytes();

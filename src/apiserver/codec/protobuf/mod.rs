@@ -17,13 +17,15 @@ mod encode;
 pub(crate) mod framing;
 mod json_reader;
 mod memo;
+mod metadata;
 mod scalar;
 mod wire;
 
 pub use decode::decode;
-pub use encode::{encode, encode_with, list_head, load_schema, write_metadata_item};
+pub use encode::{encode, encode_with, list_head, load_schema};
 pub use framing::list_item;
 pub use memo::Memo;
+pub use metadata::MetadataEncoder;
 pub use wire::{MAGIC, ProtobufDecodeError};
 
 /// The media type of Kubernetes protobuf bodies.
