@@ -131,7 +131,12 @@ struct HealthyRounds(BTreeMap<u64, u32>);
 impl HealthyRounds {
     /// Records the responses of a round, and returns the masters that may get nodes.
     fn record(&mut self, mut peers: Vec<Peer>) -> Vec<Peer> {
-        let previous = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
+        let responds = |id: &u64| peers.iter().any(|peer| peer.load.incarnation == *id);
+        if !previous.keys().all(responds) {
+            // The nodes of a failed master are reconnecting, and a node that moved now would wait behind them.
+            previous.clear();
+        }
         peers.retain(|peer| {
             let before = previous.get(&peer.load.incarnation).copied().unwrap_or(0);
             let rounds = if peer.load.is_healthy { before.saturating_add(1) } else { 0 };
@@ -253,6 +258,18 @@ mod tests {
             let first = (1..100).find(|_| !healthy.record(response(true, 1)).is_empty());
             assert_eq!(first, Some(MIN_HEALTHY_ROUNDS));
         }
+    }
+
+    #[test]
+    fn no_node_moves_while_those_of_a_failed_master_reconnect() {
+        let peer = |incarnation| {
+            let load = pb::SessionLoadResponse { is_healthy: true, incarnation, ..Default::default() };
+            Peer { api_address: String::new(), load }
+        };
+        let mut healthy = HealthyRounds::default();
+        assert!((1..100).any(|_| healthy.record(vec![peer(1), peer(2)]).len() == 2));
+        let first = (1..100).find(|_| !healthy.record(vec![peer(1)]).is_empty());
+        assert_eq!(first, Some(MIN_HEALTHY_ROUNDS));
     }
 
     #[tokio::test(start_paused = true)]
