@@ -85,7 +85,11 @@ fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Inst
             known.at = known.at.max(at);
             known.stalled = counts_from - known.at;
         }
-        _ => {
+        assumed => {
+            // A heartbeat does not cut a new leader's extended grace period short. Until that begins to run, the nodes
+            // of a failed master are not late, so nothing shows that reconnects are slow.
+            let grace_start = assumed.map(|known| known.at).filter(|start| *start > Instant::now());
+            let stalled = stalled.max(grace_start.unwrap_or(at).saturating_duration_since(at));
             map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false, unseen: false, stalled });
         }
     }

@@ -350,6 +350,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_node_that_loses_its_session_during_a_failover_gets_as_much_time_as_the_others() {
+        let state = cluster(2001);
+        let settings = Services::default();
+        let heartbeats = NodeHeartbeats::default();
+        let mut monitor = NodeMonitor::default();
+        heartbeats.start_grace_period(&state);
+        heartbeats.record("1", Duration::ZERO);
+        for second in 1..=15 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            let observed = monitor.observe(&state, &heartbeats, &settings);
+            let silence = Duration::from_millis(observed.silence_ms.into_values().max().unwrap_or(0));
+            assert!(silence <= settings.node_monitor_grace_period, "a verdict after {second} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_new_leader_decides_nothing_during_the_grace_period_and_renews_leases_in_turns() {
         let state = cluster(NODES);
         let heartbeats = NodeHeartbeats::default();
