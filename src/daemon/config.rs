@@ -60,6 +60,7 @@ pub fn master_config(
         max_backups: settings.audit_log_maxbackup,
     });
     config.oidc = oidc(settings);
+    config.acme = acme(settings);
     config.store_limits = store_limits(settings)?;
     (config.api_limits, config.port_limits) = api_limits(settings)?;
     config.lifetimes = lifetimes(settings)?;
@@ -71,6 +72,12 @@ pub fn master_config(
     config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
     Ok(config)
+}
+
+/// Returns the settings of automatic certificates, or `None` if they are off.
+fn acme(settings: &Settings) -> Option<master::AcmeConfig> {
+    let directory = settings.acme_directory.clone().filter(|_| settings.acme_accept_terms)?;
+    Some(master::AcmeConfig { directory, email: settings.acme_email.clone() })
 }
 
 /// Returns the settings of authentication with OpenID Connect, or `None` if it is off.

@@ -19,6 +19,8 @@ use tokio::sync::Semaphore;
 pub const CONNECTION_BYTES: usize = 48 << 10;
 /// The charge for a request with its connection to a pod, in addition to its headers.
 pub const REQUEST_BYTES: usize = 32 << 10;
+/// The memory of a header in addition to its name and value, in bytes.
+pub const HEADER_OVERHEAD_BYTES: usize = 128;
 /// The charge for a body that fills its buffers.
 pub const TRANSFER_BYTES: usize = 160 << 10;
 /// The further charge for an HTTP/2 connection to a pod, which may fill its window.

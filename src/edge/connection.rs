@@ -4,6 +4,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -11,25 +12,32 @@ use std::time::Duration;
 
 use base::task;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use routing::gateway::ListenerProtocol;
+use rpc::tls::Site;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
+use tokio_rustls::rustls::server::Accepted;
+use tokio_rustls::server::{StartHandshake, TlsStream};
+use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::budget::{Account, Permit, client_key};
+use crate::budget::{Permit, client_key};
 use crate::handler::Handler;
-use crate::proxy_protocol;
+use crate::table::Rule;
 use crate::time_slice::TimeSlice;
 use crate::visit::Peer;
 use crate::watchdog::{Activity, Order};
-use crate::worker::{Shared, Worker};
+use crate::worker::Worker;
+use crate::{passthrough, proxy_protocol};
 
 /// Maximum size of a request line and headers, and of a connection's buffer, in bytes. nginx allows 32 KiB.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Timeout for the PROXY protocol's header, and for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a ClientHello to a Gateway, in bytes. The charge for a connection covers two copies.
+const MAX_HELLO_BYTES: u64 = 16 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of unsent bytes in the kernel. It would otherwise keep megabytes for a client that does not read.
 const MAX_UNSENT_BYTES: u32 = 256 << 10;
@@ -39,8 +47,19 @@ const MAX_STREAMS: u32 = 128;
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 
+/// The listening socket that has accepted a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Socket {
+    /// Plain HTTP for Ingresses.
+    Http,
+    /// HTTPS for Ingresses.
+    Https,
+    /// All ports of all Gateways.
+    Gateway,
+}
+
 /// Serves `stream` until it closes. `permit` is charged to its peer.
-pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit: Permit, is_tls: bool) -> Option<()> {
+pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit: Permit, socket: Socket) -> Option<()> {
     let shared = &worker.shared;
     let mut stream = TcpStream::from_std(stream).ok()?;
     let mut address = stream.peer_addr().ok()?.ip();
@@ -57,24 +76,85 @@ pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit:
         permit = shared.admit_connection(address)?;
     }
 
-    let client = permit.client.clone();
-    let handler = Handler { activity: worker.watchdog.watch(permit), peer: Peer::new(address, is_tls), worker };
+    let frontend = match socket {
+        Socket::Gateway => Some(shared.table.load().gateways.frontend(destination(&stream)?)?),
+        Socket::Http | Socket::Https => None,
+    };
+    let is_tls = frontend.as_ref().map_or(socket == Socket::Https, |frontend| frontend.is_tls);
+    let peer = Peer::new(address, is_tls);
+    let mut handler = Handler { activity: worker.watchdog.watch(permit), peer, frontend, worker };
     if !is_tls {
         return Box::pin(serve_http(stream, handler)).await;
     }
-    let handshake = Box::pin(accept_tls(&handler.worker.shared, stream, client));
-    let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()??;
-    Box::pin(serve_http(stream, handler)).await
+    match timeout(HANDSHAKE_TIMEOUT, Box::pin(accept_tls(&mut handler, stream))).await.ok()?? {
+        Tls::Terminated(stream) => Box::pin(serve_http(stream, handler)).await,
+        Tls::Passthrough { rule, stream, hello } => Box::pin(passthrough::serve(handler, rule, stream, hello)).await,
+    }
 }
 
-async fn accept_tls(shared: &Shared, stream: TcpStream, client: Arc<Account>) -> Option<Box<TlsStream<TcpStream>>> {
-    let mut started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
-    let site = shared.table.load().site(started.client_hello().server_name().unwrap_or_default()).cloned();
+/// Returns the address to which the client has connected, before the node's rules translated it.
+fn destination(stream: &TcpStream) -> Option<SocketAddr> {
+    let local = stream.local_addr().ok()?;
+    let socket = socket2::SockRef::from(stream);
+    let original = if local.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
+    // A connection that the kernel does not track has not been translated.
+    original.map_or(Some(local), |original| original.as_socket())
+}
+
+/// What becomes of a TLS connection.
+enum Tls {
+    Terminated(Box<TlsStream<TcpStream>>),
+    Passthrough { rule: Option<Arc<Rule>>, stream: TcpStream, hello: Vec<u8> },
+}
+
+async fn accept_tls(handler: &mut Handler, mut stream: TcpStream) -> Option<Tls> {
+    let table = &handler.worker.shared.table;
+    let Some(frontend) = &mut handler.frontend else {
+        let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
+        let site = table.load().site(started.client_hello().server_name().unwrap_or_default()).cloned();
+        return terminate(handler, started, site).await.map(Tls::Terminated);
+    };
+
+    let (accepted, hello) = read_hello(&mut stream).await?;
+    frontend.server_name = accepted.client_hello().server_name().unwrap_or_default().trim_end_matches('.').into();
+    let site = {
+        let table = table.load();
+        let listener = table.gateways.listener(frontend, &frontend.server_name)?;
+        match listener.protocol {
+            ListenerProtocol::Https => table.listener_site(listener, &frontend.server_name).cloned(),
+            ListenerProtocol::Passthrough => {
+                return Some(Tls::Passthrough {
+                    rule: table.gateways.find_passthrough(frontend, listener),
+                    stream,
+                    hello,
+                });
+            }
+            ListenerProtocol::Http | ListenerProtocol::Closed => None,
+        }
+    };
+    terminate(handler, StartHandshake::from_parts(accepted, stream), site).await.map(Tls::Terminated)
+}
+
+/// Reads a ClientHello, in however many packets and records it arrives. Also returns all bytes that were read.
+async fn read_hello(stream: &mut TcpStream) -> Option<(Accepted, Vec<u8>)> {
+    let mut bytes = Vec::new();
+    let (reader, writer) = stream.split();
+    let reader = InspectReader::new(reader.take(MAX_HELLO_BYTES), |read| bytes.extend_from_slice(read));
+    let accepted = LazyConfigAcceptor::new(Default::default(), tokio::io::join(reader, writer)).await.ok()?.accepted;
+    Some((accepted, bytes))
+}
+
+async fn terminate(
+    handler: &Handler,
+    mut started: StartHandshake<TcpStream>,
+    site: Option<Site>,
+) -> Option<Box<TlsStream<TcpStream>>> {
     let Some(site) = site else {
         started.io.write_all(&UNRECOGNIZED_NAME).await.ok()?;
         return None;
     };
 
+    let client = handler.activity.permit.client.clone();
     let handshake = async move {
         let turn = client.handshakes.acquire().await.ok()?;
         tokio::task::yield_now().await;
@@ -84,7 +164,7 @@ async fn accept_tls(shared: &Shared, stream: TcpStream, client: Arc<Account>) ->
         accepting.await.ok().map(Box::new)
     };
     if site.is_slow {
-        return AbortOnDropHandle::new(shared.slow_handshakes.spawn(handshake)).await.ok()?;
+        return AbortOnDropHandle::new(handler.worker.shared.slow_handshakes.spawn(handshake)).await.ok()?;
     }
     handshake.await
 }

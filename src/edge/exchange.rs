@@ -5,10 +5,12 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use http::StatusCode;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::task::AbortHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::budget::{Account, Permit, TRANSFER_BYTES};
 use crate::reply::LocalReply;
@@ -61,6 +63,8 @@ pub enum Failure {
     PodStalled,
     /// The pod's body is malformed or incomplete.
     PodBody,
+    /// The response was not complete within the route's timeout.
+    Deadline,
     /// The client or the namespace has its share of the memory.
     Overloaded,
 }
@@ -76,6 +80,7 @@ impl Failure {
             Self::PodQuiet => (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the pod to respond"),
             Self::PodStalled => (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the pod to read"),
             Self::PodBody => (StatusCode::BAD_GATEWAY, "the pod's response is malformed or incomplete"),
+            Self::Deadline => (StatusCode::GATEWAY_TIMEOUT, "the request exceeded the route's timeout"),
             Self::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, "too many requests are in flight"),
         };
         LocalReply::new(status, message)
@@ -110,6 +115,8 @@ struct State {
     waker: Option<Waker>,
     /// The task of the HTTP/2 stream.
     task: Option<AbortHandle>,
+    /// The timers of the route's timeouts, for which the sweep is too coarse.
+    deadlines: Vec<AbortOnDropHandle<()>>,
 }
 
 impl State {
@@ -128,6 +135,7 @@ impl State {
         } else {
             let limit_s = match download.sender {
                 Sender::Done => return None,
+                Sender::Sending if timeouts.request_ms.or(timeouts.backend_ms).is_some() => timeouts.read_s?,
                 Sender::Sending => timeouts.read_s.unwrap_or(STALL_TIMEOUT_S),
                 Sender::Streaming => timeouts.read_s?,
             };
@@ -154,6 +162,7 @@ impl Exchange {
             failure: None,
             waker: None,
             task: None,
+            deadlines: Vec::new(),
         };
         Self { counter, state: Mutex::new(state) }
     }
@@ -183,6 +192,27 @@ impl Exchange {
     /// Records the task of its HTTP/2 stream, unless it has one.
     pub fn set_task(&self, task: AbortHandle) {
         self.state.lock().task.get_or_insert(task);
+    }
+
+    /// Fails the exchange unless the pod's response is complete in `timeout_ms`. `None` and 0 set no limit.
+    pub fn add_deadline(self: &Arc<Self>, timeout_ms: Option<u64>) {
+        let Some(timeout_ms @ 1..) = timeout_ms else { return };
+        let exchange = Arc::downgrade(self);
+        let expiry = tokio::time::sleep(Duration::from_millis(timeout_ms));
+        let timer = base::task::spawn("edge-deadline", async move {
+            expiry.await;
+            let Some(exchange) = exchange.upgrade() else { return };
+            let sender = exchange.state.lock().flows[Direction::Download as usize].sender;
+            if sender != Sender::Done {
+                exchange.fail(Failure::Deadline);
+            }
+        });
+        self.state.lock().deadlines.push(AbortOnDropHandle::new(timer));
+    }
+
+    /// Removes the deadlines, because the connection has become a tunnel.
+    pub fn clear_deadlines(&self) {
+        self.state.lock().deadlines.clear();
     }
 
     /// Says what is expected of the sender in one direction from now on.
@@ -265,7 +295,7 @@ impl Exchange {
         }
         state.failure = Some(failure);
         state.record.error = Some(failure.reply().message.into());
-        if matches!(failure, Failure::PodQuiet | Failure::PodStalled | Failure::PodBody) {
+        if matches!(failure, Failure::PodQuiet | Failure::PodStalled | Failure::PodBody | Failure::Deadline) {
             state.record.reason = Some("BackendFailed");
         }
 

@@ -13,13 +13,13 @@ use hyper::upgrade::OnUpgrade;
 use routing::Protocol;
 
 use crate::body::{Chunk, RequestBody};
-use crate::budget::{POD_WINDOW_BYTES, REQUEST_BYTES, TRANSFER_BYTES};
+use crate::budget::{HEADER_OVERHEAD_BYTES, POD_WINDOW_BYTES, REQUEST_BYTES, TRANSFER_BYTES};
 use crate::exchange::{Direction, Exchange, Failure, Sender};
 use crate::filters::{self, ResponseHeaders, affinity};
 use crate::reply::LocalReply;
-use crate::table::{Endpoints, Rule};
+use crate::table::{Endpoints, Frontend, Rule, Table};
 use crate::telemetry::AccessEntry;
-use crate::upstream::{Call, ResponseBody, Transport};
+use crate::upstream::{Call, ResponseBody, Server, Transport};
 use crate::visit::{Peer, Visit};
 use crate::watchdog::Activity;
 use crate::worker::Worker;
@@ -27,8 +27,6 @@ use crate::{headers, tunnel};
 
 /// Maximum size of a body that is buffered so that its request can be repeated. Linkerd has the same limit.
 const MAX_BUFFERED_BYTES: u64 = 64 << 10;
-/// The memory of a header in addition to its name and value, in bytes.
-const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// Handles the requests of one connection.
 pub struct Handler {
@@ -36,6 +34,8 @@ pub struct Handler {
     pub worker: Arc<Worker>,
     /// The other end of the connection.
     pub peer: Peer,
+    /// The Gateway's port at which it has arrived. `None`: it is for the Ingresses.
+    pub frontend: Option<Frontend>,
     /// The connection's entry in the watchdog.
     pub activity: Arc<Activity>,
 }
@@ -80,11 +80,6 @@ impl Handler {
     }
 
     fn admit(&self, request: &Request<Incoming>, client: &Peer) -> Option<Arc<Exchange>> {
-        let budget = &self.worker.shared.budget;
-        let account = match client.address == self.peer.address {
-            true => self.activity.permit.client.clone(),
-            false => budget.client(client.address),
-        };
         let headers =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
         let head_bytes =
@@ -94,13 +89,22 @@ impl Handler {
             Version::HTTP_2 => request.body().size_hint().upper().unwrap_or(u64::MAX).min(TRANSFER_BYTES as u64),
             _ => 0,
         };
+        self.begin(client, REQUEST_BYTES + 2 * head_bytes, window_bytes as usize)
+    }
 
-        let Some(permit) = budget.acquire(account, REQUEST_BYTES + 2 * head_bytes + window_bytes as usize) else {
+    /// Begins an exchange that holds `bytes`, and `window_bytes` during its upload, if `client` may have them.
+    pub fn begin(&self, client: &Peer, bytes: usize, window_bytes: usize) -> Option<Arc<Exchange>> {
+        let budget = &self.worker.shared.budget;
+        let account = match client.address == self.peer.address {
+            true => self.activity.permit.client.clone(),
+            false => budget.client(client.address),
+        };
+        let Some(permit) = budget.acquire(account, bytes + window_bytes) else {
             self.worker.shared.telemetry.overloaded(client.address);
             self.worker.counter.add_rejected();
             return None;
         };
-        let exchange = Arc::new(Exchange::new(permit, window_bytes as usize, self.worker.counter.clone()));
+        let exchange = Arc::new(Exchange::new(permit, window_bytes, self.worker.counter.clone()));
         let is_first = self.activity.add(&exchange);
         exchange.record().is_first = is_first;
         Some(exchange)
@@ -113,6 +117,7 @@ impl Handler {
         exchange: Arc<Exchange>,
     ) -> Response<ResponseBody> {
         let is_http1 = request.version() < Version::HTTP_2;
+        let is_grpc = self.frontend.is_some() && headers::is_grpc(request.headers());
         let mut guard = CancelGuard(Some(&self.activity));
         // hyper checks for a reset only when this waits. Without that, each cancelled request would reach a pod.
         if !is_http1 && self.activity.has_cancelled() {
@@ -130,7 +135,7 @@ impl Handler {
         };
         guard.0 = None;
 
-        let mut response = outcome.unwrap_or_else(|reply| local_response(reply, &exchange));
+        let mut response = outcome.unwrap_or_else(|reply| local_response(reply, is_grpc, &exchange));
         exchange.record().set_status(response.status().as_u16());
         extra.apply(response.headers_mut());
 
@@ -148,8 +153,11 @@ impl Handler {
         let body = RequestBody::new(body, exchange, head.headers.contains_key(EXPECT));
 
         let address = client.address;
-        let matched =
-            Visit::new(&head, client).and_then(|visit| Ok((table.find(&visit.host, visit.target.path())?, visit)));
+        let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));
+        let matched = Visit::new(&head, client, self.frontend.as_ref()).and_then(|visit| {
+            headers::prepare_request(&mut head.headers, &visit);
+            Ok((self.find(&table, &visit, &mut head, upgrade.as_ref().map(|(protocol, _)| protocol))?, visit))
+        });
         let own_setting = matched.as_ref().ok().and_then(|(rule, _)| rule.route.model.access_log);
         if own_setting.unwrap_or(table.settings.access_log) {
             exchange.record().entry = Some(AccessEntry::new(&head, address));
@@ -157,10 +165,72 @@ impl Handler {
         let (rule, visit) = matched?;
         exchange.set_rule(rule).map_err(Failure::reply)?;
 
-        let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));
-        headers::prepare_request(&mut head.headers, &visit);
         head.uri = visit.target.clone().into();
         Ok(Routed { head, body, visit, rule: rule.clone(), upgrade })
+    }
+
+    /// Returns the rule for a request. Conditions see the headers that the pod would get, and never forged ones.
+    fn find<'a>(
+        &self,
+        table: &'a Table,
+        visit: &Visit,
+        head: &mut Parts,
+        upgrade: Option<&HeaderValue>,
+    ) -> Result<&'a Arc<Rule>, LocalReply> {
+        let path = visit.target.path();
+        if !self.peer.is_tls
+            && let Some(authorization) = table.challenge(&visit.host, path)
+        {
+            return Err(LocalReply { body: Some(authorization.clone()), ..LocalReply::new(StatusCode::OK, "") });
+        }
+
+        let Some(frontend) = &self.frontend else { return table.find(&visit.host, path) };
+        if let Some(protocol) = upgrade {
+            headers::set_upgrade(&mut head.headers, protocol.clone());
+        }
+        table.gateways.find(frontend, &visit.host, head)
+    }
+
+    /// Applies the route's filters, chooses a backend, and applies its filters. Returns the index of the backend.
+    async fn filter(
+        &self,
+        request: &mut Routed,
+        exchange: &Exchange,
+        extra: &mut ResponseHeaders,
+    ) -> Result<usize, LocalReply> {
+        let Routed { head, body, visit, rule, .. } = request;
+        let shared = &self.worker.shared;
+        let context = filters::Context {
+            state: &shared.filters,
+            table: &shared.table,
+            upstream: &shared.upstream,
+            pool: &self.worker.pool,
+            visit,
+            rule,
+            exchange,
+        };
+        if !rule.route.model.filters.is_empty() {
+            Box::pin(filters::apply(context, &rule.route.model.filters, head, body, extra)).await?;
+        }
+        if rule.model.backend.is_some() {
+            return Ok(0);
+        }
+
+        let (index, backend) = rule.route.next_backend()?;
+        exchange.record().backend = index;
+        if !backend.filters.is_empty() {
+            Box::pin(filters::apply(context, &backend.filters, head, body, extra)).await?;
+        }
+        Ok(index)
+    }
+
+    /// Returns the pods of a rule's backend, and how they are verified.
+    fn resolve(&self, rule: &Rule, backend: usize) -> Result<(Arc<Endpoints>, Server), LocalReply> {
+        let table = self.worker.shared.table.load();
+        let (service, port) = rule.target(backend)?;
+        let endpoints = table.endpoints(service, port)?;
+        let policy = if self.frontend.is_some() { table.policies.get(service, endpoints.port_name())? } else { None };
+        Ok((endpoints.clone(), policy.map_or(Server::Pod, Server::VerifiedPod)))
     }
 
     async fn forward(
@@ -170,24 +240,16 @@ impl Handler {
         extra: &mut ResponseHeaders,
     ) -> Result<Response<ResponseBody>, LocalReply> {
         let shared = &self.worker.shared;
-        if !request.rule.route.model.filters.is_empty() {
-            let context = filters::Context {
-                state: &shared.filters,
-                table: &shared.table,
-                upstream: &shared.upstream,
-                pool: &self.worker.pool,
-                visit: &request.visit,
-                rule: &request.rule,
-                exchange,
-            };
-            Box::pin(filters::apply(context, &mut request.head, &request.body, extra)).await?;
-        }
-
-        let backend = shared.table.load().backend(&request.rule).cloned();
+        let backend = self.filter(request, exchange, extra).await?;
         // A missing port belongs in the Service's error rate.
-        let endpoints = backend.inspect_err(|_| exchange.record().is_forwarded = true)?;
+        let (endpoints, server) =
+            self.resolve(&request.rule, backend).inspect_err(|_| exchange.record().is_forwarded = true)?;
         let has_length = request.body.size_hint().exact().is_some();
-        let transport = prepare(request, &endpoints, exchange).await.map_err(Failure::reply)?;
+
+        exchange.add_deadline(request.rule.route.model.timeouts.request_ms);
+        let transport = prepare(request, &endpoints, server, exchange).await.map_err(Failure::reply)?;
+        exchange.add_deadline(request.rule.route.model.timeouts.backend_ms);
+
         let Routed { head, body, visit, rule, upgrade } = request;
         let cookie = rule.route.model.affinity.as_ref();
         let preferred = cookie.and_then(|cookie| affinity::endpoint(cookie, &head.headers, &endpoints));
@@ -217,6 +279,7 @@ impl Handler {
             let (protocol, (_, client)) = switched.zip(upgrade.take()).ok_or_else(unexpected_upgrade)?;
             let pod = hyper::upgrade::on(&mut response).await.map_err(|_| unexpected_upgrade())?;
             headers::set_upgrade(response.headers_mut(), protocol);
+            exchange.clear_deadlines();
             tunnel::spawn(client, pod, exchange.clone(), self.activity.clone());
             return Ok(response.map(|_| ResponseBody::Empty));
         }
@@ -228,10 +291,16 @@ impl Handler {
 }
 
 /// Chooses the protocol towards the pod, starts the timeouts, and buffers a body that may have to be repeated.
-async fn prepare(request: &mut Routed, endpoints: &Endpoints, exchange: &Arc<Exchange>) -> Result<Transport, Failure> {
+async fn prepare(
+    request: &mut Routed,
+    endpoints: &Endpoints,
+    server: Server,
+    exchange: &Arc<Exchange>,
+) -> Result<Transport, Failure> {
     let is_grpc = headers::is_grpc(&request.head.headers);
     let implied = Protocol { http2: endpoints.protocol.http2 || is_grpc, ..endpoints.protocol };
     let mut protocol = request.rule.route.model.protocol.unwrap_or(implied);
+    protocol.tls |= matches!(server, Server::VerifiedPod(_));
     protocol.http2 &= request.upgrade.is_none();
     if let Some((protocol, _)) = &request.upgrade {
         headers::set_upgrade(&mut request.head.headers, protocol.clone());
@@ -254,32 +323,29 @@ async fn prepare(request: &mut Routed, endpoints: &Endpoints, exchange: &Arc<Exc
     }
 
     exchange.record().is_forwarded = true;
-    Ok(Transport { protocol, has_small_buffers: request.head.version == Version::HTTP_2, public_name: None })
+    Ok(Transport { protocol, has_small_buffers: request.head.version == Version::HTTP_2, server })
 }
 
 fn unexpected_upgrade() -> LocalReply {
     Failure::PodBody.reply().because("BackendFailed", "the pod switched to a protocol that was not requested")
 }
 
-fn local_response(reply: LocalReply, exchange: &Arc<Exchange>) -> Response<ResponseBody> {
-    let LocalReply { status, message, headers, cause } = reply;
+fn local_response(reply: LocalReply, is_grpc: bool, exchange: &Arc<Exchange>) -> Response<ResponseBody> {
+    exchange.expect(Direction::Download, Sender::Done);
+    let LocalReply { status, message, .. } = reply;
     let mut response = Response::default();
     *response.status_mut() = status;
-    response.headers_mut().extend(headers);
-    exchange.expect(Direction::Download, Sender::Done);
-    if status.as_u16() < 400 {
-        return response;
-    }
+    response.headers_mut().extend(reply.headers.iter().cloned());
 
-    let text = Chunk::new(format!("{status}: {message}\n").into(), Direction::Download, exchange);
-    *response.body_mut() = text.map_or(ResponseBody::Empty, ResponseBody::Local);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-
-    let mut record = exchange.record();
-    record.error = Some(message.into());
-    if let Some((reason, cause)) = cause {
-        record.reason = Some(reason);
-        record.error = Some(cause.into());
+    let error = (status.as_u16() >= 400).then(|| format!("{status}: {message}\n"));
+    if is_grpc && error.is_some() {
+        *response.status_mut() = StatusCode::OK;
+        headers::set_grpc_error(response.headers_mut(), status, message);
+    } else if let Some(text) = error.or_else(|| reply.body.as_deref().map(str::to_owned)) {
+        let text = Chunk::new(text.into(), Direction::Download, exchange);
+        *response.body_mut() = text.map_or(ResponseBody::Empty, ResponseBody::Local);
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     }
+    exchange.record().set_reply(&reply);
     response
 }

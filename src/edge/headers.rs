@@ -4,7 +4,7 @@
 //! behind a trusted load balancer, which forwards the headers that it does not know.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use crate::visit::{FORWARDED_FOR, FORWARDED_PROTO, Visit};
 
@@ -77,7 +77,7 @@ pub fn prepare_request(headers: &mut HeaderMap, visit: &Visit) {
     headers.insert(REAL_IP, client.text.clone());
     headers.insert(FORWARDED_HOST, visit.authority.clone());
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(client.scheme()));
-    headers.insert(FORWARDED_PORT, visit.port.map_or(default_port, HeaderValue::from));
+    headers.insert(FORWARDED_PORT, visit.port.or(visit.listener_port).map_or(default_port, HeaderValue::from));
 }
 
 /// Prepares the headers of a pod's response for the client.
@@ -102,6 +102,23 @@ pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
 pub fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, protocol);
+}
+
+/// Sets the headers of a gRPC response that ends the call with the equivalent of `status`.
+pub fn set_grpc_error(headers: &mut HeaderMap, status: StatusCode, message: &'static str) {
+    const DEADLINE_EXCEEDED: u16 = 4;
+    const UNIMPLEMENTED: u16 = 12;
+    const INTERNAL: u16 = 13;
+    const UNAVAILABLE: u16 = 14;
+    let code = match status.as_u16() {
+        404 => UNIMPLEMENTED,
+        408 | 504 => DEADLINE_EXCEEDED,
+        421 | 500.. => UNAVAILABLE,
+        _ => INTERNAL,
+    };
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert("grpc-status", code.into());
+    headers.insert("grpc-message", HeaderValue::from_static(message));
 }
 
 /// Returns whether a request is a gRPC call.

@@ -10,7 +10,7 @@
 //!   telemetry ◀──── exchange ◀─────────────── body
 //! ```
 //!
-//! It knows nothing of Ingresses or their annotations; `control::network::ingress` translates those.
+//! It knows nothing of API objects or their annotations; `control::network` translates those.
 //!
 //! **Invariant:** everything that a client makes the edge hold is charged to that client, and ends when it stalls.
 
@@ -23,6 +23,7 @@ mod exchange;
 mod filters;
 mod handler;
 mod headers;
+mod passthrough;
 mod process;
 pub mod protocol;
 mod proxy_protocol;

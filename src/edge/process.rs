@@ -22,10 +22,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::budget::REQUEST_BYTES;
+use crate::connection::{self, Socket};
 use crate::protocol::{self, Setup, Update};
+use crate::sandbox;
 use crate::table::Builder;
 use crate::worker::{Shared, Worker};
-use crate::{connection, sandbox};
 
 const MAX_WORKERS: usize = 8;
 /// Delay after a failed `accept`, which usually means that the process is out of file descriptors.
@@ -42,7 +43,7 @@ pub fn run(mut dataplane: UnixStream) -> BoxFuture<'static, io::Result<()>> {
     Box::pin(async move {
         nix::sys::prctl::set_name(c"hactl-edge")?;
         let setup: Setup = protocol::receive(&mut dataplane, u32::MAX).await?;
-        let listeners = [inherit(setup.http)?, inherit(setup.https)?];
+        let listeners = [inherit(setup.http)?, inherit(setup.https)?, inherit(setup.gateway)?];
         let dns =
             SocketAddr::new(listeners[0].local_addr()?.ip(), setup.dns_port.try_into().map_err(io::Error::other)?);
 
@@ -72,11 +73,11 @@ fn start_thread(name: &str) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// Serves HTTP and HTTPS on the `listeners`, beginning when the first update has been applied.
+/// Serves HTTP, HTTPS and Gateways on the `listeners`, beginning when the first update has been applied.
 pub async fn serve(
     shared: Arc<Shared>,
     workers: Vec<Arc<Worker>>,
-    listeners: [TcpListener; 2],
+    listeners: [TcpListener; 3],
     dataplane: UnixStream,
 ) -> io::Result<()> {
     let mut tasks = Tasks::new(&CancellationToken::new(), &Registry::<()>::default());
@@ -132,7 +133,7 @@ impl Server {
     }
 
     async fn compile(&self) -> io::Result<Infallible> {
-        let mut builder = Builder::new(self.shared.telemetry.clone());
+        let mut builder = Builder::new(self.shared.telemetry.clone(), self.shared.upstream.system_roots());
         loop {
             self.changed.notified().await;
             let changes = std::mem::take(&mut *self.pending.lock());
@@ -163,10 +164,14 @@ impl Server {
         }
     }
 
-    async fn accept_and_drain(&self, [http, https]: [TcpListener; 2]) {
+    async fn accept_and_drain(&self, [http, https, gateway]: [TcpListener; 3]) {
         let accepting = async {
             self.ready.wait().await;
-            tokio::join!(self.accept(http, false), self.accept(https, true))
+            tokio::join!(
+                self.accept(http, Socket::Http),
+                self.accept(https, Socket::Https),
+                self.accept(gateway, Socket::Gateway)
+            )
         };
         self.drain.run_until_cancelled(accepting).await;
 
@@ -176,7 +181,7 @@ impl Server {
         }
     }
 
-    async fn accept(&self, listener: TcpListener, is_tls: bool) {
+    async fn accept(&self, listener: TcpListener, socket: Socket) {
         for worker in self.workers.iter().cycle() {
             let accepted = listener.accept().await.and_then(|(stream, peer)| Ok((stream.into_std()?, peer.ip())));
             let (stream, peer) = match accepted {
@@ -193,7 +198,7 @@ impl Server {
             };
             if let Some(permit) = self.shared.admit_connection(peer) {
                 let _context = worker.runtime.enter();
-                task::spawn("edge-connection", connection::serve(worker.clone(), stream, permit, is_tls));
+                task::spawn("edge-connection", connection::serve(worker.clone(), stream, permit, socket));
             }
         }
     }

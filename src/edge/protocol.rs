@@ -27,6 +27,9 @@ pub struct Setup {
     /// The resident memory at which the process is killed, in bytes.
     #[prost(uint64, tag = "4")]
     pub memory_limit: u64,
+    /// The inherited descriptor of the listening socket for all ports of all Gateways.
+    #[prost(int32, tag = "5")]
+    pub gateway: i32,
 }
 
 /// A change of what the edge must serve.

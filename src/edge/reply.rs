@@ -1,5 +1,7 @@
 //! The responses that the edge sends itself.
 
+use std::sync::Arc;
+
 use http::header::LOCATION;
 use http::{HeaderName, HeaderValue, StatusCode};
 
@@ -10,6 +12,8 @@ pub struct LocalReply {
     pub status: StatusCode,
     /// The explanation for the client.
     pub message: &'static str,
+    /// The body of a response that is no error.
+    pub body: Option<Arc<str>>,
     /// The headers.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The reason and the message of an Event for the route's owner. The client does not see them.
@@ -19,7 +23,7 @@ pub struct LocalReply {
 impl LocalReply {
     /// Creates a response with a short text.
     pub fn new(status: StatusCode, message: &'static str) -> Self {
-        Self { status, message, headers: Vec::new(), cause: None }
+        Self { status, message, body: None, headers: Vec::new(), cause: None }
     }
 
     /// Rejects a malformed request.
@@ -29,9 +33,18 @@ impl LocalReply {
 
     /// Responds for a route that cannot be served as it is written.
     pub fn not_served(cause: impl Into<String>) -> Self {
-        let reply =
-            Self::new(StatusCode::SERVICE_UNAVAILABLE, "this route is not served; see the Events of its Ingress");
+        let reply = Self::new(StatusCode::SERVICE_UNAVAILABLE, "this route is not served; see its Events");
         reply.because("NotServed", cause)
+    }
+
+    /// Responds for a route with a filter of a later version.
+    pub fn unsupported() -> Self {
+        Self::not_served("this node needs a newer version of hactl for it")
+    }
+
+    /// Like [`Self::not_served`], with the status that Gateway API requires for an invalid filter or backend.
+    pub fn invalid(cause: impl Into<String>) -> Self {
+        Self { status: StatusCode::INTERNAL_SERVER_ERROR, ..Self::not_served(cause) }
     }
 
     /// Redirects to `location`.

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::protocol::{Report, Responses};
+use crate::reply::LocalReply;
 use crate::table::{Endpoint, Rule};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,12 +130,20 @@ impl AccessEntry {
             "userAgent": format!("{:.256}", header(USER_AGENT)),
         })))
     }
+
+    /// Describes a TLS connection that is passed through.
+    pub fn passthrough(server_name: &str, client: IpAddr) -> Self {
+        let time = format!("{:.3}", jiff::Timestamp::now());
+        Self(Box::new(json!({ "time": time, "client": client, "host": server_name, "protocol": "TLS" })))
+    }
 }
 
 /// What is counted and logged about one request.
 pub struct Record {
     /// The matching rule.
     pub rule: Option<Arc<Rule>>,
+    /// The index of the chosen one among the route's weighted backends.
+    pub backend: usize,
     /// The pod to which the request was last sent.
     pub endpoint: Option<Arc<Endpoint>>,
     /// Whether it has passed the filters, so that it counts as traffic of the Service.
@@ -163,6 +172,7 @@ impl Record {
     pub fn new() -> Self {
         Self {
             rule: None,
+            backend: 0,
             endpoint: None,
             is_forwarded: false,
             is_first: false,
@@ -182,6 +192,18 @@ impl Record {
         self.response.get_or_insert_with(|| (status, self.started.elapsed())).0
     }
 
+    /// Records a response of the edge itself, and its cause if it is an error.
+    pub fn set_reply(&mut self, reply: &LocalReply) {
+        if self.set_status(reply.status.as_u16()) < 400 {
+            return;
+        }
+        self.error = Some(reply.message.into());
+        if let Some((reason, cause)) = &reply.cause {
+            self.reason = Some(reason);
+            self.error = Some(cause.clone().into());
+        }
+    }
+
     /// Returns whether the response has begun.
     pub fn has_response(&self) -> bool {
         self.response.is_some()
@@ -192,6 +214,7 @@ impl Record {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SeriesKey {
     rule: Option<usize>,
+    backend: usize,
     endpoint: Option<usize>,
     status: u16,
     is_forwarded: bool,
@@ -217,16 +240,20 @@ impl Counts {
                 latency_us: flow.latency_us,
                 ..Default::default()
             };
-            if let Some(rule) = rule {
+            if let Some(rule) = &rule {
                 responses.route = rule.route.key.clone();
                 responses.host = rule.model.host.clone();
                 responses.path = format!("{:.128}", rule.model.path.text());
-                flow.namespace = rule.route.namespace.clone();
-                flow.service = rule.model.backend.service.clone();
             }
-            if key.is_forwarded {
-                flow.pod = endpoint.map(|endpoint| endpoint.pod.clone()).unwrap_or_default();
-                report.flows.push(flow);
+            if let Some(rule) = rule.filter(|_| key.is_forwarded)
+                && let Ok((service, _)) = rule.target(key.backend)
+                && let Some((namespace, name)) = service.split_once('/')
+            {
+                if rule.route.is_passthrough() {
+                    flow = pb::Flow { requests: 0, errors: 0, latency_us: 0, ..flow };
+                }
+                let pod = endpoint.map(|endpoint| endpoint.pod.clone()).unwrap_or_default();
+                report.flows.push(pb::Flow { namespace: namespace.into(), service: name.into(), pod, ..flow });
             }
             report.responses.push(responses);
         }
@@ -267,6 +294,7 @@ impl Counter {
         }
         let key = SeriesKey {
             rule: record.rule.as_ref().map(|rule| Arc::as_ptr(rule).addr()),
+            backend: record.backend,
             endpoint: record.endpoint.as_ref().map(|endpoint| Arc::as_ptr(endpoint).addr()),
             status,
             is_forwarded: record.is_forwarded,

@@ -1,4 +1,4 @@
-//! Copies bytes in both directions after an `Upgrade`, as for a WebSocket. A quiet tunnel stays open.
+//! Copies bytes in both directions, for a WebSocket or TLS passthrough. A quiet tunnel stays open.
 
 use std::io;
 use std::sync::Arc;
@@ -13,21 +13,30 @@ use crate::watchdog::Activity;
 
 const BUFFER_BYTES: usize = 8 << 10;
 
-/// Starts the tunnel. `connection` keeps it in the watchdog.
+/// Starts a tunnel after an `Upgrade`. `connection` keeps it in the watchdog.
 pub fn spawn(client: OnUpgrade, pod: Upgraded, exchange: Arc<Exchange>, connection: Arc<Activity>) {
     base::task::spawn("edge-tunnel", async move {
+        let upgraded = async {
+            let client = client.await.map_err(io::Error::other)?;
+            run(TokioIo::new(client), TokioIo::new(pod), &exchange).await
+        };
         tokio::select! {
             // A reset is an ordinary end of a tunnel.
-            _ = run(client, pod, &exchange) => {}
+            _ = upgraded => {}
             _ = exchange.failed() => {}
         }
         drop(connection);
     });
 }
 
-async fn run(client: OnUpgrade, pod: Upgraded, exchange: &Exchange) -> io::Result<()> {
-    let (from_client, to_client) = split(TokioIo::new(client.await.map_err(io::Error::other)?));
-    let (from_pod, to_pod) = split(TokioIo::new(pod));
+/// Copies until both directions have ended, or one has failed.
+pub async fn run(
+    client: impl AsyncRead + AsyncWrite,
+    pod: impl AsyncRead + AsyncWrite,
+    exchange: &Exchange,
+) -> io::Result<()> {
+    let (from_client, to_client) = split(client);
+    let (from_pod, to_pod) = split(pod);
     exchange.expect(Direction::Download, Sender::Streaming);
 
     let upload = copy(from_client, to_pod, exchange, Direction::Upload);

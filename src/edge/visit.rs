@@ -8,7 +8,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
 
 use crate::reply::LocalReply;
-use crate::table::Settings;
+use crate::table::{Frontend, Settings};
 
 /// The header with the client's address.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -77,6 +77,8 @@ pub struct Visit {
     pub host: String,
     /// The port, if the client named one.
     pub port: Option<u16>,
+    /// The port of the Gateway's listener, unless a proxy in front of it has changed the scheme.
+    pub listener_port: Option<u16>,
     /// The host and port as the client wrote them.
     pub authority: HeaderValue,
     /// The path and query.
@@ -85,7 +87,7 @@ pub struct Visit {
 
 impl Visit {
     /// Validates the head of a request.
-    pub fn new(head: &Parts, client: Peer) -> Result<Self, LocalReply> {
+    pub fn new(head: &Parts, client: Peer, frontend: Option<&Frontend>) -> Result<Self, LocalReply> {
         if head.uri.path().len() > MAX_PATH_BYTES {
             return Err(LocalReply::new(StatusCode::URI_TOO_LONG, "the path is too long"));
         }
@@ -101,7 +103,8 @@ impl Visit {
         let invalid = || LocalReply::bad_request("the host is missing, malformed or ambiguous");
         let authority = authority(head).ok_or_else(invalid)?;
         let (host, port) = split_authority(&authority).ok_or_else(invalid)?;
-        Ok(Self { client, method: head.method.clone(), host, port, authority, target: target.clone() })
+        let listener_port = frontend.filter(|one| one.is_tls == client.is_tls).map(|one| one.port);
+        Ok(Self { client, method: head.method.clone(), host, port, listener_port, authority, target: target.clone() })
     }
 }
 

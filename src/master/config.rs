@@ -42,6 +42,30 @@ pub struct AddressChanges {
     pub problem: Option<String>,
 }
 
+/// The certificate authority for automatic certificates, whose terms the operator has accepted.
+#[derive(Clone, Debug)]
+pub struct AcmeConfig {
+    /// The URL of the ACME directory. It must be a valid [`http::Uri`].
+    pub directory: String,
+    /// The contact address of the account.
+    pub email: Option<String>,
+}
+
+impl AcmeConfig {
+    /// Identifies the directory without revealing its URL, which may contain a credential.
+    pub(crate) fn directory_id(&self) -> String {
+        rpc::pki::inspect::short_fingerprint(self.directory.as_bytes())
+    }
+
+    /// Returns the settings under their stored names, for joining masters and for snapshots.
+    pub(crate) fn to_pairs(&self) -> Vec<(String, String)> {
+        let mut pairs = vec![("acme-directory".into(), self.directory.clone())];
+        pairs.push(("acme-accept-terms".into(), "true".into()));
+        pairs.extend(self.email.clone().map(|email| ("acme-email".into(), email)));
+        pairs
+    }
+}
+
 /// The configuration of one master.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -89,6 +113,8 @@ pub struct Config {
     pub audit: Option<crate::server::audit::AuditLogConfig>,
     /// Settings of authentication with OpenID Connect; `None` disables it.
     pub oidc: Option<crate::OidcConfig>,
+    /// Settings of automatic certificates; `None` disables them.
+    pub acme: Option<AcmeConfig>,
     /// The API server's limits on concurrent requests.
     pub api_limits: apiserver::ApiServerLimits,
     /// Connection limits and timeouts of the API port.
@@ -137,6 +163,7 @@ impl Config {
             key_retirement_delay: Duration::from_secs(60),
             audit: None,
             oidc: None,
+            acme: None,
             api_limits: apiserver::ApiServerLimits::default(),
             port_limits: ListenerConnectionLimits::default(),
             api_names: Vec::new(),

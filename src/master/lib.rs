@@ -21,6 +21,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
+mod acme;
 mod aggregation;
 mod clock;
 mod config;
@@ -41,7 +42,7 @@ pub mod snapshot;
 mod startup;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host};
+pub use config::{AcmeConfig, AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use manifests::ManifestFolderConfig;

@@ -85,7 +85,7 @@ pub(crate) async fn run_with(
     };
 
     let http = handlers::kubernetes_api(&config, &store, &services, &operations, &extensions, &serving);
-    let grpc = handlers::grpc_api(&config, &identity, &store, &services, &operations, &tasks);
+    let grpc = handlers::grpc_api(&config, &identity, &store, &services, &operations);
     let api = handlers::api_port(&config, &store, &operations, &extensions, http.clone(), grpc);
     tasks.graceful().essential("api-port", listeners.api.serve(api, tasks.stop_token()));
 
@@ -96,8 +96,10 @@ pub(crate) async fn run_with(
 
     let leader = spawn_controllers(&tasks, &config, &identity, &store, &services, &operations);
     crate::health::spawn(&tasks, &store.consensus, &health, &leader.progress);
+    spawn_network_feed(&tasks, &leader, &services);
     spawn_leader_tasks(&tasks, leader, &operations);
     spawn_cloud_controller(&tasks, &identity, &store, &services);
+    spawn_acme_controller(&tasks, &config, &store, &services);
     spawn_credential_tasks(&tasks, &identity, &store, &services, &operations, &extensions);
     spawn_membership_tasks(&tasks, &config, &identity, &store, &services, &fence);
     spawn_heartbeat_relay(&tasks, &store, &services);
@@ -163,6 +165,16 @@ fn spawn_controllers(
     leader
 }
 
+/// Starts the compiler of the network feed, and the leader's task that writes the statuses of Gateway API.
+fn spawn_network_feed(tasks: &Supervisor, leader: &LeaderContext, services: &Services) {
+    let feed = services.feed.clone();
+    feed.spawn(tasks);
+
+    let context = leader.clone();
+    let write = move |term| feed.clone().write_statuses(context.clone(), term);
+    Task::new("gateway-status", write).spawn(tasks, &leader.replica);
+}
+
 /// Starts the leader's tasks for upgrades and aggregated API servers.
 fn spawn_leader_tasks(tasks: &Supervisor, leader: LeaderContext, operations: &Operations) {
     let replica = &leader.replica;
@@ -193,6 +205,16 @@ fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store
         trust: identity.trust.clone(),
     };
     Task::new("cloud", move |term| runner.clone().run(term)).surviving_lease_lapses().spawn(tasks, &store.replica);
+}
+
+fn spawn_acme_controller(tasks: &Supervisor, config: &Config, store: &Store, services: &Services) {
+    let controller = crate::acme::Controller {
+        config: config.acme.clone(),
+        replica: store.replica.clone(),
+        sessions: services.sessions.clone(),
+        feed: services.feed.clone(),
+    };
+    Task::new("acme", move |term| controller.clone().run(term)).surviving_lease_lapses().spawn(tasks, &store.replica);
 }
 
 /// Starts the tasks that keep certificates, keys and tokens valid.

@@ -122,14 +122,14 @@ pub(crate) fn isolated<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> 
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn shell(script: &str) -> Result<()> {
+pub(crate) fn shell(script: &str) -> Result<()> {
     Command::new("sh", SHELL_TIMEOUT).args(["-ec", script]).run_blocking()?;
     Ok(())
 }
 
 /// Runs `work` in a simulated pod on the calling thread's bridge. The pod has the addresses `10.244.0.first` to
 /// `10.244.0.last`.
-async fn in_pod<T: Send + 'static>(
+pub(crate) async fn in_pod<T: Send + 'static>(
     first: u32,
     last: u32,
     work: impl FnOnce() -> Result<T> + Send + 'static,

@@ -34,7 +34,7 @@ use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
 use crate::problems::ProxyProblemReporter;
 use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
-use crate::{forward, sockets};
+use crate::{forward, ingress, sockets};
 
 const MAX_CONNECTIONS: usize = 1024;
 /// Maximum number of connection attempts for one relayed connection. The kernel chooses an endpoint for each.
@@ -308,6 +308,8 @@ pub struct Channels {
     pub view: watch::Receiver<NetworkState>,
     /// The ports to hold.
     pub node_ports: watch::Receiver<NodePorts>,
+    /// The state of the process that serves Ingresses and Gateways.
+    pub edge: watch::Receiver<ingress::Status>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
     /// Tracks the open connections.
@@ -420,10 +422,12 @@ impl NodePortServers {
             })?,
             None => {
                 let view = self.channels.view.clone();
+                let edge = self.channels.edge.clone();
                 let node = self.node.clone();
                 let service = service.to_owned();
                 let handler = hyper::service::service_fn(move |_| {
-                    std::future::ready(health_check_response(&view.borrow(), &node, &service))
+                    let status = edge.borrow().clone();
+                    std::future::ready(health_check_response(&view.borrow(), &status, &node, &service))
                 });
                 let mut http = hyper::server::conn::http1::Builder::new();
                 // Without keep-alive, so that a replaced dataplane does not go on responding from its last view.
@@ -438,10 +442,19 @@ impl NodePortServers {
 }
 
 /// Builds the response of a Service's health check node port, in the same format as kube-proxy.
-fn health_check_response(view: &NetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
+fn health_check_response(
+    view: &NetworkState,
+    edge: &ingress::Status,
+    node: &str,
+    service: &str,
+) -> http::Result<Response<String>> {
     let local =
         view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
-    let local = local + usize::from(view.service(service).is_some_and(|one| one.builtin() != rpc::pb::Builtin::None));
+    let local = match view.service(service).map_or(Builtin::None, |one| one.builtin()) {
+        Builtin::None => local,
+        Builtin::Ingress | Builtin::Gateway if matches!(edge, ingress::Status::Failing(_)) => 0,
+        _ => local + 1,
+    };
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     let body = serde_json::json!({
         "service": {"namespace": namespace, "name": name}, "localEndpoints": local, "serviceProxyHealthy": true,
@@ -451,4 +464,15 @@ fn health_check_response(view: &NetworkState, node: &str, service: &str) -> http
         .header(http::header::CONTENT_TYPE, "application/json")
         .header("x-load-balancing-endpoint-weight", local)
         .body(body.to_string())
+}
+
+#[test]
+fn a_failing_edge_fails_the_health_checks_of_its_services() {
+    for (builtin, expected) in [(Builtin::Gateway, 503), (Builtin::Ingress, 503), (Builtin::Dns, 200)] {
+        let mut view = NetworkState::default();
+        view.set("service/a/b", Some(Item::Service(pb::Service { builtin: builtin.into(), ..Default::default() })));
+        let status = |edge: ingress::Status| health_check_response(&view, &edge, "here", "a/b").unwrap().status();
+        assert_eq!(status(ingress::Status::Starting).as_u16(), 200);
+        assert_eq!(status(ingress::Status::Failing(String::new())).as_u16(), expected);
+    }
 }

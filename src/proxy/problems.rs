@@ -32,8 +32,7 @@ impl ProxyProblemReporter {
         (Self { reported: Arc::default(), sender: up }, problems)
     }
 
-    /// Reports a problem unless it is a recent repeat. `about` is the feed key of a Service, Ingress or NetworkPolicy,
-    /// or empty for the node.
+    /// Reports a problem unless it is a recent repeat. `about` is the feed key of an object, or empty for the node.
     pub fn report(&self, about: &str, reason: &str, message: impl ToString) {
         let message = message.to_string();
         let mut reported = self.reported.lock();

@@ -1,11 +1,13 @@
 //! The routing model: what the masters tell the edge proxy to serve. It is shaped like Gateway API's `HTTPRoute`.
 //!
-//! `control::network::ingress` translates Ingresses to it, and the crate `edge` serves it. The two share the syntax of
-//! paths, patterns, templates and password hashes, so that the edge can serve whatever a master has accepted. Pure.
+//! `control::network` translates Ingresses and Gateway API to it, and the crate `edge` serves it. They share the syntax
+//! of paths, patterns, templates and password hashes, so that the edge can serve whatever a master has accepted. Pure.
 //!
 //! **Invariant:** the JSON form is append-only. A new protection must be a new [`Filter`], never a new field, because
 //! an older node ignores an unknown field but closes a route with an unknown filter.
 
+pub mod gateway;
+pub mod host;
 pub mod password;
 pub mod path;
 pub mod pattern;
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use template::Template;
 
-/// The rules of one API object, and what applies to all of them. Its Services and Secrets are in its namespace.
+/// Rules, and what applies to all of them: an Ingress, or one of the `spec.rules` of a [`gateway::RouteSet`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Route {
@@ -26,6 +28,9 @@ pub struct Route {
     pub listeners: Vec<Listener>,
     /// Which requests go to which backends.
     pub rules: Vec<Rule>,
+    /// The backends that share the requests of the rules without a backend. Without any, the response is 500.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backends: Vec<WeightedBackend>,
     /// The steps between matching and forwarding a request, in order.
     pub filters: Vec<Filter>,
     /// The protocol of the backends. `None`: it follows the `appProtocol` of the Service's port.
@@ -53,9 +58,9 @@ impl Route {
         self.listeners.iter().map(|listener| listener.secret.as_str()).chain(passwords)
     }
 
-    /// Returns the names of the backend Services.
+    /// Returns the names of the Services of its rules, which are in its namespace.
     pub fn services(&self) -> impl Iterator<Item = &str> {
-        self.rules.iter().map(|rule| rule.backend.service.as_str())
+        self.rules.iter().filter_map(|rule| Some(rule.backend.as_ref()?.service.as_str()))
     }
 }
 
@@ -75,8 +80,44 @@ pub struct Rule {
     pub host: String,
     /// The paths that match.
     pub path: PathMatch,
-    /// Where the requests go.
-    pub backend: Backend,
+    /// What else a request must match. The rules of an Ingress have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+    /// Where the requests go. `None`: to [`Route::backends`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend: Option<Backend>,
+}
+
+impl Rule {
+    /// Returns a rule of an Ingress.
+    pub fn new(host: &str, path: PathMatch, backend: Backend) -> Self {
+        Self { host: host.into(), path, conditions: Vec::new(), backend: Some(backend) }
+    }
+
+    /// Returns a rule of a [`gateway::RouteSet`].
+    pub fn matching(path: PathMatch, conditions: Vec<Condition>) -> Self {
+        Self { host: String::new(), path, conditions, backend: None }
+    }
+}
+
+/// A condition on a request.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Condition {
+    /// The method, in upper case.
+    Method(String),
+    /// The header with this name, in lower case. Repeated headers are joined with commas.
+    Header(String, ValueMatch),
+    /// The first query parameter with this name, after percent-decoding.
+    Query(String, ValueMatch),
+}
+
+/// A condition on a whole value. Case matters.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum ValueMatch {
+    /// The value itself.
+    Exact(String),
+    /// A [full pattern](pattern::Pattern::full).
+    Regex(String),
 }
 
 /// A condition on the [normalized](path::normalize) path. An exact match wins, and then the longest text.
@@ -88,6 +129,8 @@ pub enum PathMatch {
     Prefix(String),
     /// A [`pattern::Pattern`].
     Regex(String),
+    /// A [full pattern](pattern::Pattern::full), as in Gateway API.
+    FullRegex(String),
     /// Every path that no other rule of the host matches.
     Default,
 }
@@ -96,7 +139,7 @@ impl PathMatch {
     /// Returns the path or the pattern, which is empty for [`Self::Default`].
     pub fn text(&self) -> &str {
         match self {
-            Self::Exact(text) | Self::Prefix(text) | Self::Regex(text) => text,
+            Self::Exact(text) | Self::Prefix(text) | Self::Regex(text) | Self::FullRegex(text) => text,
             Self::Default => "",
         }
     }
@@ -104,7 +147,7 @@ impl PathMatch {
     /// Returns the whole segments with which every matching path begins, without a final slash.
     pub fn directory(&self) -> String {
         match self {
-            Self::Regex(text) => pattern::directory(text),
+            Self::Regex(text) | Self::FullRegex(text) => pattern::directory(text),
             _ => self.text().trim_end_matches('/').to_owned(),
         }
     }
@@ -113,10 +156,22 @@ impl PathMatch {
 /// A TCP port of a Service.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Backend {
-    /// Name of the Service.
+    /// Name of the Service. In a [`WeightedBackend`], it is `NAMESPACE/NAME`.
     pub service: String,
     /// The Service's port.
     pub port: Port,
+}
+
+/// A backend with its share of a route's requests.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct WeightedBackend {
+    /// Its share is this weight divided by the sum of all weights.
+    pub weight: u32,
+    /// `None`: the reference is invalid, and the response to its share is 500.
+    pub target: Option<Backend>,
+    /// The steps that follow those of the route.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<Filter>,
 }
 
 /// A reference to a Service's port.
@@ -146,7 +201,7 @@ pub struct Protocol {
     pub http2: bool,
 }
 
-/// The timeouts of a route's backends, in seconds. `None` selects the edge's default.
+/// The timeouts of a route's backends. `None` selects the edge's default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Timeouts {
     /// For opening a connection.
@@ -155,6 +210,12 @@ pub struct Timeouts {
     pub read_s: Option<u32>,
     /// For the backend to read the next part of the request.
     pub send_s: Option<u32>,
+    /// From the start of the request to the end of the response. It replaces the default of `read_s`; 0 is no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_ms: Option<u64>,
+    /// Like `request_ms`, but from the moment at which the edge turns to the backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend_ms: Option<u64>,
 }
 
 /// The cookie that names a client's pod.
@@ -241,6 +302,27 @@ pub enum Filter {
         /// The value.
         value: Template,
     },
+    /// Responds with 500, as Gateway API requires of a rule that cannot be honoured.
+    Invalid {
+        /// The explanation for the route's owner. Clients do not see it.
+        reason: String,
+    },
+    /// Changes the headers of the request.
+    RequestHeaders(HeaderEdits),
+    /// Changes the headers of the response.
+    ResponseHeaders(HeaderEdits),
+    /// Redirects the client to its own URL with some parts replaced.
+    RedirectUrl(UrlRedirect),
+    /// Replaces parts of the URL that the backend gets.
+    RewriteUrl {
+        /// The new `Host`.
+        host: Option<String>,
+        /// The new path.
+        path: Option<PathEdit>,
+    },
+    /// CORS as in Gateway API: a `*` in an origin stands for any number of labels, and a `*` for all origins, methods
+    /// or headers is answered with those of the request.
+    GatewayCors(Cors),
     /// A filter of a later version. It closes the route.
     #[serde(other)]
     Unknown,
@@ -250,12 +332,56 @@ impl Filter {
     /// Returns whether the filter decides who may reach the backends.
     pub fn is_protection(&self) -> bool {
         match self {
-            Self::Closed { .. } | Self::Unknown => true,
+            Self::Closed { .. } | Self::Invalid { .. } | Self::Unknown => true,
             Self::Deny { .. } | Self::Allow { .. } | Self::BasicAuth { .. } | Self::ExternalAuth(_) => true,
             Self::RequireHttps { .. } | Self::Redirect { .. } | Self::Rewrite { .. } | Self::SetHeader { .. } => false,
             Self::SkipAuth { .. } | Self::Limit { .. } | Self::Cors(_) | Self::BodyLimit { .. } => false,
+            Self::RequestHeaders(_) | Self::ResponseHeaders(_) | Self::GatewayCors(_) => false,
+            Self::RedirectUrl(_) | Self::RewriteUrl { .. } => false,
         }
     }
+}
+
+/// Changes of headers, which apply in the order of the fields. Names are in lower case, and values have no variables.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HeaderEdits {
+    /// The names to remove.
+    pub remove: Vec<String>,
+    /// Names, each with the value that replaces all others.
+    pub set: Vec<(String, String)>,
+    /// Names, each with a value that follows the others.
+    pub add: Vec<(String, String)>,
+}
+
+impl HeaderEdits {
+    /// The headers that frame messages or manage the connection. Changing them would allow request smuggling.
+    pub const RESERVED: [&str; 7] =
+        ["connection", "content-length", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+}
+
+/// The parts of a URL that a redirect replaces. The query is kept.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UrlRedirect {
+    /// `http` or `https`.
+    pub scheme: Option<String>,
+    /// The host.
+    pub host: Option<String>,
+    /// The port. `None`: the default port of `scheme` if that is set, and otherwise the listener's.
+    pub port: Option<u16>,
+    /// The path.
+    pub path: Option<PathEdit>,
+    /// A status from 301 to 308.
+    pub status: u16,
+}
+
+/// A change of a path. The text is percent-encoded.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum PathEdit {
+    /// Replaces the whole path.
+    Full(String),
+    /// Replaces the segments that the rule's [`PathMatch::Prefix`] has matched.
+    Prefix(String),
 }
 
 /// A limit on the requests of one client.

@@ -1,4 +1,4 @@
-//! Regular expressions for paths. As in ingress-nginx, they match at the start of the path and ignore case.
+//! Regular expressions for paths, headers and query parameters.
 //!
 //! **Invariant:** a match takes at most [`Pattern::cost`] steps. There is no backtracking, and so no look-around.
 
@@ -9,6 +9,7 @@ use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input};
 pub use regex_syntax::escape;
 use regex_syntax::hir::literal::Extractor;
+use regex_syntax::hir::{Hir, Look};
 
 const MAX_TEXT_BYTES: usize = 1024;
 /// Maximum size of a compiled pattern, in bytes.
@@ -39,18 +40,33 @@ fn syntax_config() -> syntax::Config {
     syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true).nest_limit(MAX_NESTING)
 }
 
+fn parse(text: &str, config: syntax::Config) -> Result<Hir, Error> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(Error::TooLarge);
+    }
+    syntax::parse_with(text, &config).map_err(|_| Error::Syntax)
+}
+
 impl Pattern {
-    /// Compiles `text`.
+    /// Compiles a pattern that matches at the start of a path and ignores case, as in ingress-nginx.
     ///
     /// # Errors
     /// Fails if it is malformed or too large.
     pub fn new(text: &str) -> Result<Self, Error> {
-        if text.len() > MAX_TEXT_BYTES {
-            return Err(Error::TooLarge);
-        }
+        Self::compile(text, &parse(text, syntax_config().case_insensitive(true))?)
+    }
 
+    /// Compiles a pattern that matches a whole value and respects case, as in Envoy.
+    ///
+    /// # Errors
+    /// Fails if it is malformed or too large.
+    pub fn full(text: &str) -> Result<Self, Error> {
+        Self::compile(text, &Hir::concat(vec![parse(text, syntax_config())?, Hir::look(Look::End)]))
+    }
+
+    fn compile(text: &str, parsed: &Hir) -> Result<Self, Error> {
         let limits = thompson::Config::new().utf8(false).nfa_size_limit(Some(MAX_COMPILED_BYTES));
-        let matcher = PikeVM::builder().syntax(syntax_config().case_insensitive(true)).thompson(limits).build(text);
+        let matcher = thompson::Compiler::new().configure(limits).build_from_hir(parsed).and_then(PikeVM::new_from_nfa);
         let matcher = matcher.map_err(|error| error.size_limit().map_or(Error::Syntax, |_| Error::TooLarge))?;
         if matcher.get_nfa().group_info().all_group_len() > 1 + MAX_GROUPS {
             return Err(Error::TooLarge);
@@ -84,15 +100,14 @@ impl Pattern {
 
 /// Returns a text with which every match begins, ignoring case. It also accepts the syntax of other engines.
 pub fn literal_prefix(text: &str) -> String {
-    let parsed = (text.len() <= MAX_TEXT_BYTES).then(|| syntax::parse_with(text, &syntax_config()).ok()).flatten();
-    if let Some(parsed) = parsed {
+    if let Ok(parsed) = parse(text, syntax_config()) {
         let literals = Extractor::new().limit_total(16).extract(&parsed);
         let prefix = literals.longest_common_prefix().unwrap_or_default();
         return prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned();
     }
 
     // An alternative may begin with anything.
-    if text.contains("|/") {
+    if text.contains("|/") || has_outer_alternative(text) {
         return String::new();
     }
     let end = text.find(|character| r"\.+*?()|[]{}^$".contains(character)).unwrap_or(text.len());
@@ -101,6 +116,26 @@ pub fn literal_prefix(text: &str) -> String {
         prefix.pop();
     }
     prefix
+}
+
+/// Returns whether a pattern that cannot be parsed may have a `|` outside all groups.
+fn has_outer_alternative(text: &str) -> bool {
+    let mut depth = 0_usize;
+    let mut is_in_class = false;
+    let mut is_escaped = false;
+    for byte in text.bytes() {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            _ if is_in_class => is_in_class = byte != b']',
+            b'[' => is_in_class = true,
+            b'(' => depth += 1,
+            b')' => depth = depth.saturating_sub(1),
+            b'|' if depth == 0 => return true,
+            _ => {}
+        }
+    }
+    (depth > 0 || is_in_class) && text.contains('|')
 }
 
 /// Returns the whole segments with which every match begins, without a final slash.
@@ -127,6 +162,15 @@ mod tests {
     }
 
     #[test]
+    fn a_full_pattern_matches_the_whole_value_and_respects_case() {
+        let pattern = Pattern::full("/a|/ab").unwrap();
+        for (value, expected) in [("/a", true), ("/ab", true), ("/abc", false), ("/A", false), ("/a\n", false)] {
+            assert_eq!(pattern.captures(value.as_bytes()).is_some(), expected, "{value}");
+        }
+        assert_eq!(Pattern::full("a)|(b").unwrap_err(), Error::Syntax);
+    }
+
+    #[test]
     fn costly_patterns_are_rejected() {
         assert_eq!(Pattern::new("/(?!admin)").unwrap_err(), Error::Syntax);
         for text in ["/(a{100}){100}".to_owned(), "(a)".repeat(17), "a".repeat(2000)] {
@@ -143,6 +187,11 @@ mod tests {
             ("/a/x|/b/x", ""),
             ("/a/(?!b)", "/a"),
             ("/a/*(?!b)", ""),
+            ("/a/(?!b|c)", "/a"),
+            ("/a/(?!b)|^/c", ""),
+            (r"/a/(?!b)\(|(/c)\)", ""),
+            ("/a/(?!b)[(]|.*c[)]", ""),
+            ("/a/(b|^/c", ""),
         ] {
             assert_eq!(directory(text), expected, "{text}");
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
 use control::diagnosis::{Entry, RequestRate, Severity, WORKLOAD_RESOURCES};
+use control::network::gateway;
 use serde::Serialize;
 
 use crate::context::ApiServer;
@@ -17,10 +18,14 @@ const MAX_ITEMS: usize = 500;
 
 /// The groups and resources that an entry reveals in addition to pods and Events, by the entry's resource. That of
 /// a workload also reveals its own resource.
-const REVEALED: [(&str, &[(&str, &str)]); 5] = [
+const REVEALED: [(&str, &[(&str, &str)]); 9] = [
     ("cronjobs", &[("batch", "jobs")]),
     ("services", &[("", "services")]),
     ("ingresses", &[("", "services"), ("networking.k8s.io", "ingresses")]),
+    ("gateways", &[(gateway::GROUP, "gateways")]),
+    ("httproutes", &[("", "services"), (gateway::GROUP, "httproutes")]),
+    ("grpcroutes", &[("", "services"), (gateway::GROUP, "grpcroutes")]),
+    ("tlsroutes", &[("", "services"), (gateway::GROUP, "tlsroutes")]),
     ("persistentvolumeclaims", &[("", "persistentvolumeclaims")]),
     ("horizontalpodautoscalers", &[("autoscaling", "horizontalpodautoscalers")]),
 ];

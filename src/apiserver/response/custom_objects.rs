@@ -9,7 +9,7 @@ use std::sync::Arc;
 use control::Services;
 use control::admission::poll_once;
 use control::backend::Flow;
-use control::object::{quarantine, record};
+use control::object::{private, quarantine, record};
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion};
 use objects::selector::FieldSelector;
 use objects::{CustomResource, Kind, meta};
@@ -112,7 +112,8 @@ impl CustomObjectReader {
         }
         conversion::convert(&self.settings, &self.flow, &self.resource, &mut objects, &self.kind.version).await?;
         for (record, object) in records.into_iter().zip(&objects) {
-            let put = record::put(&self.kind, object).map_err(StatusError::internal)?;
+            let mut put = record::put(&self.kind, object).map_err(StatusError::internal)?;
+            private::hide(&mut put);
             let mut converted = Record { created: record.created, ..record::from_put(put, record.revision) };
             // Selectors have been matched against the stored labels, which a webhook may change.
             converted.header.labels = record.header.labels.clone();

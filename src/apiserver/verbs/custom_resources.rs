@@ -131,6 +131,9 @@ pub async fn encode(
     conversion::convert(settings, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;
     storage.coerce(&mut stored, true);
     let mut put = write::encode_put(storage, &stored)?;
+    if private::is_supported(state) {
+        private::hide(&mut put);
+    }
     // An update that changes nothing must keep its resourceVersion, also after a change of the schema.
     let hash = match current.filter(|current| current.body == put.body) {
         Some(current) => current.header.fields.get(SCHEMA_HASH_FIELD),

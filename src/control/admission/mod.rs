@@ -12,7 +12,6 @@ mod default_classes;
 mod device_claims;
 mod dns_records;
 pub mod dynamic;
-mod ingresses;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub mod node_restriction;
@@ -23,6 +22,7 @@ mod pods;
 mod priority_class;
 mod resource_quota;
 mod restarts;
+mod routes;
 mod runtime_class;
 mod services;
 mod storage;
@@ -262,10 +262,10 @@ static PLUGINS: &[AdmissionPlugin] = &[
         handler: PluginFn::Mutate(default_classes::set_default_ingress_class),
     },
     AdmissionPlugin {
-        name: "ingress claims",
-        resources: &[("networking.k8s.io", "ingresses")],
+        name: "host claims",
+        resources: &crate::network::claims::RESOURCES,
         operations: &[Create, Update],
-        handler: PluginFn::Finish(ingresses::record_claims),
+        handler: PluginFn::Finish(routes::record_claims),
     },
     AdmissionPlugin {
         name: "service addresses",
@@ -429,7 +429,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let mut diagnostics = pod_security::diagnostics(request, state);
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
-        diagnostics.warnings.extend(ingresses::warnings(request, state));
+        diagnostics.warnings.extend(routes::warnings(request, state));
     }
     diagnostics
 }

@@ -18,6 +18,7 @@ use super::spec::NamespaceCloudResourceLimits;
 use super::{
     COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
 };
+use crate::controllers::network::gateway::gateway_of;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, write};
@@ -224,6 +225,14 @@ impl LoadBalancerPlanner<'_> {
     }
 }
 
+/// Returns whether only the nodes with a pod of its Service can serve a listener. A Gateway's Service has the policy
+/// `Local` too, but every node serves it, and passes its health check until the machine is gone.
+fn needs_local_pods(state: &State, listener: &LoadBalancerListener) -> bool {
+    let is_local = listener.health_port != listener.node_port && !listener.health_path.is_empty();
+    let (namespace, name) = listener.service.split_once('/').unwrap_or_default();
+    is_local && gateway_of(state, &Key::new("", "services", namespace, name)).is_none()
+}
+
 /// Returns the target instances of a load balancer. Node readiness is left to the load balancer's health checks.
 fn targets(
     state: &State,
@@ -231,7 +240,7 @@ fn targets(
     wanted: &CloudLoadBalancer,
     existing: Option<&CloudLoadBalancer>,
 ) -> Vec<TargetInstance> {
-    let is_local = wanted.listeners.iter().any(|one| one.health_port != one.node_port && !one.health_path.is_empty());
+    let is_local = wanted.listeners.iter().any(|listener| needs_local_pods(state, listener));
     let open = state.list("", "nodes", None).filter(|(_, node)| {
         !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
             && (is_local || !drain::is_draining(node))
@@ -273,4 +282,28 @@ fn update_status(
     let event_type = if effect.is_ok() { "Normal" } else { "Warning" };
     let spec = event::EventSpec { component: COMPONENT, event_type, reason: &reason, message: &message };
     Some(changed.and(event::record_event(state, service.raw(), &spec, cx)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControllerTestHarness, named};
+    use crate::network::gateway::{CLASS, GATEWAYS, GROUP};
+
+    #[test]
+    fn a_gateway_needs_no_local_pods_and_so_leaves_a_draining_node() {
+        let mut world = ControllerTestHarness::new();
+        world.enable_gateway_api();
+        let spec = json!({"gatewayClassName": CLASS, "listeners": [{"name": "web", "port": 80, "protocol": "HTTP"}]});
+        let gateway = world.create(GROUP, GATEWAYS, named("web", spec));
+        world.settle();
+
+        let local = LoadBalancerListener { health_port: 30000, health_path: "/healthz".into(), ..Default::default() };
+        for (name, expected) in [("gateway-web", false), ("web", true)] {
+            let listener = LoadBalancerListener { service: format!("{}/{name}", gateway.namespace), ..local.clone() };
+            assert_eq!(needs_local_pods(&world.state, &listener), expected, "{name}");
+        }
+    }
 }

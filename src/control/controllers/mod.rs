@@ -57,6 +57,8 @@ pub const ALL: &[Controller] = &[
     storage::attributes_class::CONTROLLER,
     network::service_addresses::CONTROLLER,
     core::private_annotations::CONTROLLER,
+    network::gateway_class::CONTROLLER,
+    network::gateway::CONTROLLER,
 ];
 
 /// Returns the keys of all objects of a resource.

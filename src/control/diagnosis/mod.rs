@@ -7,6 +7,7 @@
 //! except for a few of each Service. Work that can grow faster than the stored objects is charged to a budget.
 
 mod budget;
+mod gateways;
 mod pods;
 mod report;
 mod routes;
@@ -34,14 +35,16 @@ use crate::object::record;
 const MAX_EVENTS: usize = 32;
 /// Maximum number of characters that are searched in the message of an Event.
 const MAX_EVENT_CHARS: usize = 4096;
-/// Time that a provisioner gets for a volume, and an autoscaler for the first metrics of new pods.
+/// Time that a controller gets for a volume, for the first metrics of new pods, or for a new Gateway or route.
 const CONTROLLER_GRACE_MS: i64 = 60_000;
 
 /// Request rates by the key of their Service.
 pub type RequestRates = BTreeMap<Key, RequestRate>;
 
-/// Returns an entry for each workload, pod without a workload, Ingress, Service, claim and autoscaler that is not being
-/// deleted, the most severe first. `now_ms` is Unix time. The cost is proportional to the size of the cluster.
+/// Returns an entry for each workload, pod without a workload, Ingress, Gateway, route, Service, claim and autoscaler
+/// that is not being deleted, the most severe first. `now_ms` is Unix time.
+///
+/// The cost is proportional to the size of the cluster.
 /// Once a namespace has used up its budget, its remaining objects get the warning `NotDiagnosed`.
 pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> {
     let cluster = Cluster::new(state, now_ms);

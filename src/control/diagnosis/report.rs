@@ -52,7 +52,7 @@ pub struct LogSource {
 /// One step on the way of a request.
 #[derive(Clone, Debug, Serialize)]
 pub struct Link {
-    /// `Host`, `Class`, `Secret`, `Service`, `Pods` or `Port`.
+    /// `Host`, `Class`, `Gateway`, `Secret`, `Service`, `Pods` or `Port`; or `Backend` for one that is not followed.
     pub kind: &'static str,
     /// The name of the object, or a short description.
     pub text: String,
@@ -66,7 +66,7 @@ impl Link {
     }
 }
 
-/// The requests that the built-in Ingress sends to a Service.
+/// The requests that the built-in Ingress and Gateways send to a Service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct RequestRate {
     /// Requests per second.
@@ -88,9 +88,9 @@ pub struct Entry {
     pub summary: String,
     /// Its most severe finding, or `None` if it works.
     pub cause: Option<Cause>,
-    /// The way of requests for each rule of an Ingress or port of a Service. Broken ones come first.
+    /// The way of requests for each rule of an Ingress, backend of a route or port of a Service, broken ones first.
     pub chains: Vec<Vec<Link>>,
-    /// The requests to a Service, or to all Services of an Ingress.
+    /// The requests to a Service, or to all Services of an Ingress or route.
     pub traffic: Option<RequestRate>,
     /// The resource of another entry that reports the same failure. `pods` stands for any workload.
     #[serde(skip)]

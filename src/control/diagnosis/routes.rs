@@ -14,16 +14,17 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service, ServicePort};
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::selector::LabelSelector;
-use objects::typed::{items, text};
+use objects::typed::{self, items, text};
 use routing::{PathMatch, Port, Route, Rule};
 use state::{Key, Record};
 
 use super::Severity::{Failing, Waiting, Warning};
 use super::budget::{Budget, not_diagnosed};
 use super::workloads::Workloads;
-use super::{Cause, Cluster, Entry, Evidence, Link, RequestRate, RequestRates, pods, unreadable, worst};
+use super::{Cause, Cluster, Entry, Evidence, Link, RequestRate, RequestRates, gateways, pods, unreadable, worst};
 use crate::controllers::network::endpointslice;
-use crate::network::ingress::hosts::{CompiledIngress, ConflictResolvedIngress, HostClaims};
+use crate::network::gateway::RouteKind;
+use crate::network::hosts::{Claimant, HostClaims, ResolvedIngress};
 use crate::network::ingress::{self, Translation};
 use crate::network::{self, GROUP, backends};
 use crate::object::header::PodHeader;
@@ -43,7 +44,7 @@ const REFUSAL_TTL_MS: i64 = 300_000;
 /// The reason of a Service whose pods are reported with their workload.
 const NO_READY_POD: &str = "NoReadyPod";
 /// What the budget is charged for the links of one rule or port, and for compiling one regular expression.
-const CHAIN_COST: usize = 2048;
+pub(super) const CHAIN_COST: usize = 2048;
 const PATTERN_COST: usize = 16_384;
 /// What the budget is charged for a pod of a Service, in addition to its labels.
 const SELECTION_COST: usize = 64;
@@ -52,6 +53,8 @@ const COMPARISON_COST: usize = 8;
 
 /// The ports that pods declare, by the pod's UID. All Services that select a pod share them.
 type PortCache<'a> = BTreeMap<&'a str, Rc<[ContainerPort]>>;
+/// All Services by their key.
+pub(super) type Backends<'a> = BTreeMap<&'a Key, Backend<'a>>;
 
 pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: &RequestRates) -> Vec<Entry> {
     let mut entries = Vec::new();
@@ -79,31 +82,75 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
         let (route, errors) = translate(cluster, key, stored, &ingress);
         let mut rejection = None;
         if network::is_builtin_ingress(cluster.state, &ingress) {
-            hosts.set(key, Some(CompiledIngress::new(&ingress, route.clone(), stored.created)));
+            hosts.set(key, Some(Claimant::of_ingress(&ingress, stored.created)));
             rejection = errors.first().map(|error| Failing.because("RouteRejected", error));
         }
         let events = cluster.events(key, stored, &["NotServed", "BackendFailed"]);
-        sites.push(Site { cluster, key, class: class_link(cluster, &ingress), route, rejection, events });
+        let uses_acme = typed::annotation(&ingress.metadata, network::ACME_ANNOTATION) == Some("true");
+        sites.push(Site { cluster, key, class: class_link(cluster, &ingress), route, rejection, events, uses_acme });
     }
 
-    let resolved = hosts.resolve();
-    let resolved = BTreeMap::from_iter(resolved.iter().map(|one| (&one.key, one)));
+    if !sites.is_empty() {
+        gateways::add_claims(cluster, &mut hosts);
+    }
+    hosts.resolve();
     for site in sites {
-        entries.push(cluster.budget.entry(site.key, 0, || site.entry(&services, resolved.get(site.key).copied())));
+        let resolved = hosts.resolve_ingress(site.key, &site.route);
+        entries.push(cluster.budget.entry(site.key, 0, || site.entry(&services, resolved.as_ref())));
     }
 
-    let reported = entries.iter().filter(|entry| entry.resource == "ingresses");
-    let reported = reported.filter_map(|entry| Some((entry.namespace.clone(), entry.cause.clone()?.message)));
-    let reported = BTreeSet::from_iter(reported);
+    entries.extend(gateways::diagnose(cluster, &services));
+
+    let reported = Reported::new(&entries);
     for (key, backend) in services {
         let mut entry = cluster.budget.entry(key, 0, || backend.entry());
-        let is_reported = |cause: &Cause| reported.contains(&(key.namespace.clone(), cause.message.clone()));
-        if entry.cause.as_ref().is_some_and(|cause| cause.reason == "ServerErrors" || is_reported(cause)) {
-            entry.covered_by.get_or_insert("ingresses");
-        }
+        entry.covered_by = entry.covered_by.or(reported.covering(&entry));
         entries.push(entry);
     }
     entries
+}
+
+/// What the entries of Ingresses and routes report. The values are the resources of those entries.
+#[derive(Default)]
+struct Reported {
+    /// By namespace and message of the cause.
+    causes: BTreeMap<(String, String), &'static str>,
+    /// By namespace and name of a Service in a chain.
+    services: BTreeMap<(String, String), &'static str>,
+}
+
+impl Reported {
+    fn new(entries: &[Entry]) -> Self {
+        let mut reported = Self::default();
+        for resource in RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain(["ingresses"]) {
+            for entry in entries.iter().filter(|entry| entry.resource == resource) {
+                let Some(cause) = &entry.cause else { continue };
+                reported.causes.insert((entry.namespace.clone(), cause.message.clone()), resource);
+
+                let services = entry.chains.iter().flatten().filter(|link| link.kind == "Service");
+                for (name, _) in services.filter_map(|link| link.text.split_once(':')) {
+                    reported.services.insert((entry.namespace.clone(), name.to_owned()), resource);
+                }
+            }
+        }
+        reported
+    }
+
+    /// Returns the resource of an entry that reports the failure of this Service.
+    fn covering(&self, service: &Entry) -> Option<&'static str> {
+        let cause = service.cause.as_ref()?;
+        if cause.reason == "ServerErrors" {
+            return self.services.get(&(service.namespace.clone(), service.name.clone())).copied();
+        }
+        self.causes.get(&(service.namespace.clone(), cause.message.clone())).copied()
+    }
+}
+
+/// Sums the rates of some Services. Returns `None` if there are none.
+pub(super) fn total_traffic(rates: BTreeMap<&Key, RequestRate>) -> Option<RequestRate> {
+    rates
+        .into_values()
+        .reduce(|sum, rate| RequestRate { requests: sum.requests + rate.requests, errors: sum.errors + rate.errors })
 }
 
 /// Returns the route and the errors of an Ingress. Without budget the route is empty, but the Ingress still claims its
@@ -130,12 +177,12 @@ fn selected_pods<'a>(cluster: &Cluster<'a>, key: &'a Key, selector: &LabelSelect
     selected.map(|(key, pod)| (key, &**pod)).collect()
 }
 
-fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
+pub(super) fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
     chain.iter().filter_map(|link| link.cause.clone())
 }
 
 /// Builds an entry. A fault of the object itself is preferred to one that a workload reports too.
-fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<Cause>) -> Entry {
+pub(super) fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<Cause>) -> Entry {
     chains.sort_by_cached_key(|chain| Reverse(causes(chain).map(|cause| cause.severity).max()));
     chains.truncate(MAX_CHAINS);
 
@@ -145,15 +192,15 @@ fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<C
 }
 
 /// A Service with its pods.
-struct Backend<'a> {
+pub(super) struct Backend<'a> {
     budget: &'a Budget,
-    key: &'a Key,
+    pub key: &'a Key,
     service: Service,
     pods: Link,
     ready_addresses: BTreeSet<&'a str>,
     /// The ports that the Ready pods declare.
     declared: Vec<Rc<[ContainerPort]>>,
-    traffic: Option<RequestRate>,
+    pub traffic: Option<RequestRate>,
 }
 
 impl<'a> Backend<'a> {
@@ -270,7 +317,7 @@ impl<'a> Backend<'a> {
         // Charts often add a port for an optional feature, so one port that works is enough.
         let per_port = chains.iter().map(|chain| worst(causes(chain)));
         let mut found = per_port.collect::<Option<Vec<_>>>().unwrap_or_default();
-        // Only an Ingress shows that a Service must have pods. One for standby replicas may have none.
+        // Only an Ingress or route shows that a Service must have pods. One for standby replicas may have none.
         found.retain(|cause| cause.reason != "ScaledToZero");
         for cause in found.iter_mut().filter(|cause| cause.reason == "NoMatchingPod") {
             cause.severity = Warning;
@@ -340,6 +387,12 @@ fn explain_empty_selection(
     }
 }
 
+/// Returns the cause for a missing TLS Secret of an object of `kind` that asks for automatic certificates.
+pub(super) fn not_issued(kind: &str, secret: &str) -> Cause {
+    let advice = format!("see the Events of this {kind}, such as CertificateFailed or CertificateNotOrdered");
+    Failing.because("CertificateNotIssued", format!("ACME has not yet issued Secret {secret}; {advice}"))
+}
+
 fn class_link(cluster: &Cluster<'_>, ingress: &Ingress) -> Link {
     let class = network::ingress_class(ingress);
     let exists = class.is_some_and(|name| cluster.state.get(&Key::new(GROUP, "ingressclasses", "", name)).is_some());
@@ -362,11 +415,12 @@ struct Site<'a> {
     route: Route,
     rejection: Option<Cause>,
     events: Vec<Evidence>,
+    uses_acme: bool,
 }
 
 impl Site<'_> {
     /// `resolved` is `None` for an Ingress of another controller.
-    fn entry(&self, services: &BTreeMap<&Key, Backend<'_>>, resolved: Option<&ConflictResolvedIngress>) -> Entry {
+    fn entry(&self, services: &Backends<'_>, resolved: Option<&ResolvedIngress>) -> Entry {
         let conflict = resolved.and_then(|one| one.conflict.as_ref()).map(|why| Failing.because("HostConflict", why));
         let served = resolved.iter().flat_map(|one| &one.route.rules).map(|rule| (&rule.host, rule.path.text()));
         let served = BTreeSet::from_iter(served);
@@ -390,12 +444,13 @@ impl Site<'_> {
             let secret = [rule.host.as_str(), &wildcard, ""].into_iter().find_map(|host| certificates.get(host));
             chain.extend(secret.map(|name| Link::new("Secret", name, self.check_secret(name))));
 
-            let backend = services.get(&Key::new("", "services", &self.key.namespace, &rule.backend.service));
+            let Some(target) = &rule.backend else { continue };
+            let backend = services.get(&Key::new("", "services", &self.key.namespace, &target.service));
             // Another controller may support a backend that is not a Service, or is an ExternalName.
             let is_external =
                 backend.and_then(|backend| backend.service.spec.as_ref()?.external_name.as_ref()).is_some();
-            if resolved.is_some() || !(is_external || rule.backend.service.is_empty()) {
-                chain.extend(self.backend_links(rule, backend));
+            if resolved.is_some() || !(is_external || target.service.is_empty()) {
+                chain.extend(self.sender().backend_links(target, backend));
             }
             rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
             chains.push(chain);
@@ -404,34 +459,49 @@ impl Site<'_> {
         let mut found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(self.rejection.clone()));
         found.extend(self.route.secrets().filter(|name| !name.is_empty()).filter_map(|name| self.check_secret(name)));
         let hosts = Vec::from_iter(BTreeSet::from_iter(self.route.rules.iter().map(host_of)));
-        let traffic = rates.into_values().reduce(|sum, rate| RequestRate {
-            requests: sum.requests + rate.requests,
-            errors: sum.errors + rate.errors,
-        });
-        Entry { traffic, ..entry_of(self.key, hosts.join(", "), chains, found) }
+        Entry { traffic: total_traffic(rates), ..entry_of(self.key, hosts.join(", "), chains, found) }
     }
 
-    /// Iterates over the Events, and charges for a search of each.
-    fn search_events(&self) -> impl Iterator<Item = &Evidence> {
-        self.events.iter().take_while(|event| self.cluster.budget.spend(self.key, event.message.len()))
+    fn sender(&self) -> Sender<'_> {
+        Sender { cluster: self.cluster, key: self.key, events: &self.events }
     }
 
     /// Only proxies read a Secret's content, so their Event about its current version tells whether it is usable.
     fn check_secret(&self, name: &str) -> Option<Cause> {
         let Some(secret) = self.cluster.state.get(&Key::new("", "secrets", &self.key.namespace, name)) else {
+            let mut listeners = self.route.listeners.iter().take_while(|_| self.cluster.budget.spend(self.key, 1));
+            if self.uses_acme && listeners.any(|listener| listener.secret == name) {
+                return Some(not_issued("Ingress", name));
+            }
             return Some(Failing.because("MissingSecret", format!("Secret {name} does not exist")));
         };
 
         let complaint = format!("Secret {name:?} cannot be used");
-        let current = self.search_events().filter(|event| event.revision > secret.revision);
+        let sender = self.sender();
+        let current = sender.search_events().filter(|event| event.revision > secret.revision);
         let relevant = current.filter(|event| event.message.contains(&complaint));
         let mut problems = relevant.flat_map(|event| event.message.split("; "));
         let problem = problems.find(|problem| problem.contains(&complaint) && !problem.ends_with("it is missing"))?;
         Some(Failing.because("InvalidSecret", problem))
     }
+}
 
-    fn backend_links(&self, rule: &Rule, backend: Option<&Backend<'_>>) -> Vec<Link> {
-        let routing::Backend { service, port } = &rule.backend;
+/// An Ingress or route, with the Events that the proxies have recorded about it.
+pub(super) struct Sender<'a> {
+    pub cluster: &'a Cluster<'a>,
+    pub key: &'a Key,
+    pub events: &'a [Evidence],
+}
+
+impl Sender<'_> {
+    /// Iterates over the Events, and charges for a search of each.
+    fn search_events(&self) -> impl Iterator<Item = &Evidence> {
+        self.events.iter().take_while(|event| self.cluster.budget.spend(self.key, event.message.len()))
+    }
+
+    /// Returns the links from `target` on. `backend` is its Service, if that exists.
+    pub fn backend_links(&self, target: &routing::Backend, backend: Option<&Backend<'_>>) -> Vec<Link> {
+        let routing::Backend { service, port } = target;
         let broken = |reason, message: String| {
             vec![Link::new("Service", format!("{service}:{port}"), Some(Failing.because(reason, message)))]
         };

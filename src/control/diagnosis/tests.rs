@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::harness::{ControllerTestHarness as World, deployment, job_spec, named, pod, with};
-use crate::network::GROUP;
-use crate::object::{event, json};
+use crate::network::{GROUP, gateway};
+use crate::object::{event, json, private};
 
 fn entry(world: &World, key: &Key, rates: &RequestRates, later_s: i64) -> Entry {
     let mut all = diagnose(&world.state, rates, world.now.as_millisecond() + later_s * 1000).into_iter();
@@ -185,6 +185,69 @@ fn create_site(mut site: Value) -> (World, Key) {
 }
 
 #[test]
+fn the_broken_link_of_a_route_is_found() {
+    let (mut world, ingress) = create_site(site());
+    world.remove(&ingress);
+    world.enable_gateway_api();
+    let rules = |backend| json!([{"backendRefs": [{"name": "web", "port": 80}, backend]}]);
+    let status = |type_, status, generation| {
+        let condition = json!({"type": type_, "status": status, "observedGeneration": generation});
+        json!({"parents": [{"parentRef": {"name": "public", "namespace": "default"}, "conditions": [condition]}]})
+    };
+    let spec = json!({"parentRefs": [{"name": "public"}], "rules": [{}]});
+    let key = world.create(gateway::GROUP, "httproutes", named("web", spec));
+    let route = with(world.object(&key), "status", status("Accepted", "True", 1));
+
+    for (path, value, link, expected) in [
+        ("spec.parentRefs", json!([]), "Gateway", "Warning NoParent"),
+        ("spec.parentRefs", json!([{"name": "other"}]), "Gateway", "Failing MissingGateway"),
+        ("spec.parentRefs", json!([{"name": "public", "namespace": "other"}]), "Gateway", "Failing Pending"),
+        ("status", status("Accepted", "False", 1), "Gateway", "Failing NotAccepted"),
+        ("status", status("Accepted", "False", 0), "Gateway", "Waiting Pending"),
+        ("status", status("ResolvedRefs", "False", 1), "Gateway", "Failing InvalidReference"),
+        ("spec.rules", rules(json!({"name": "web", "port": 81})), "Service", "Failing MissingPort"),
+        ("spec.rules", rules(json!({"name": "new", "port": 80})), "Service", "Failing MissingService"),
+        ("spec.rules", rules(json!({"name": "new", "port": 80, "weight": 0})), "", ""),
+        ("spec.rules", rules(json!({"name": "new", "port": 80, "namespace": "other"})), "", ""),
+    ] {
+        world.put(&with(route.clone(), path, value.clone()), &key);
+        let entry = entry(&world, &key, &RequestRates::new(), 120);
+        let broken = entry.chains[0].iter().filter(|link| link.cause.is_some());
+        assert_eq!(describe(&entry), expected, "{value}");
+        assert_eq!(String::from_iter(broken.map(|link| link.kind)), link, "{value}");
+    }
+
+    let service = Key::new("", "services", "default", "web");
+    let rates = RequestRates::from([(service.clone(), RequestRate { requests: 2.0, errors: 2.0 })]);
+    assert_eq!(describe(&entry(&world, &key, &rates, 0)), "Failing ServerErrors");
+    assert_eq!(entry(&world, &service, &rates, 0).covered_by, Some("httproutes"));
+    // The requests may come from a route of another namespace, whose entry does not show them.
+    world.remove(&key);
+    assert_eq!(entry(&world, &service, &rates, 0).covered_by, None);
+}
+
+#[test]
+fn a_gateway_is_explained_by_its_class_and_its_conditions() {
+    let mut world = World::with_nodes(1);
+    world.enable_gateway_api();
+    let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
+    let key = world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
+    assert_eq!(verdict(&world, &key, 0), "Waiting Pending");
+    assert_eq!(verdict(&world, &key, 120), "Failing Pending");
+
+    let status = |type_, status| json!({"conditions": [{"type": type_, "status": status}]});
+    for (path, value, expected) in [
+        ("status", status("Programmed", "True"), ""),
+        ("status", status("Programmed", "False"), "Failing NotProgrammed"),
+        ("status.listeners", json!([status("ResolvedRefs", "False")]), "Failing InvalidReference"),
+        ("spec.gatewayClassName", json!("other"), "Failing MissingClass"),
+    ] {
+        world.put(&with(world.object(&key), path, value), &key);
+        assert_eq!(verdict(&world, &key, 0), expected);
+    }
+}
+
+#[test]
 fn the_broken_link_of_an_ingress_is_found() {
     let snippet = json!({"nginx.ingress.kubernetes.io/configuration-snippet": "deny all;"});
     for (path, value, link, expected) in [
@@ -219,6 +282,62 @@ fn a_host_conflict_does_not_name_the_other_namespace() {
     assert_eq!(describe(&lost), "Failing HostConflict");
     assert!(!json!(lost).to_string().contains("default"));
     assert_eq!(verdict(&world, &first, 0), "");
+}
+
+/// Creates a Gateway or a route, and hides the record of its claims as the API server does.
+fn create_claimant(world: &mut World, resource: &str, namespace: &str, object: Value) {
+    let key = world.create(gateway::GROUP, resource, with(object, "metadata.namespace", json!(namespace)));
+    let kinds = world.cx().kinds;
+    let kind = kinds.by_resource(gateway::GROUP, resource).expect("a kind");
+    let mut put = record::put(kind, &world.object(&key)).expect("complete");
+    private::hide(&mut put);
+    let command = state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..Default::default() };
+    assert_eq!(world.apply(&command).rejection, None);
+}
+
+#[test]
+fn an_ingress_loses_its_host_to_an_earlier_gateway_or_route() {
+    for (listener_host, route_namespace, expected) in [
+        (Some("web.example"), None, "Failing HostConflict"),
+        (None, Some("kube-public"), "Failing HostConflict"),
+        (Some("*.example"), Some("default"), ""),
+    ] {
+        let (mut world, ingress) = create_site(site());
+        world.remove(&ingress);
+        world.enable_gateway_api();
+        let allowed = json!({"namespaces": {"from": "All"}});
+        let mut listener = json!({"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": allowed});
+        if let Some(host) = listener_host {
+            listener["hostname"] = json!(host);
+        }
+        let public = named("public", json!({"gatewayClassName": "hactl", "listeners": [listener]}));
+        create_claimant(&mut world, gateway::GATEWAYS, "kube-public", public);
+        if let Some(namespace) = route_namespace {
+            let parent = json!({"name": "public", "namespace": "kube-public"});
+            let route = named("web", json!({"parentRefs": [parent], "hostnames": ["web.example"]}));
+            create_claimant(&mut world, "httproutes", namespace, route);
+        }
+
+        world.create(GROUP, "ingresses", site()["ingresses"].take());
+        assert_eq!(verdict(&world, &ingress, 0), expected, "{listener_host:?} {route_namespace:?}");
+    }
+}
+
+#[test]
+fn a_missing_automatic_certificate_is_reported_but_not_the_service_of_a_gateway() {
+    let tls = json!([{"hosts": ["web.example"], "secretName": "a"}]);
+    let (mut world, ingress) = create_site(with(site(), "ingresses.spec.tls", tls));
+    world.enable_gateway_api();
+    let listener = json!({"name": "a", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "a"}]}});
+    let spec = json!({"gatewayClassName": "hactl", "listeners": [listener]});
+    let public = world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
+    world.settle();
+    assert_eq!(verdict(&world, &Key::new("", "services", "default", "gateway-public"), 600), "");
+
+    for key in [ingress, public] {
+        world.put(&with(world.object(&key), "metadata.annotations", json!({"hactl.io/acme": "true"})), &key);
+        assert_eq!(verdict(&world, &key, 0), "Failing CertificateNotIssued", "{key}");
+    }
 }
 
 #[test]

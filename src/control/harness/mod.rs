@@ -212,6 +212,14 @@ impl ControllerTestHarness {
         assert_eq!(outcome.rejection, None, "{key}");
     }
 
+    /// Installs the definitions of Gateway API, and settles.
+    pub fn enable_gateway_api(&mut self) {
+        for definition in crate::network::gateway::crds::definitions().expect("definitions") {
+            self.create(objects::crd::GROUP, objects::crd::RESOURCE.1, definition);
+        }
+        self.settle();
+    }
+
     /// Deletes as a client's DELETE with policy Background would.
     pub fn delete(&mut self, key: &Key) {
         let cx = self.cx();

@@ -4,7 +4,10 @@
 
 pub mod api_endpoints;
 pub(crate) mod backends;
+pub mod claims;
 pub mod dns_records;
+pub mod gateway;
+pub mod hosts;
 pub mod ingress;
 pub mod traffic;
 
@@ -31,6 +34,8 @@ pub const DNS_SERVICE: &str = "kube-dns";
 pub const INGRESS_SERVICE: &str = "hactl-ingress";
 /// The `spec.controller` of the IngressClasses that hactl implements.
 pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
+/// The annotation of an Ingress or Gateway that asks for automatic certificates, with the value `true`.
+pub const ACME_ANNOTATION: &str = "hactl.io/acme";
 
 /// Cluster-wide settings for the pod network, load balancer addresses and DNS forwarding.
 #[derive(Clone, Debug)]

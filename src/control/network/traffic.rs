@@ -29,7 +29,7 @@ pub struct ClusterTrafficRates {
     pub lacks_bytes: bool,
 }
 
-/// Name of the metric for HTTP requests per second through an Ingress.
+/// Name of the metric for HTTP requests per second through an Ingress or a Gateway.
 pub const REQUESTS: &str = "requests_per_second";
 /// Name of the metric for those [`REQUESTS`] that get a status of 500 or above, from a pod or from the proxy.
 pub const ERRORS: &str = "errors_per_second";

@@ -13,13 +13,13 @@
 
 use objects::kinds::annotations::{FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR};
-use objects::{ServedKindSet, meta};
+use objects::meta;
 use serde_json::{Map, Value};
 use state::{Key, PutObjectOp, Record, State};
 
 use super::record;
 
-/// Ingress annotation with a JSON object that maps the names that it claims to revisions.
+/// Annotation of an Ingress, a Gateway or a route, with a JSON object that maps the names that it claims to revisions.
 pub const CLAIMS: &str = "hactl.io/claimed-at";
 /// ReplicaSet annotation with the revision under which it was rolled back automatically.
 pub const UNDONE: &str = "hactl.io/undone";
@@ -41,6 +41,7 @@ fn names(resource: (&str, &str)) -> &'static [&'static str] {
         ("apps", "deployments" | "statefulsets" | "daemonsets") => &[OBSERVED_DIGESTS, RESTARTED_FOR],
         ("apps", "replicasets") => &[RESTARTED_FOR, UNDONE, KEPT, SUPERSEDED],
         ("networking.k8s.io", "ingresses") => &[CLAIMS],
+        ("gateway.networking.k8s.io", "gateways" | "httproutes" | "grpcroutes" | "tlsroutes") => &[CLAIMS],
         _ => &[],
     }
 }
@@ -73,6 +74,12 @@ pub fn has_hidden(record: &Record) -> bool {
     record.header.fields.contains_key(FIELD)
 }
 
+/// Returns an annotation if it is hidden. One that the body shows may be from a client of an older version.
+pub fn hidden(record: &Record, name: &str) -> Option<String> {
+    let hidden: Map<String, Value> = serde_json::from_str(record.header.fields.get(FIELD)?).ok()?;
+    hidden.get(name)?.as_str().map(str::to_owned)
+}
+
 /// Returns false if a stored body certainly shows no private annotation. It parses nothing.
 pub fn may_be_visible(key: &Key, body: &[u8]) -> bool {
     let names = names((&key.group, &key.resource));
@@ -85,12 +92,11 @@ pub fn hide(put: &mut PutObjectOp) {
     if !may_be_visible(&put.key, &put.body) {
         return;
     }
-    let Some(kind) = ServedKindSet::builtin().by_resource(&put.key.group, &put.key.resource) else { return };
     let visible = record::from_put(put.clone(), 0);
     let Ok(mut object) = record::parse(&visible) else { return };
 
     let mut hidden = Map::new();
-    for &name in names(kind.resource()) {
+    for &name in names((&put.key.group, &put.key.resource)) {
         // Only the default duration is private.
         let is_from_user = name == FENCING_LEASE_SECONDS && record::has_owner(&visible, name);
         if !is_from_user && let Some(value) = take(&mut object, name) {
@@ -103,8 +109,9 @@ pub fn hide(put: &mut PutObjectOp) {
         meta::set(&mut object, &path(RESTARTED_FOR), cause.as_str().unwrap_or_default().into());
     }
 
+    let [api_version, kind] = ["apiVersion", "kind"].map(|field| meta::text(&object, &[field]));
     if !hidden.is_empty()
-        && let Ok((body, split)) = record::body(kind, &object)
+        && let Ok((body, split)) = record::body(api_version, kind, &object)
     {
         put.body = body.into();
         put.split = split;

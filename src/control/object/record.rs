@@ -47,7 +47,9 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     let unwritable = |error: serde_json::Error| {
         FieldError::new("", FieldErrorType::Invalid, format!("cannot be written as JSON: {error}"))
     };
-    let (body, split) = body(kind, stored).map_err(unwritable)?;
+    // A custom object keeps its own version.
+    let own_version = stored["apiVersion"].as_str().filter(|_| kind.is_custom());
+    let (body, split) = body(own_version.unwrap_or(&kind.api_version()), &kind.kind, stored).map_err(unwritable)?;
     let managed_fields = match meta::at(object, &["metadata", "managedFields"]) {
         Some(fields) if !meta::is_empty(fields) => serde_json::to_vec(fields).map_err(unwritable)?,
         _ => Vec::new(),
@@ -314,16 +316,13 @@ fn header(kind: &Kind, object: &Value) -> RecordHeader {
 /// Serializes an object and returns the body with the offset at which the revision is inserted. Members are sorted by
 /// name, so that equal objects have equal bytes and rewriting an object changes nothing.
 ///
-/// A custom object keeps its own `apiVersion`. Nulls are omitted only in `metadata`.
-pub(super) fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
+/// Nulls are omitted only in `metadata`.
+pub(super) fn body(api_version: &str, kind: &str, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(b"{\"apiVersion\":");
-    match object.get("apiVersion").filter(|own| kind.is_custom() && own.is_string()) {
-        Some(own) => serde_json::to_writer(&mut out, own)?,
-        None => serde_json::to_writer(&mut out, &kind.api_version())?,
-    }
+    serde_json::to_writer(&mut out, api_version)?;
     out.extend_from_slice(b",\"kind\":");
-    serde_json::to_writer(&mut out, &kind.kind)?;
+    serde_json::to_writer(&mut out, kind)?;
     out.extend_from_slice(b",\"metadata\":{\"resourceVersion\":");
     let split = u32::try_from(out.len()).unwrap_or(u32::MAX);
     if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {

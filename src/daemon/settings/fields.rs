@@ -70,9 +70,19 @@ pub struct Settings {
     /// `on` requires a PROXY protocol header on the connections from `ingress-trusted-proxies`.
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
     pub ingress_proxy_protocol: String,
-    /// `on` writes each request to an Ingress to `proxy/access.log` in the data dir of the node that serves it.
+    /// `on` writes each request to an Ingress or a Gateway to `proxy/access.log` in the data dir of the serving node.
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
     pub ingress_access_log: String,
+    /// URL of the ACME directory for automatic certificates (docs/reference/acme.md). By default they are off.
+    #[arg(long, value_parser = units::https_url, value_name = "URL", group = INHERITED)]
+    pub acme_directory: Option<String>,
+    /// `true` accepts the terms of service of the certificate authority in `acme-directory`.
+    #[arg(long, default_value = "false", value_parser = units::boolean, action = clap::ArgAction::Set)]
+    #[arg(group = INHERITED)]
+    pub acme_accept_terms: bool,
+    /// Contact address of the account at `acme-directory`.
+    #[arg(long, value_parser = units::email, group = INHERITED)]
+    pub acme_email: Option<String>,
     /// Cloud provider for machines, load balancers, routes and disks (docs/cloud.md); `hactl cloud up` sets all
     /// `cloud-` settings.
     #[arg(long, default_value = "none", value_parser = units::cloud_provider, group = INHERITED)]

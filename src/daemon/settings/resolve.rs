@@ -205,6 +205,11 @@ impl ResolvedSettings {
             let has_client = self.console_oidc_client_id.is_some();
             self.require(has_client || self.is_default(setting), setting, "needs console-oidc-client-id")?;
         }
+        self.require(
+            self.acme_directory.is_none() || !self.is_default(setting!(acme_accept_terms)),
+            setting!(acme_directory),
+            "needs acme-accept-terms: read the certificate authority's terms of service, and set it to true",
+        )?;
         self.require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
         self.require(
             self.raft_heartbeat_interval.saturating_mul(2) <= self.raft_election_timeout_min,

@@ -72,6 +72,25 @@ pub(super) fn text(text: &str) -> Result<String, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "info")) } else { Ok(text.to_owned()) }
 }
 
+/// Accepts an `https://` URL without a user.
+pub(super) fn https_url(text: &str) -> Result<String, InvalidSettingValue> {
+    let authority = text.parse::<http::Uri>().ok().and_then(|url| url.into_parts().authority);
+    if !text.starts_with("https://") || authority.is_none_or(|authority| authority.as_str().contains('@')) {
+        return Err(invalid("it must be an https:// URL", "https://acme-v02.api.letsencrypt.org/directory"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Accepts one email address that needs no escaping in a `mailto:` URL.
+pub(super) fn email(text: &str) -> Result<String, InvalidSettingValue> {
+    let (user, domain) = text.split_once('@').unwrap_or_default();
+    let is_plain = user.chars().all(|letter| letter.is_ascii_alphanumeric() || ".+-_'".contains(letter));
+    if user.is_empty() || !is_plain || !names::subdomain(&domain.to_ascii_lowercase()).is_empty() {
+        return Err(invalid("it must be one email address", "admin@example.com"));
+    }
+    Ok(text.to_owned())
+}
+
 /// Accepts any path that is not empty.
 pub(super) fn path(text: &str) -> Result<PathBuf, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "/srv/hactl")) } else { Ok(text.into()) }

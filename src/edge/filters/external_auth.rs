@@ -20,7 +20,7 @@ use crate::body::RequestBody;
 use crate::headers;
 use crate::reply::LocalReply;
 use crate::table::Endpoints;
-use crate::upstream::{Call, Transport};
+use crate::upstream::{Call, Server, Transport};
 use crate::visit::Visit;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 struct Destination {
     endpoints: Arc<Endpoints>,
     protocol: Protocol,
-    public_name: Option<String>,
+    server: Server,
     target: PathAndQuery,
 }
 
@@ -88,7 +88,7 @@ pub fn copy_identity(auth: &ExternalAuth, from: &HeaderMap, to: &mut HeaderMap) 
 
 async fn ask(cx: Context<'_>, auth: &ExternalAuth, mut headers: HeaderMap) -> Result<response::Parts, LocalReply> {
     let Context { visit, rule, .. } = cx;
-    let Destination { endpoints, protocol, public_name, target } = destination(cx, auth).await?;
+    let Destination { endpoints, protocol, server, target } = destination(cx, auth).await?;
 
     let authority = String::from_utf8_lossy(visit.authority.as_bytes());
     set_header(&mut headers, "x-original-url", format!("{}://{authority}{}", visit.client.scheme(), visit.target))?;
@@ -109,7 +109,7 @@ async fn ask(cx: Context<'_>, auth: &ExternalAuth, mut headers: HeaderMap) -> Re
         body: &RequestBody::Empty,
         endpoints: &endpoints,
         preferred: None,
-        transport: Transport { protocol, has_small_buffers: true, public_name },
+        transport: Transport { protocol, has_small_buffers: true, server },
         connect_timeout_s: rule.route.model.timeouts.connect_s,
         exchange: None,
     };
@@ -129,7 +129,7 @@ async fn destination(cx: Context<'_>, auth: &ExternalAuth) -> Result<Destination
         AuthServer::Host { egress } => egress.as_deref(),
         AuthServer::Service(name) => {
             let endpoints = table.endpoints(name, &Port::Number(auth.port.into())).map_err(forward_failure)?;
-            return Ok(Destination { endpoints: endpoints.clone(), protocol, public_name: None, target });
+            return Ok(Destination { endpoints: endpoints.clone(), protocol, server: Server::Pod, target });
         }
     };
 
@@ -147,6 +147,9 @@ async fn destination(cx: Context<'_>, auth: &ExternalAuth) -> Result<Destination
         Location::Cluster if is_web && reaches_edge && table.has_host(host) => {
             return own_route(cx, host, target, true);
         }
+        Location::Gateway => {
+            return Err(failure(format_args!("{host} is served by a Gateway; name a Service as NAME.NAMESPACE.svc")));
+        }
         Location::Cluster => Vec::new(),
         Location::Outside(addresses) => addresses,
     };
@@ -161,7 +164,7 @@ async fn destination(cx: Context<'_>, auth: &ExternalAuth) -> Result<Destination
     let endpoint = |address: &IpAddr| pb::Endpoint { address: address.to_string(), ready: true, ..Default::default() };
     let slice = pb::Slice { ports: vec![port.clone()], endpoints: addresses.iter().map(endpoint).collect() };
     let endpoints = Arc::new(Endpoints::new(port, Arc::new([Arc::new(slice)])));
-    Ok(Destination { endpoints, protocol, public_name: Some(host.clone()), target })
+    Ok(Destination { endpoints, protocol, server: Server::Public(host.clone()), target })
 }
 
 fn contains(block: &IpBlock, address: &IpAddr) -> bool {
@@ -189,6 +192,7 @@ fn own_route(
         method: method.clone(),
         host: host.into(),
         port: None,
+        listener_port: None,
         authority: authority.clone(),
         target,
     };
@@ -207,7 +211,7 @@ fn own_route(
         }
     }
 
-    let endpoints = table.backend(rule).map_err(forward_failure)?.clone();
+    let endpoints = table.backend(rule, 0).map_err(forward_failure)?.clone();
     let protocol = rule.route.model.protocol.unwrap_or(endpoints.protocol);
-    Ok(Destination { endpoints, protocol, public_name: None, target: visit.target })
+    Ok(Destination { endpoints, protocol, server: Server::Pod, target: visit.target })
 }

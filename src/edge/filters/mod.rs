@@ -6,9 +6,11 @@ pub mod affinity;
 mod basic_auth;
 mod cors;
 mod external_auth;
+mod header_edits;
 mod limits;
 mod resolver;
 mod template;
+mod url;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,12 +24,9 @@ use routing::Filter;
 use crate::body::RequestBody;
 use crate::exchange::{Exchange, Failure};
 use crate::reply::LocalReply;
-use crate::table::{Rule, Table};
+use crate::table::{ACME_CHALLENGES, Rule, Table};
 use crate::upstream::{self, Pool};
 use crate::visit::Visit;
-
-/// An ACME server must reach this path over plain HTTP before the host has a certificate.
-const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// What the filters remember between requests.
 pub struct State {
@@ -87,8 +86,9 @@ impl ResponseHeaders {
         }
     }
 
-    /// Like [`Self::append`], but also removes the pod's values.
+    /// Like [`Self::append`], but also removes the values of the pod and of earlier filters.
     fn replace(&mut self, name: HeaderName, value: impl TryInto<HeaderValue>) {
+        self.added.retain(|(other, _)| *other != name);
         self.removed.push(name.clone());
         self.append(name, value);
     }
@@ -110,6 +110,7 @@ impl ResponseHeaders {
 /// The response of the first filter that does not let the request pass.
 pub async fn apply(
     cx: Context<'_>,
+    filters: &[Filter],
     head: &mut Parts,
     body: &RequestBody,
     response: &mut ResponseHeaders,
@@ -119,10 +120,13 @@ pub async fn apply(
     let forbidden = || Err(LocalReply::new(StatusCode::FORBIDDEN, "this address is not allowed"));
 
     let mut skips_auth = false;
-    for filter in &rule.route.model.filters {
+    // Gateway API's redirects and preflight responses also get the headers of the filters that follow.
+    let mut reply = None;
+    for filter in filters {
         match filter {
             Filter::Closed { reason } => return Err(LocalReply::not_served(reason)),
-            Filter::Unknown => return Err(LocalReply::not_served("this node needs a newer version of hactl for it")),
+            Filter::Unknown => return Err(LocalReply::unsupported()),
+            Filter::Invalid { reason } => return Err(LocalReply::invalid(reason)),
             Filter::RequireHttps { always } => require_https(cx, *always)?,
             Filter::Redirect { from: Some(path), .. } if path != visit.target.path() => {}
             Filter::Redirect { location, status, .. } => {
@@ -150,9 +154,21 @@ pub async fn apply(
             Filter::SetHeader { name, value } => {
                 set_header(&mut head.headers, name, template::expand(value, visit, rule))?
             }
+            Filter::RequestHeaders(edits) => header_edits::edit_request(edits, &mut head.headers, cx.exchange)?,
+            Filter::ResponseHeaders(edits) => header_edits::edit_response(edits, response, cx.exchange)?,
+            Filter::GatewayCors(cors) => reply = cors::apply_gateway(cors, head, response).or(reply),
+            Filter::RedirectUrl(to) => reply = reply.or(Some(url::redirect(to, visit, rule)?)),
+            Filter::RewriteUrl { host, path } => {
+                if let Some(host) = host {
+                    set_header(&mut head.headers, "host", host.clone())?;
+                }
+                if let Some(edit) = path {
+                    head.uri = url::rewrite(edit, visit, rule)?.into();
+                }
+            }
         }
     }
-    Ok(())
+    reply.map_or(Ok(()), Err)
 }
 
 fn require_https(Context { table, visit, rule, .. }: Context<'_>, always: bool) -> Result<(), LocalReply> {

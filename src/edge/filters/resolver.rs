@@ -27,6 +27,8 @@ const AZURE_PLATFORM: [u8; 4] = [168, 63, 129, 16];
 pub enum Location {
     /// To a node, a load balancer or a pod of this cluster.
     Cluster,
+    /// To a Gateway of this cluster. An Ingress for the same name may belong to anybody.
+    Gateway,
     /// To these public addresses. It is empty if all are private.
     Outside(Vec<IpAddr>),
 }
@@ -53,10 +55,17 @@ impl Resolver {
             Ok(address) => vec![address],
             Err(_) => tokio::time::timeout(QUERY_TIMEOUT, self.query(host)).await??,
         };
+        let is_gateway = addresses.iter().any(|address| table.gateways.has_address(*address));
         let is_cluster = addresses.iter().any(|address| table.is_cluster_address(*address));
         addresses.retain(|address| is_public(*address));
 
-        let location = if is_cluster { Location::Cluster } else { Location::Outside(addresses) };
+        let location = if is_gateway {
+            Location::Gateway
+        } else if is_cluster {
+            Location::Cluster
+        } else {
+            Location::Outside(addresses)
+        };
         self.cache.lock().insert(host.into(), (location.clone(), Instant::now()));
         Ok(location)
     }

@@ -10,9 +10,10 @@ use prost::Message as _;
 use routing::pattern::Pattern;
 use routing::{Filter, PathMatch};
 use rpc::pb::{self, feed_item::Item};
+use rpc::tls::CaBundle;
 
 use super::host::{Host, Route, Rule};
-use super::{Endpoints, Settings, Table};
+use super::{Endpoints, Settings, Table, gateway};
 use crate::budget::Accounts;
 use crate::telemetry::Telemetry;
 
@@ -45,7 +46,9 @@ pub struct Builder {
     table: Table,
     telemetry: Arc<Telemetry>,
     namespaces: Accounts<String>,
-    /// The routes by feed key, each with the names of its hosts.
+    gateways: gateway::Builder,
+    system_roots: Option<CaBundle>,
+    /// The Ingresses by feed key, each with the names of its hosts.
     routes: BTreeMap<String, (Arc<Route>, Vec<String>)>,
     hosts: BTreeMap<String, BTreeMap<RouteOrder, Contribution>>,
     /// The name of a Secret, and the feed key of a route that names it.
@@ -56,12 +59,14 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Starts with an empty table.
-    pub fn new(telemetry: Arc<Telemetry>) -> Self {
+    /// Starts with an empty table. `system_roots` are the machine's root certificates.
+    pub fn new(telemetry: Arc<Telemetry>, system_roots: Option<CaBundle>) -> Self {
         Self {
             table: Table::default(),
             telemetry,
             namespaces: Accounts::default(),
+            gateways: gateway::Builder::default(),
+            system_roots,
             routes: BTreeMap::new(),
             hosts: BTreeMap::new(),
             secret_users: BTreeSet::new(),
@@ -94,6 +99,7 @@ impl Builder {
                 self.telemetry.misconfigured(key, problems.join("; "));
             }
         }
+        self.table.gateways = self.gateways.build();
         Ok(self.table.clone())
     }
 
@@ -103,6 +109,7 @@ impl Builder {
         match kind {
             "service" => {
                 self.ports.remove(name);
+                self.gateways.remove_service(name);
                 changes.services.insert(name.into());
             }
             "slice" => {
@@ -115,6 +122,12 @@ impl Builder {
                 for (_, route) in users.take_while(|(secret, _)| secret == name) {
                     changes.routes.entry(route.clone()).or_default();
                 }
+            }
+            "gateway" => self.gateways.remove_gateway(name),
+            "httproute" | "grpcroute" | "tlsroute" => self.gateways.remove_routes(key),
+            "backendtlspolicy" => self.table.policies.remove(name),
+            "challenge" => {
+                self.table.challenges.remove(name);
             }
             _ => {
                 let Some((route, hosts)) = self.routes.remove(key) else { return };
@@ -130,6 +143,7 @@ impl Builder {
     }
 
     fn insert(&mut self, key: &str, name: &str, item: Item, changes: &mut Changes) {
+        let namespace = name.split('/').next().unwrap_or_default();
         match item {
             Item::Cluster(cluster) => {
                 self.set_addresses(key, &[cluster.pods, cluster.services]);
@@ -141,6 +155,7 @@ impl Builder {
             }
             Item::Node(node) => self.set_addresses(key, &[node.address]),
             Item::Service(mut service) if service.external_name.is_empty() => {
+                self.gateways.insert_service(name, &service);
                 self.set_addresses(key, &[service.external_ips, service.balanced_ips].concat());
                 service.ports.retain(|port| port.protocol() == pb::Protocol::Tcp);
                 self.ports.insert(name.into(), service.ports);
@@ -152,8 +167,18 @@ impl Builder {
                 self.table.secrets.insert(name.into(), Arc::new(secret.into()));
             }
             Item::Ingress(item) => {
-                let namespace = name.split('/').next().unwrap_or_default();
                 self.insert_route(key, namespace, rpc::routes::decode(&item), changes);
+            }
+            Item::Gateway(item) => self.gateways.insert_gateway(name, rpc::routes::decode_gateway(&item)),
+            Item::RouteSet(item) => {
+                let account = self.namespaces.get(namespace.into());
+                self.gateways.insert_routes(key, rpc::routes::decode_route_set(&item), &account);
+            }
+            Item::BackendTlsPolicy(item) => {
+                self.table.policies.insert(name, rpc::routes::decode_tls_policy(&item), self.system_roots.as_ref());
+            }
+            Item::Challenge(challenge) => {
+                self.table.challenges.insert(name.into(), challenge.key_authorization.into());
             }
             Item::Service(_) | Item::Policy(_) | Item::Pod(_) => {}
         }
@@ -175,7 +200,7 @@ impl Builder {
             }
         }
         let account = self.namespaces.get(namespace.into());
-        let route = Arc::new(Route { key: key.into(), namespace: namespace.into(), account, model });
+        let route = Route::new(key, account, model);
 
         let mut hosts = BTreeMap::<String, Contribution>::new();
         for rule in rules.into_iter().flat_map(|rule| Rule::new(route.clone(), rule)) {

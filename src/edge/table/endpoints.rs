@@ -111,6 +111,11 @@ impl Endpoints {
         Self { protocol: Protocol { tls, http2 }, port, slices, all: OnceLock::new(), next }
     }
 
+    /// Returns the name of the Service's port.
+    pub fn port_name(&self) -> &str {
+        &self.port.name
+    }
+
     /// Returns whether `port` refers to this one.
     pub fn has_port(&self, port: &Port) -> bool {
         match port {

@@ -1,19 +1,23 @@
-//! The rules of one host, indexed by path.
+//! Compiled routes and rules, and the Ingresses' rules of one host, indexed by path.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use routing::path::{Reading, normalize};
+use routing::path::{self, Reading, normalize};
 use routing::pattern::{self, Pattern};
-use routing::{Filter, PathMatch};
+use routing::{Filter, PathMatch, Port, WeightedBackend};
 
 use super::matching;
+use super::weights::Rotation;
 use crate::budget::Account;
 use crate::reply::LocalReply;
 
-/// What the rules of one API object share.
+/// The namespace whose wildcard rules and default backend may serve the hosts of every other namespace.
+pub const SYSTEM_NAMESPACE: &str = "kube-system";
+
+/// What the rules of one [`routing::Route`] share.
 pub struct Route {
     /// The feed key of the object.
     pub key: String,
@@ -23,6 +27,28 @@ pub struct Route {
     pub account: Arc<Account>,
     /// The route without its rules.
     pub model: routing::Route,
+    rotation: Rotation,
+}
+
+impl Route {
+    /// Describes a route of the object with the feed key `key`.
+    pub fn new(key: &str, account: Arc<Account>, model: routing::Route) -> Arc<Self> {
+        let namespace = key.split('/').nth(1).unwrap_or_default().into();
+        Arc::new(Self { key: key.into(), namespace, account, model, rotation: Rotation::default() })
+    }
+
+    /// Returns whether it forwards TLS connections instead of requests.
+    pub fn is_passthrough(&self) -> bool {
+        self.key.starts_with("tlsroute/")
+    }
+
+    /// Returns the weighted backend whose turn it is, and its index.
+    pub fn next_backend(&self) -> Result<(usize, &WeightedBackend), LocalReply> {
+        let backends = &self.model.backends;
+        let index =
+            self.rotation.next(backends).ok_or_else(|| LocalReply::invalid("it has no backend with a weight"))?;
+        Ok((index, &backends[index]))
+    }
 }
 
 /// A compiled rule.
@@ -31,7 +57,7 @@ pub struct Rule {
     pub route: Arc<Route>,
     /// The rule as it was written.
     pub model: routing::Rule,
-    /// The backend, as `NAMESPACE/NAME`.
+    /// Its own backend, as `NAMESPACE/NAME`. It is empty if the route has the backends.
     pub service: String,
     /// The regular expression, if the path is one.
     pub pattern: Option<Pattern>,
@@ -48,13 +74,29 @@ impl Rule {
     pub fn new(route: Arc<Route>, model: routing::Rule) -> Result<Self, pattern::Error> {
         let pattern = match &model.path {
             PathMatch::Regex(text) => Some(Pattern::new(text)?),
+            PathMatch::FullRegex(text) => Some(Pattern::full(text)?),
             _ => None,
         };
-        let service = format!("{}/{}", route.namespace, model.backend.service);
+        let service =
+            model.backend.as_ref().map(|own| format!("{}/{}", route.namespace, own.service)).unwrap_or_default();
         let text = model.path.text();
         let literal_length = pattern.as_ref().map_or(normalize(text, Reading::Normal).len(), |one| one.prefix().len());
         let length = if pattern.is_some() { text.len() - text.matches('\\').count() } else { literal_length };
         Ok(Self { directory: model.path.directory(), length, literal_length, route, model, service, pattern })
+    }
+
+    /// Returns the Service (`NAMESPACE/NAME`) and port of its own backend, or else of the route's with this index.
+    ///
+    /// # Errors
+    /// 500 if that backend is invalid.
+    pub fn target(&self, index: usize) -> Result<(&str, &Port), LocalReply> {
+        if let Some(own) = &self.model.backend {
+            return Ok((&self.service, &own.port));
+        }
+        match self.route.model.backends.get(index).and_then(|backend| backend.target.as_ref()) {
+            Some(target) => Ok((&target.service, &target.port)),
+            None => Err(LocalReply::invalid(format!("backendRefs[{index}] is invalid; see the route's status"))),
+        }
     }
 
     /// Returns whether both rules lead through the same filters to the same backend.
@@ -95,9 +137,42 @@ pub fn ambiguous() -> LocalReply {
     LocalReply::bad_request("the path can be read as that of another route")
 }
 
+/// Returns the rule that `search` finds for the normalized `path`.
+///
+/// # Errors
+/// 400 if the path is malformed, or if a backend could read it as one that belongs to another rule.
+pub fn find_unambiguous<'a>(
+    path: &str,
+    search: impl Fn(&[u8]) -> Result<Option<&'a Arc<Rule>>, LocalReply>,
+) -> Result<Option<&'a Arc<Rule>>, LocalReply> {
+    if !path::is_valid(path) {
+        return Err(LocalReply::bad_request("the path has a .. segment or a malformed escape"));
+    }
+    let normal = normalize(path, Reading::Normal);
+    let Some(rule) = search(&normal)? else { return Ok(None) };
+
+    if path::is_plain(path) {
+        return Ok(Some(rule));
+    }
+    for reading in Reading::ALL {
+        let spelling = normalize(path, reading);
+        if spelling != normal && search(&spelling)?.is_some_and(|other| !other.is_equivalent(rule)) {
+            return Err(ambiguous());
+        }
+    }
+    Ok(Some(rule))
+}
+
+/// Returns the whole segments with which `path` begins, of at most `max_bytes` and longest first.
+pub fn directories(path: &[u8], max_bytes: usize) -> impl Iterator<Item = &[u8]> {
+    let ends = (0..=max_bytes.min(path.len())).rev();
+    ends.filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/')).map(|end| &path[..end])
+}
+
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.model.path {
+            _ if self.route.is_passthrough() => f.write_str("a TLS connection"),
             PathMatch::Default => f.write_str("the default backend"),
             path => write!(f, "the rule {}{:.128}", self.model.host, path.text()),
         }
@@ -130,7 +205,7 @@ impl Host {
         let winner = match &rule.model.path {
             PathMatch::Exact(path) => self.exact.entry(key(path)).or_insert_with(|| rule.clone()),
             PathMatch::Prefix(_) => self.prefixes.entry(key(&rule.directory)).or_insert_with(|| rule.clone()),
-            PathMatch::Regex(text) => {
+            PathMatch::Regex(text) | PathMatch::FullRegex(text) => {
                 let patterns = self.patterns.entry(rule.directory.to_ascii_lowercase().into()).or_default();
                 patterns.entry(text.clone()).or_insert_with(|| rule.clone())
             }
@@ -146,12 +221,6 @@ impl Host {
         Arc::ptr_eq(&winner.route, &rule.route)
     }
 
-    /// Returns the whole segments with which `path` begins, longest first.
-    fn directories<'a>(&self, path: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        let ends = (0..=self.longest_prefix.min(path.len())).rev();
-        ends.filter(|end| path.get(*end).is_none_or(|byte| *byte == b'/')).map(|end| &path[..end])
-    }
-
     /// Returns the best rule: an exact one, or else the one with the longest path, or else the default.
     /// `path` is normalized, and `may_serve` says whether a namespace may get the request.
     pub fn find(&self, path: &[u8], may_serve: impl Fn(&str) -> bool) -> Result<Option<&Arc<Rule>>, LocalReply> {
@@ -160,10 +229,12 @@ impl Host {
             return Ok(Some(rule));
         }
 
-        let mut best = self.directories(path).filter_map(|prefix| self.prefixes.get(prefix)).find(is_allowed);
+        let mut best =
+            directories(path, self.longest_prefix).filter_map(|prefix| self.prefixes.get(prefix)).find(is_allowed);
         if !self.patterns.is_empty() {
             let lowercase = path.to_ascii_lowercase();
-            let candidates = self.directories(&lowercase).filter_map(|directory| self.patterns.get(directory));
+            let candidates =
+                directories(&lowercase, self.longest_prefix).filter_map(|directory| self.patterns.get(directory));
             let mut meter = matching::Meter::default();
             let mut rules = Vec::from_iter(best);
             for rule in candidates.flat_map(BTreeMap::values).filter(is_allowed) {
@@ -190,7 +261,7 @@ impl Host {
             return None;
         }
         let lowercase = path.strip_suffix(b"/").unwrap_or(path).to_ascii_lowercase();
-        self.directories(&lowercase).find_map(|directory| {
+        directories(&lowercase, self.longest_prefix).find_map(|directory| {
             let mut rules = self.protected.get(directory)?.iter();
             rules.find(|rule| directory == lowercase || matches!(rule.model.path, PathMatch::Prefix(_)))
         })

@@ -6,9 +6,12 @@
 
 mod builder;
 mod endpoints;
+mod gateway;
 mod host;
 mod matching;
+mod policies;
 mod secret;
+mod weights;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,18 +20,20 @@ use http::StatusCode;
 use imbl::HashMap;
 use ipnet::IpNet;
 use routing::Port;
-use routing::path::{self, Reading};
+use routing::gateway::Listener;
 use rpc::tls::Site;
 
 use crate::reply::LocalReply;
 pub use builder::Builder;
 pub use endpoints::{Endpoint, Endpoints};
+pub use gateway::Frontend;
 pub use host::Rule;
-use host::{Host, ambiguous};
+use host::{Host, SYSTEM_NAMESPACE, find_unambiguous};
+pub use policies::{TlsPolicy, connectors};
 pub use secret::{Secret, User};
 
-/// The namespace whose wildcard rules and default backend may serve the hosts of every other namespace.
-const SYSTEM_NAMESPACE: &str = "kube-system";
+/// An ACME server must reach this path over plain HTTP before the host has a certificate.
+pub const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// The cluster's settings for the edge.
 #[derive(Clone, Default)]
@@ -56,7 +61,13 @@ impl Settings {
 pub struct Table {
     /// The cluster's settings.
     pub settings: Settings,
-    /// The rules by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
+    /// The Gateways and their routes.
+    pub gateways: gateway::Gateways,
+    /// How Gateways must verify their backends.
+    pub policies: policies::Policies,
+    /// The key authorizations by `HOST/TOKEN`.
+    challenges: HashMap<String, Arc<str>>,
+    /// The Ingresses by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
     hosts: HashMap<String, Arc<Host>>,
     secrets: HashMap<String, Arc<Secret>>,
     services: HashMap<String, Arc<[Arc<Endpoints>]>>,
@@ -81,28 +92,13 @@ impl Table {
         self.hosts.get(host).is_some_and(|entry| entry.owners.contains(namespace))
     }
 
-    /// Returns the rule for a request.
+    /// Returns the rule of an Ingress for a request.
     ///
     /// # Errors
     /// 404 without a rule. 400 if a backend could read the path as one that belongs to another rule.
     pub fn find(&self, host: &str, path: &str) -> Result<&Arc<Rule>, LocalReply> {
-        if !path::is_valid(path) {
-            return Err(LocalReply::bad_request("the path has a .. segment or a malformed escape"));
-        }
-        let normal = path::normalize(path, Reading::Normal);
-        let rule = self.search(host, &normal)?;
-        let rule = rule.ok_or_else(|| LocalReply::new(StatusCode::NOT_FOUND, "no Ingress has this host and path"))?;
-
-        if path::is_plain(path) {
-            return Ok(rule);
-        }
-        for reading in Reading::ALL {
-            let spelling = path::normalize(path, reading);
-            if spelling != normal && self.search(host, &spelling)?.is_some_and(|other| !other.is_equivalent(rule)) {
-                return Err(ambiguous());
-            }
-        }
-        Ok(rule)
+        let rule = find_unambiguous(path, |spelling| self.search(host, spelling))?;
+        rule.ok_or_else(|| LocalReply::new(StatusCode::NOT_FOUND, "no Ingress has this host and path"))
     }
 
     fn search(&self, host: &str, path: &[u8]) -> Result<Option<&Arc<Rule>>, LocalReply> {
@@ -158,9 +154,22 @@ impl Table {
         found.ok_or_else(|| LocalReply::not_served(format!("the Service {service} has no TCP port {port}")))
     }
 
-    /// Returns the pods of a rule's backend.
-    pub fn backend(&self, rule: &Rule) -> Result<&Arc<Endpoints>, LocalReply> {
-        self.endpoints(&rule.service, &rule.model.backend.port)
+    /// Returns the pods of a rule's [target](Rule::target).
+    pub fn backend(&self, rule: &Rule, index: usize) -> Result<&Arc<Endpoints>, LocalReply> {
+        let (service, port) = rule.target(index)?;
+        self.endpoints(service, port)
+    }
+
+    /// Returns the first of a listener's certificates that is valid for `host`, or else its first.
+    pub fn listener_site(&self, listener: &Listener, host: &str) -> Option<&Site> {
+        let mut usable = listener.secrets.iter().filter_map(|name| self.secrets.get(name)?.site.as_ref().ok());
+        usable.clone().find(|site| site.has_name(host)).or_else(|| usable.next())
+    }
+
+    /// Returns the key authorization of the pending ACME challenge at this URL.
+    pub fn challenge(&self, host: &str, path: &str) -> Option<&Arc<str>> {
+        let token = path.strip_prefix(ACME_CHALLENGES)?;
+        self.challenges.get(&format!("{host}/{token}"))
     }
 
     /// Returns whether `address` belongs to a pod, a Service or a node.

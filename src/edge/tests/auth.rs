@@ -118,3 +118,19 @@ async fn a_url_reaches_neither_the_node_nor_a_tenant_that_has_claimed_its_host()
         assert!(edge.problems().contains(problem));
     }
 }
+
+#[tokio::test]
+async fn no_ingress_answers_for_a_url_at_a_gateways_address() {
+    let host = "192.0.2.1";
+    let mut edge = Fixture::with_filters(vec![external(AuthServer::Host { egress: None }, Some(host))]);
+    edge.listeners(Vec::new());
+    edge.set(
+        "service/infra/main",
+        Item::Service(pb::Service { balanced_ips: vec![host.into()], ..edge.gateway_service() }),
+    );
+    edge.service("thief/login", &["thief"]);
+    edge.route("thief/login", &Route { rules: vec![rule(host, "/", "login")], ..Route::default() });
+    let outcome = edge.visit(VISITOR, "GET /", &[]).await;
+    assert!(outcome.status == 500 && outcome.nodes.is_empty());
+    assert!(edge.problems().contains("is served by a Gateway"));
+}

@@ -2,6 +2,7 @@
 
 mod auth;
 mod filters;
+mod gateway;
 mod isolation;
 mod protocols;
 mod retries;
@@ -30,7 +31,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::connection;
+use crate::connection::{self, Socket};
 use crate::table::Builder;
 use crate::worker::{Shared, Worker};
 
@@ -62,7 +63,7 @@ fn rule(host: &str, path: &str, service: &str) -> Rule {
         ("~", path) => PathMatch::Regex(path.into()),
         _ => PathMatch::Prefix(path.into()),
     };
-    Rule { host: host.into(), path, backend: Backend { service: service.into(), port: Port::Number(80) } }
+    Rule::new(host, path, Backend { service: service.into(), port: Port::Number(80) })
 }
 
 /// Returns a route from a path of the host `site` to the Service `web`.
@@ -146,6 +147,7 @@ struct Fixture {
     builder: Builder,
     http: SocketAddr,
     https: SocketAddr,
+    gateway: SocketAddr,
     pods: mpsc::UnboundedSender<Received>,
     received: mpsc::UnboundedReceiver<Received>,
 }
@@ -155,17 +157,18 @@ impl Fixture {
     fn with_pods(nodes: &[&'static str]) -> Self {
         let shared = Arc::new(Shared::new(32 << 20, "127.0.0.1:1".parse().unwrap(), Handle::current()).unwrap());
         let worker = Arc::new(Worker::new(shared.clone(), Handle::current(), 1));
-        let [http, https] = [false, true].map(|is_tls| {
+        let [http, https, gateway] = [Socket::Http, Socket::Https, Socket::Gateway].map(|socket| {
             let worker = worker.clone();
             accept(listen(), move |stream| {
                 let permit = worker.shared.admit_connection(stream.peer_addr().unwrap().ip());
                 let worker = worker.clone();
-                async move { connection::serve(worker, stream.into_std().unwrap(), permit?, is_tls).await }
+                async move { connection::serve(worker, stream.into_std().unwrap(), permit?, socket).await }
             })
         });
 
         let (pods, received) = mpsc::unbounded_channel();
-        let mut edge = Self { builder: Builder::new(shared.telemetry.clone()), worker, http, https, pods, received };
+        let builder = Builder::new(shared.telemetry.clone(), None);
+        let mut edge = Self { builder, worker, http, https, gateway, pods, received };
         edge.route("a/site", &site("/", Vec::new()));
         edge.service("a/web", nodes);
         edge

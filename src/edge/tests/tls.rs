@@ -26,7 +26,7 @@ fn openssl(dir: &Path, arguments: &str) -> Command {
     command
 }
 
-async fn run(dir: &Path, arguments: &str) {
+pub async fn run(dir: &Path, arguments: &str) {
     let output = in_time(openssl(dir, arguments).output()).await.unwrap();
     assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }

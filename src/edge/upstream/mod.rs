@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::dial;
+use base::tcp::KeepaliveTcpStream;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -26,6 +27,7 @@ use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use rand::seq::SliceRandom as _;
+use rpc::tls::CaBundle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -37,7 +39,7 @@ use crate::telemetry::Telemetry;
 pub use body::ResponseBody;
 use connector::Connector;
 use pool::Lease;
-pub use pool::{Pool, Transport};
+pub use pool::{Pool, Server, Transport};
 
 const MAX_ATTEMPTS: usize = 4;
 /// Default timeout for connecting to a pod. It is long enough for one retransmitted SYN.
@@ -126,6 +128,11 @@ impl Client {
         Ok(Self { connector: Connector::new(gateway)?, suspects: watch::Sender::default(), telemetry })
     }
 
+    /// Returns the machine's root certificates, which cannot be read in the sandbox.
+    pub fn system_roots(&self) -> Option<CaBundle> {
+        self.connector.system_roots()
+    }
+
     /// Replaces the names of the nodes to route around.
     pub fn set_suspects(&self, nodes: BTreeSet<String>) {
         self.suspects.send_if_modified(|current| std::mem::replace(current, nodes) != *current);
@@ -136,17 +143,59 @@ impl Client {
     /// # Errors
     /// 503 if there is none, and 502 with the last cause if none responds.
     pub async fn send(&self, call: &Call<'_>) -> Result<Reply, LocalReply> {
-        let Some(first) = call.preferred.or_else(|| call.endpoints.next()) else {
-            let reply = LocalReply::new(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready");
-            return Err(reply.because("NoEndpoints", "the Service has no ready pod"));
-        };
-
+        let first = call.preferred.or_else(|| call.endpoints.next()).ok_or_else(no_endpoints)?;
         let remaining = MAX_ATTEMPTS.min(call.endpoints.all().len() + 1);
         let mut attempts = Attempts { client: self, call, first, tried: Vec::new(), remaining };
         match attempts.attempt().await {
             Ok(reply) => Ok(reply),
             // The rare paths are boxed, so that they do not enlarge the state of every request.
             Err(error) => Box::pin(attempts.retry(error)).await,
+        }
+    }
+
+    /// Opens a TCP connection to one of `endpoints`, which is chosen as for a request. Fails like [`Self::send`].
+    pub async fn open(&self, endpoints: &Endpoints) -> Result<(KeepaliveTcpStream, Arc<Endpoint>), LocalReply> {
+        let first = endpoints.next().ok_or_else(no_endpoints)?;
+        let candidates = self.candidates(endpoints, first, &[], MAX_ATTEMPTS);
+        let attempts = Vec::from_iter(
+            candidates.iter().map(|one| observe(one, self.connector.open(one.address, false, CONNECT_TIMEOUT))),
+        );
+        let outcome = dial::first_success(attempts, |index| candidates[index - 1].hedge_delay()).await;
+
+        self.pass_over(&candidates[..outcome.as_ref().map_or(candidates.len(), |(index, _)| *index)]);
+        let (index, stream) = outcome.map_err(|mut causes| no_response(causes.pop().unwrap_or_default()))?;
+        Ok((stream, candidates[index].clone()))
+    }
+
+    /// Returns the endpoints for `count` further attempts, in order of preference.
+    fn candidates<'a>(
+        &self,
+        endpoints: &'a Endpoints,
+        first: &Arc<Endpoint>,
+        tried: &[SocketAddr],
+        count: usize,
+    ) -> Vec<&'a Arc<Endpoint>> {
+        // A terminating pod that can be reached is better than a ready one that cannot.
+        let suspects = self.suspects.borrow();
+        let tier = |endpoint: &Arc<Endpoint>| (suspects.contains(&endpoint.node), !endpoint.is_ready);
+        let all = endpoints.all();
+        let best = all.iter().map(tier).min();
+
+        let mut candidates = Vec::from_iter(all.iter().filter(|endpoint| Some(tier(endpoint)) == best));
+        candidates.shuffle(&mut rand::rng());
+        candidates.sort_by_cached_key(|one| {
+            (tried.contains(&one.address), one.has_recently_failed(), !Arc::ptr_eq(one, first))
+        });
+        dial::spread(&mut candidates, count, |one, other| one.node == other.node);
+        candidates.truncate(count);
+        candidates
+    }
+
+    /// Records that `endpoints` did not accept a connection in time.
+    fn pass_over(&self, endpoints: &[&Arc<Endpoint>]) {
+        for endpoint in endpoints {
+            self.telemetry.hint(endpoint.address.ip());
+            endpoint.record_passed_over();
         }
     }
 
@@ -163,6 +212,26 @@ impl Client {
             }
         }
     }
+}
+
+fn no_endpoints() -> LocalReply {
+    let reply = LocalReply::new(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready");
+    reply.because("NoEndpoints", "the Service has no ready pod")
+}
+
+fn no_response(cause: String) -> LocalReply {
+    LocalReply::new(StatusCode::BAD_GATEWAY, "no pod responded").because("BackendFailed", cause)
+}
+
+/// Waits for a connection to `endpoint`, and records the outcome there.
+async fn observe<T>(endpoint: &Endpoint, connecting: impl Future<Output = io::Result<T>>) -> Result<T, String> {
+    let started = Instant::now();
+    let outcome = connecting.await;
+    match outcome {
+        Ok(_) => endpoint.record_connected(started.elapsed()),
+        Err(_) => endpoint.record_failure(),
+    }
+    outcome.map_err(|error| format!("failed to connect to {endpoint}: {error}"))
 }
 
 /// The reason why an attempt has returned no response.
@@ -208,8 +277,7 @@ impl<'a> Attempts<'a> {
             };
         };
 
-        let failed = || LocalReply::new(StatusCode::BAD_GATEWAY, "no pod responded").because("BackendFailed", cause);
-        reply.ok_or_else(failed).inspect(|(_, lease)| self.call.record(Some(&lease.endpoint)))
+        reply.ok_or_else(|| no_response(cause)).inspect(|(_, lease)| self.call.record(Some(&lease.endpoint)))
     }
 
     /// Sends the request at most once, and waits for the response.
@@ -261,27 +329,9 @@ impl<'a> Attempts<'a> {
         })))
     }
 
-    /// Returns the endpoints for the remaining attempts, in order of preference.
-    fn candidates(&self) -> Vec<&'a Arc<Endpoint>> {
-        // A terminating pod that can be reached is better than a ready one that cannot.
-        let suspects = self.client.suspects.borrow();
-        let tier = |endpoint: &Arc<Endpoint>| (suspects.contains(&endpoint.node), !endpoint.is_ready);
-        let all = self.call.endpoints.all();
-        let best = all.iter().map(tier).min();
-
-        let mut candidates = Vec::from_iter(all.iter().filter(|endpoint| Some(tier(endpoint)) == best));
-        candidates.shuffle(&mut rand::rng());
-        candidates.sort_by_cached_key(|one| {
-            (self.tried.contains(&one.address), one.has_recently_failed(), !Arc::ptr_eq(one, self.first))
-        });
-        dial::spread(&mut candidates, self.remaining, |one, other| one.node == other.node);
-        candidates.truncate(self.remaining);
-        candidates
-    }
-
     /// Returns the first connection to any of the candidates.
     async fn connect_hedged(&mut self) -> Result<Lease, AttemptError<'a>> {
-        let candidates = self.candidates();
+        let candidates = self.client.candidates(self.call.endpoints, self.first, &self.tried, self.remaining);
         // One lost packet must not end a session.
         let delay = |endpoint| match self.call.preferred {
             Some(preferred) if Arc::ptr_eq(preferred, endpoint) => CONNECT_TIMEOUT,
@@ -292,10 +342,7 @@ impl<'a> Attempts<'a> {
 
         let passed_over = outcome.as_ref().map_or(candidates.len(), |(index, _)| *index);
         self.remaining -= passed_over;
-        for endpoint in &candidates[..passed_over] {
-            self.client.telemetry.hint(endpoint.address.ip());
-            endpoint.record_passed_over();
-        }
+        self.client.pass_over(&candidates[..passed_over]);
         self.call.record(None);
         outcome.map(|(_, lease)| lease).map_err(|mut causes| AttemptError::Failed(causes.pop().unwrap_or_default()))
     }
@@ -309,18 +356,9 @@ impl<'a> Attempts<'a> {
             return Ok(lease);
         }
 
-        let started = Instant::now();
         let limit = connect_timeout_s.map_or(CONNECT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
-        match Box::pin(self.client.connector.connect(endpoint.address, transport, limit)).await {
-            Ok(connection) => {
-                endpoint.record_connected(started.elapsed());
-                Ok(pool.lease(endpoint, Box::new(connection)))
-            }
-            Err(error) => {
-                endpoint.record_failure();
-                Err(format!("failed to connect to {endpoint}: {error}"))
-            }
-        }
+        let connecting = Box::pin(self.client.connector.connect(endpoint.address, transport, limit));
+        Ok(pool.lease(endpoint, Box::new(observe(endpoint, connecting).await?)))
     }
 
     /// Reports a slow response. Returns true when the request should be repeated on another node, and false when it

@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 
 use crate::body::RequestBody;
 use crate::budget::POD_WINDOW_BYTES;
-use crate::table::Endpoint;
+use crate::table::{Endpoint, TlsPolicy};
 
 /// Idle timeout of pooled connections. It is shorter than that of most servers, because a request sent on a closing
 /// connection cannot always be retried.
@@ -42,8 +42,19 @@ pub struct Transport {
     pub protocol: Protocol,
     /// Whether it serves HTTP/2 clients, each of which can stall a hundred responses.
     pub has_small_buffers: bool,
-    /// The name of a server outside the cluster, against which its certificate is verified.
-    pub public_name: Option<String>,
+    /// Who is at the other end.
+    pub server: Server,
+}
+
+/// The kind of a server, which determines how its certificate is verified.
+#[derive(Clone, PartialEq)]
+pub enum Server {
+    /// A pod, which may have any certificate.
+    Pod,
+    /// A pod with a BackendTLSPolicy.
+    VerifiedPod(Arc<TlsPolicy>),
+    /// The server with this name outside the cluster.
+    Public(String),
 }
 
 enum Sender {

@@ -365,6 +365,7 @@ impl Registrar {
         let issuers = self.trust.signing_cas();
         let lifetimes = &config.lifetimes;
         response.member_id = id;
+        response.settings.extend(config.acme.iter().flat_map(|acme| acme.to_pairs()));
         if !config.tls_sans.is_empty() {
             response.settings.insert("tls-san".to_owned(), config.tls_sans.join(","));
         }

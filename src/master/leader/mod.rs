@@ -50,6 +50,7 @@ use replica::{Error, Leadership, Replica, Term};
 use state::{Command, CommandOutcome};
 use tokio::sync::watch;
 
+pub(crate) use deferred_writes::DeferringWriter;
 pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::{catch_panic, poll_in_place};
 pub use reachability::PodReachabilityTracker;
@@ -212,7 +213,7 @@ fn count_rejection(component: &'static str, rejection: &admission::WriteAdmissio
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     mod failover;
 
     use replica::memory;

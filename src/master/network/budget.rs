@@ -4,16 +4,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use control::network::claims;
 use state::{Key, Revision};
 
 /// Fixed cost of every feed item in addition to its encoded size, in bytes. It also limits the number of items.
 pub const ITEM_OVERHEAD_BYTES: usize = 256;
 
-/// Returns the per-namespace feed limit for a resource, and the unit of that limit.
-pub fn limit(resource: &str) -> (usize, &'static str) {
-    match resource {
+/// The account that Ingresses, Gateways and routes share.
+const ROUTES: &str = "ingresses, gateways and routes";
+
+/// Returns the name of the account to which the objects of a resource are charged.
+fn account_name(resource: &str) -> &str {
+    if claims::RESOURCES.iter().any(|(_, name)| *name == resource) { ROUTES } else { resource }
+}
+
+/// Returns why an object of this resource that exceeds its namespace's limit is not served.
+pub fn rejection_message(resource: &str) -> String {
+    let account = account_name(resource);
+    let (limit, unit) = limit(account);
+    format!("it is not served, because the {account} of its namespace exceed {limit} {unit}")
+}
+
+/// Returns the per-namespace limit of an account, and the unit of that limit.
+fn limit(account: &str) -> (usize, &'static str) {
+    match account {
         "services" => (400_000, "nftables entries"),
-        "ingresses" => (4 << 20, "bytes"),
+        ROUTES => (4 << 20, "bytes"),
         _ => (16 << 20, "bytes"),
     }
 }
@@ -37,7 +53,7 @@ struct NamespaceUsage {
 /// Tracks every namespace's use of the network feed, and decides which objects fit within the limits.
 #[derive(Default)]
 pub struct FeedBudget {
-    /// The feed usage, keyed by resource and namespace.
+    /// The feed usage, keyed by account name and namespace.
     accounts: BTreeMap<(String, String), NamespaceUsage>,
     changed: BTreeSet<(String, String)>,
 }
@@ -45,7 +61,7 @@ pub struct FeedBudget {
 impl FeedBudget {
     /// Replaces the cost of an object. Returns whether it is admitted, which the next `reevaluate` may reverse.
     pub fn charge(&mut self, key: &Key, charge: Option<FeedCost>) -> bool {
-        let id = (key.resource.clone(), key.namespace.clone());
+        let id = (account_name(&key.resource).to_owned(), key.namespace.clone());
         let account = self.accounts.entry(id.clone()).or_default();
         let old = match charge {
             Some(charge) => account.charges.insert(key.clone(), charge),
@@ -62,6 +78,12 @@ impl FeedBudget {
             self.changed.insert(id);
         }
         is_admitted
+    }
+
+    /// Returns whether the last `reevaluate` has rejected an object.
+    pub fn is_rejected(&self, key: &Key) -> bool {
+        let id = (account_name(&key.resource).to_owned(), key.namespace.clone());
+        self.accounts.get(&id).is_some_and(|account| account.rejected.contains(key))
     }
 
     /// Re-evaluates the namespaces whose usage changed, and returns the objects whose admission was reversed.

@@ -77,8 +77,9 @@ fn port(port: &Value) -> pb::Port {
     }
 }
 
-/// Converts a Service to its feed item, dropping external IPs that the settings do not allow.
-pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> pb::Service {
+/// Converts a Service to its feed item, dropping external IPs that the settings do not allow. `is_gateway` says
+/// whether it belongs to a Gateway that hactl serves.
+pub fn service(service: &Value, settings: &network::ClusterNetworkSettings, is_gateway: bool) -> pb::Service {
     let spec = &service["spec"];
     let builtin = match (meta::namespace(service), meta::name(service)) {
         // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.
@@ -86,6 +87,7 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> p
         ("default", "kubernetes") => pb::Builtin::Api,
         (SYSTEM_NAMESPACE, DNS_SERVICE) => pb::Builtin::Dns,
         (SYSTEM_NAMESPACE, INGRESS_SERVICE) => pb::Builtin::Ingress,
+        _ if is_gateway => pb::Builtin::Gateway,
         _ => pb::Builtin::None,
     };
     let balanced = items(service, "status.loadBalancer.ingress").iter().filter(|one| one["ipMode"] != "Proxy");

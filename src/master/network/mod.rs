@@ -1,9 +1,10 @@
-//! The network feed: the Services, endpoints, policies and Ingresses that node proxies need. Each master compiles it
-//! once, starting when its first proxy connects, and shares it between all proxies.
+//! The network feed: the Services, endpoints, policies and routes that node proxies need. Each master compiles it
+//! once, starting when it is first needed, and shares it between all proxies.
 //!
 //! ```text
 //!   events ─▶ compile ─▶ items ─┬─ diff against the proxy's version ─▶ proxy
-//!                               └─ …                        traffic, problems ◀─ proxy
+//!                │              └─ …                        traffic, problems ◀─ proxy
+//!                └─▶ results ─▶ the leader's statuses and certificates
 //! ```
 //!
 //! Updates are not queued for a slow proxy; its next diff is just larger. A proxy that comes from another master
@@ -14,22 +15,27 @@
 mod budget;
 pub(crate) mod checks;
 mod compile;
+mod desired_status;
 mod groups;
 mod items;
+mod keys;
 mod parts;
 mod policies;
+mod results;
 mod snapshot;
+mod status_writer;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::task::{self, Supervisor};
+use control::network::gateway;
 use control::object::event::{self, EventSpec};
 use control::object::record;
 use control::{ReconcileContext, Services, WriteBatch};
-use replica::Replica;
+use replica::{Replica, Term};
 use rpc::pb;
 use state::{Key, Revision, State};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -39,8 +45,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
 use crate::grpc::require_node;
+use crate::leader::LeaderContext;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
 use compile::{FeedCompiler, FeedWarning};
+pub use results::FeedResults;
 use snapshot::FeedSnapshot;
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
@@ -63,8 +71,9 @@ pub struct FeedPublisher {
     replica: Replica,
     sessions: SessionManager,
     settings: Arc<Services>,
-    tasks: Supervisor,
-    compiler_started: Once,
+    /// Becomes true when a proxy or a task first needs the compiler.
+    is_needed: watch::Sender<bool>,
+    results: watch::Sender<FeedResults>,
     /// The newest version of the feed. Watchers are notified only when items change.
     compiled: watch::Sender<CompiledFeed>,
     /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
@@ -78,25 +87,8 @@ pub struct FeedService {
 }
 
 impl FeedService {
-    /// Creates the network service. The feed is compiled only once the first proxy connects.
-    pub fn new(
-        config: Arc<Config>,
-        replica: Replica,
-        sessions: SessionManager,
-        settings: Arc<Services>,
-        tasks: Supervisor,
-        checker: checks::Checker,
-    ) -> Self {
-        let feed = Arc::new(FeedPublisher {
-            config,
-            replica,
-            sessions,
-            settings,
-            tasks,
-            compiler_started: Once::new(),
-            compiled: watch::Sender::default(),
-            progress: watch::Sender::default(),
-        });
+    /// Creates the network service.
+    pub fn new(feed: Arc<FeedPublisher>, checker: checks::Checker) -> Self {
         Self { feed, checker }
     }
 }
@@ -119,7 +111,7 @@ impl pb::network_server::Network for FeedService {
         let disconnect = feed.sessions.disconnect_token();
         let state = feed.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         crate::sessions::check_node(&state, &node, &uid)?;
-        feed.compiler_started.call_once(|| feed.start_compiler());
+        feed.is_needed.send_replace(true);
         let (down, updates) = mpsc::channel(1);
         let (min_revision, requested) = watch::channel(state.revision());
         let bytes_are_read = watch::Sender::new(feed.sessions.are_traffic_bytes_read());
@@ -142,27 +134,82 @@ impl pb::network_server::Network for FeedService {
 }
 
 impl FeedPublisher {
-    fn start_compiler(self: &Arc<Self>) {
+    /// Creates the publisher, whose tasks [`Self::spawn`] starts.
+    pub fn new(config: Arc<Config>, replica: Replica, sessions: SessionManager, settings: Arc<Services>) -> Self {
+        Self {
+            config,
+            replica,
+            sessions,
+            settings,
+            is_needed: watch::Sender::default(),
+            results: watch::Sender::default(),
+            compiled: watch::Sender::default(),
+            progress: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the latest results, which are empty if nothing has needed the compiler yet.
+    pub fn results(&self) -> FeedResults {
+        self.results.borrow().clone()
+    }
+
+    /// Starts the compiler, and returns a receiver that is notified of its first results and of every change.
+    pub fn subscribe(&self) -> watch::Receiver<FeedResults> {
+        self.is_needed.send_replace(true);
+        self.results.subscribe()
+    }
+
+    /// Starts the compiler, and waits until its items and results reflect `revision`.
+    pub async fn wait_for(&self, revision: Revision) {
+        self.is_needed.send_replace(true);
+        // The sender is part of `self`, so the channel stays open.
+        let _ = self.progress.subscribe().wait_for(|compiled| *compiled >= revision).await;
+    }
+
+    /// Writes statuses and records of claims in `term`, once the cluster has Gateway API or an Ingress.
+    pub async fn write_statuses(self: Arc<Self>, leader: LeaderContext, term: Term) {
+        let definition = gateway::class::definition();
+        let mut applied = self.replica.applied_rate_limited();
+        let has_ingress =
+            |state: &state::State| state.list(control::network::GROUP, "ingresses", None).next().is_some();
+        let is_needed = |state: &state::State| state.get(&definition).is_some() || has_ingress(state);
+        while !is_needed(&self.replica.local_state()) {
+            if applied.changed().await.is_err() {
+                return;
+            }
+        }
+
+        // Earlier results could undo what the previous leader has written.
+        let revision = self.replica.local_state().revision();
+        self.wait_for(revision).await;
+        status_writer::run(self.subscribe(), leader, term).await;
+    }
+
+    /// Starts the tasks of the compiler, which are idle until it is needed.
+    pub fn spawn(self: &Arc<Self>, tasks: &Supervisor) {
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         let feed = self.clone();
-        self.tasks.restarting("network-compiler", move || feed.clone().compile(warnings.clone()));
+        tasks.restarting("network-compiler", move || feed.clone().compile(warnings.clone()));
 
         // The queue outlives a restart of its reader.
         let queued = Arc::new(Mutex::new(queued));
         let feed = self.clone();
-        self.tasks.restarting("network-events", move || feed.clone().write_events(queued.clone()));
+        tasks.restarting("network-events", move || feed.clone().write_events(queued.clone()));
     }
 
     async fn compile(self: Arc<Self>, warnings: mpsc::Sender<FeedWarning>) {
+        if self.is_needed.subscribe().wait_for(|is_needed| *is_needed).await.is_err() {
+            return;
+        }
+
         let mut applied = self.replica.applied_rate_limited();
         let settings = self.settings.clone();
         let mut cached_compiler: Option<FeedCompiler> = None;
         loop {
             let state = self.replica.local_state();
             let settings = settings.clone();
-            let quiet = |since| state.events_after(since).is_ok_and(|mut all| !all.any(|one| compile::depends_on(one)));
             match &mut cached_compiler {
-                Some(compiler) if quiet(compiler.revision) => compiler.revision = state.revision(),
+                Some(compiler) if !compiler.is_outdated(&state) => compiler.revision = state.revision(),
                 _ => {
                     let work = task::blocking(move || {
                         let mut compiler = cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings));
@@ -214,6 +261,11 @@ impl FeedPublisher {
             if changed {
                 *items = compiler.items.clone();
             }
+            changed
+        });
+        self.results.send_if_modified(|results| {
+            let changed = compiler.results.differ_from(results);
+            *results = FeedResults { revision: compiler.revision, ..compiler.results.clone() };
             changed
         });
         self.progress.send_replace(compiler.revision);
@@ -334,12 +386,7 @@ async fn next_change(compiled: &mut watch::Receiver<CompiledFeed>, pause: Durati
 /// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become
 /// one Event.
 fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<WriteBatch> {
-    let key = match Vec::from_iter(problem.about.split('/'))[..] {
-        ["service", namespace, name] => Key::new("", "services", namespace, name),
-        ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),
-        ["ingress", namespace, name] => Key::new(control::network::GROUP, "ingresses", namespace, name),
-        _ => Key::node(node),
-    };
+    let key = keys::to_object(&problem.about).unwrap_or_else(|| Key::node(node));
     let [reason, message] =
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);
     let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message };

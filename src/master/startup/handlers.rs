@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Router;
-use base::task::Supervisor;
 use cloud::identity::InstanceIdentityVerifier;
 use control::auth::authorizer::RequestAuthorizer;
 use jiff::Timestamp;
@@ -66,14 +65,13 @@ pub fn kubernetes_api(
     })
 }
 
-/// Returns the gRPC services for administrators and nodes. The network feed starts its tasks in `tasks`.
+/// Returns the gRPC services for administrators and nodes.
 pub fn grpc_api(
     config: &Arc<Config>,
     identity: &Identity,
     store: &Store,
     services: &Services,
     operations: &Operations,
-    tasks: &Supervisor,
 ) -> Routes {
     let registrar = Registrar {
         config: config.clone(),
@@ -116,14 +114,7 @@ pub fn grpc_api(
         sessions: services.sessions.clone(),
         relay: services.relay.clone(),
     };
-    let network = FeedService::new(
-        config.clone(),
-        store.replica.clone(),
-        services.sessions.clone(),
-        services.settings.clone(),
-        tasks.clone(),
-        checker,
-    );
+    let network = FeedService::new(services.feed.clone(), checker);
 
     Routes::new(pb::cluster_server::ClusterServer::new(cluster))
         .add_service(node)

@@ -57,6 +57,7 @@ impl Operations {
             trust: trust.clone(),
             keys: keys.clone(),
             webhooks: services.webhooks.clone(),
+            feed: services.feed.clone(),
             write_probe: Default::default(),
             redundancy: Default::default(),
             oidc: extensions.oidc.clone(),

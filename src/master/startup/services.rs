@@ -20,6 +20,7 @@ use crate::grpc::usage::UsageCollector;
 use crate::leader::NodeHeartbeats;
 use crate::membership::epoch_proof::EpochSigner;
 use crate::membership::maintenance;
+use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
 use crate::pki::token_signing::ServiceAccountSigner;
 use crate::problem::Problem;
@@ -57,6 +58,7 @@ pub struct Services {
     pub seeds: Arc<SeedGenerator>,
     pub heartbeats: NodeHeartbeats,
     pub sessions: SessionManager,
+    pub feed: Arc<FeedPublisher>,
     pub usages: Arc<UsageCollector>,
     pub relay: Arc<GrpcStreamRelay>,
     pub streams: Arc<StreamDialer>,
@@ -66,7 +68,7 @@ pub struct Services {
 
 impl Services {
     /// Builds the services. Node sessions end at `stop`.
-    pub async fn new(config: &Config, identity: &Identity, store: &Store, stop: CancellationToken) -> Self {
+    pub async fn new(config: &Arc<Config>, identity: &Identity, store: &Store, stop: CancellationToken) -> Self {
         let Identity { trust, keys, .. } = identity;
         let Store { replica, peers, addresses, .. } = store;
         let member_id = config.member_id;
@@ -115,6 +117,7 @@ impl Services {
             }),
             shutdown: stop,
         });
+        let feed = Arc::new(FeedPublisher::new(config.clone(), replica.clone(), sessions.clone(), settings.clone()));
         let usages = Arc::new(UsageCollector {
             member_id,
             sessions: sessions.clone(),
@@ -135,6 +138,6 @@ impl Services {
             clocks: trust.clocks.clone(),
             verified: Default::default(),
         });
-        Self { settings, webhooks, seeds, heartbeats, sessions, usages, relay, streams, backends, signer }
+        Self { settings, webhooks, seeds, heartbeats, sessions, feed, usages, relay, streams, backends, signer }
     }
 }

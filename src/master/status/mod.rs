@@ -1,6 +1,7 @@
 //! Collects the status of this member and of the whole cluster for `hactl cluster status` and the cluster API.
 
 mod address_problems;
+mod certificates;
 pub(crate) mod cluster_api;
 mod diagnosis;
 pub(crate) mod gauges;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use base::health::Registry;
 use base::task;
 use consensus::RaftMemberHandle;
+use control::network::{self, gateway};
 use control::object::header::NodeHeader;
 use jiff::Timestamp;
 use replica::Replica;
@@ -31,6 +33,7 @@ use crate::config::Config;
 use crate::health::Verdict;
 use crate::membership::members::{Members, STATUS_TIMEOUT};
 use crate::membership::port_probe;
+use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
@@ -65,6 +68,7 @@ pub struct Reporter {
     pub replica: Replica,
     pub members: Members,
     pub sessions: SessionManager,
+    pub feed: Arc<FeedPublisher>,
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
@@ -270,12 +274,14 @@ impl Reporter {
         let count = task::blocking(move || workloads::count(&counted));
         let workloads = task::catch_panic("status", "workloads", count).await;
         problems.extend(workloads.as_ref().err().map(|error| format!("failed to check the workloads: {error}")));
+        let settings = &self.config.settings;
         let mut response = pb::ClusterStatusResponse {
             cluster_id: self.config.cluster_id.clone(),
             epoch: self.config.epoch,
             leader: leader.unwrap_or_default(),
             write_committed,
             workloads: workloads.ok(),
+            lacks_load_balancer_pool: settings.cloud.is_none() && settings.network.load_balancer_pool.is_empty(),
             members,
             nodes,
             problems,
@@ -288,6 +294,7 @@ impl Reporter {
         if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
             response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
         }
+        response.notices.extend(self.certificate_notices(&state).await);
         // Without a leader, the readiness of the nodes is not known, and no pod can move.
         if leader.is_some() {
             response.notices.extend(self.redundancy.notices(state).await);
@@ -313,6 +320,18 @@ impl Reporter {
             stores_no_writes: true,
             ..Default::default()
         }
+    }
+
+    /// Describes the certificates of Ingresses and Gateways that need renewal.
+    async fn certificate_notices(&self, state: &State) -> Vec<String> {
+        let exists = |group, resource| state.list(group, resource, None).next().is_some();
+        if !exists(network::GROUP, "ingresses") && !exists(gateway::GROUP, gateway::GATEWAYS) {
+            return Vec::new();
+        }
+
+        // If the compiler lags, its last results are good enough.
+        let _ = tokio::time::timeout(STATUS_TIMEOUT, self.feed.wait_for(state.revision())).await;
+        certificates::notices(&self.feed.results().expiries, self.trust.clocks.now().as_second())
     }
 
     /// Commits a test write, and describes its failure.

@@ -1,5 +1,6 @@
 //! The masters' internal records, the limits of the store, and checks of the disk.
 
+pub(crate) mod acme;
 pub(crate) mod fsync_latency;
 pub(crate) mod limits;
 pub(crate) mod records;

@@ -17,6 +17,7 @@ mod anonymous;
 mod cluster_api;
 mod epochs;
 mod event_ttl;
+mod gateways;
 mod heartbeat_timeout;
 mod joins;
 mod limits;

@@ -1,4 +1,4 @@
-//! The listening sockets to which the kernel's rules send DNS, API and Ingress traffic.
+//! The listening sockets to which the kernel's rules send DNS, API, Ingress and Gateway traffic.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,13 +9,14 @@ use socket2::{Socket, Type};
 use crate::tables::DataplanePorts;
 use crate::{ingress, sockets};
 
-/// The names of the sockets, in the order in which they are passed between processes. Names and order must never
-/// change.
-pub const NAMES: [&str; 5] = ["api", "dns-udp", "dns-tcp", "http", "https"];
+/// The names of the sockets, in the order in which they are passed between processes. The list is append-only.
+pub const NAMES: [&str; 6] = ["api", "dns-udp", "dns-tcp", "http", "https", "gateway"];
+/// The number of sockets that every version passes.
+const MIN_SOCKETS: usize = 5;
 
 /// One socket for each of [`NAMES`], all bound to the node's gateway address.
 pub struct DataplaneListeners {
-    sockets: [Socket; 5],
+    sockets: [Socket; NAMES.len()],
     /// The pod network's gateway address, to which the sockets are bound.
     pub gateway: IpAddr,
     /// The port numbers of the sockets.
@@ -35,47 +36,57 @@ pub struct AsyncDataplaneListeners {
 impl DataplaneListeners {
     /// Binds free ports, so that a name server or a web server of the machine is never in the way.
     pub fn bind(gateway: IpAddr) -> io::Result<Self> {
-        let address = SocketAddr::new(gateway, 0);
-        let bind = |name| match name {
-            "dns-udp" => sockets::bound(address, Type::DGRAM, false).map(OwnedFd::from),
-            _ => sockets::listening(address).map(OwnedFd::from),
-        };
-        Self::from_descriptors(NAMES.into_iter().map(bind).collect::<io::Result<_>>()?)
+        Self::complete(gateway, Vec::new())
     }
 
     /// Takes descriptors in the order of [`NAMES`]. Further ones, which a later version may pass, are closed.
+    /// Those that an earlier version lacks are bound, so that an upgrade keeps all others.
     ///
     /// # Errors
-    /// When one is missing or is not an IP socket.
+    /// When one that every version has is missing, one is not an IP socket, or a new one cannot be bound.
     pub fn from_descriptors(descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        let sockets = Vec::from_iter(descriptors.into_iter().take(NAMES.len()).map(Socket::from));
-        let sockets: [Socket; 5] = sockets.try_into().map_err(|_| io::Error::other("a listening socket is missing"))?;
-        let [api, dns_udp, dns_tcp, http, https] = sockets.each_ref().map(|socket| {
-            socket.set_nonblocking(true)?;
-            socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("a descriptor is not an IP socket"))
+        let sockets = Vec::from_iter(descriptors.into_iter().map(Socket::from));
+        if sockets.len() < MIN_SOCKETS {
+            return Err(io::Error::other("a listening socket is missing"));
+        }
+        Self::complete(local_address(&sockets[0])?.ip(), sockets)
+    }
+
+    /// Keeps the `inherited` sockets that are bound to `address`, and binds the others. After a rollback, systemd still
+    /// has the sockets that the earlier version does not know, even if the node's address has changed since.
+    fn complete(address: IpAddr, inherited: Vec<Socket>) -> io::Result<Self> {
+        let mut inherited = inherited.into_iter();
+        let [api, dns_udp, dns_tcp, http, https, gateway] = NAMES.map(|name| match inherited.next() {
+            Some(socket) if local_address(&socket)?.ip() == address => socket.set_nonblocking(true).map(|()| socket),
+            _ if name == "dns-udp" => sockets::bound(SocketAddr::new(address, 0), Type::DGRAM, false),
+            _ => sockets::listening(SocketAddr::new(address, 0)),
         });
-        let api = api?;
+        let sockets = [api?, dns_udp?, dns_tcp?, http?, https?, gateway?];
+
+        let [api, dns_udp, dns_tcp, http, https, gateway] = sockets.each_ref().map(local_address);
         let ports = DataplanePorts {
-            api: api.port(),
+            api: api?.port(),
             dns_udp: dns_udp?.port(),
             dns_tcp: dns_tcp?.port(),
             http: http?.port(),
             https: https?.port(),
+            gateway: gateway?.port(),
         };
-        Ok(Self { sockets, gateway: api.ip(), ports })
+        Ok(Self { sockets, gateway: address, ports })
     }
 
     /// Returns the descriptors in the order of [`NAMES`].
-    pub fn descriptors(&self) -> [RawFd; 5] {
+    pub fn descriptors(&self) -> [RawFd; NAMES.len()] {
         self.sockets.each_ref().map(Socket::as_raw_fd)
     }
 
     /// Duplicates the sockets that the edge process serves.
     pub fn for_edge(&self) -> io::Result<ingress::Sockets> {
-        let [.., http, https] = &self.sockets;
+        let [.., http, https, gateway] = &self.sockets;
         Ok(ingress::Sockets {
             http: http.try_clone()?.into(),
             https: https.try_clone()?.into(),
+            gateway: gateway.try_clone()?.into(),
             dns_port: self.ports.dns_udp,
         })
     }
@@ -89,5 +100,27 @@ impl DataplaneListeners {
             dns_udp: tokio::net::UdpSocket::from_std(dns_udp.try_clone()?.into())?,
             dns_tcp: tcp(dns_tcp)?,
         })
+    }
+}
+
+fn local_address(socket: &Socket) -> io::Result<SocketAddr> {
+    socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("a descriptor is not an IP socket"))
+}
+
+#[test]
+fn the_sockets_of_another_version_keep_their_ports() {
+    let old = DataplaneListeners::bind([127, 0, 0, 1].into()).unwrap();
+    let inherit = |count: usize, extra: Option<Socket>| {
+        let copies = old.sockets[..count].iter().map(|socket| socket.try_clone().unwrap());
+        DataplaneListeners::from_descriptors(copies.chain(extra).map(OwnedFd::from).collect())
+    };
+    let elsewhere = || Some(sockets::listening(([127, 0, 0, 2], 0).into()).unwrap());
+
+    assert_eq!(inherit(NAMES.len(), elsewhere()).unwrap().ports, old.ports, "a later version");
+    assert!(inherit(MIN_SOCKETS - 1, None).is_err());
+    for stale in [None, elsewhere()] {
+        let upgraded = inherit(MIN_SOCKETS, stale).unwrap();
+        assert_eq!(DataplanePorts { gateway: old.ports.gateway, ..upgraded.ports }, old.ports);
+        std::net::TcpStream::connect((old.gateway, upgraded.ports.gateway)).expect("the new socket listens");
     }
 }

@@ -196,10 +196,12 @@ impl DataplaneControlServer {
         let node_ports = watch::Sender::new(state.node_ports);
         let (problems, queued_problems) = ProxyProblemReporter::new();
         let suspects = watch::Sender::new(state.suspects);
+        let edge = watch::Sender::new(ingress::Status::Starting);
 
         let channels = ports::Channels {
             view: view.subscribe(),
             node_ports: node_ports.subscribe(),
+            edge: edge.subscribe(),
             problems: problems.clone(),
             connections: drain.connections.clone(),
         };
@@ -210,7 +212,7 @@ impl DataplaneControlServer {
             node_ports,
             has_rules: watch::Sender::new(!state.floating.held.is_empty()),
             is_starting: watch::Sender::new(false),
-            edge: watch::Sender::default(),
+            edge,
             floating: watch::Sender::new(state.floating),
             suspects,
             hints,

@@ -36,7 +36,7 @@ pub fn take_stored_listeners() -> Option<DataplaneListeners> {
             passed.insert(name, descriptor);
         }
     }
-    DataplaneListeners::from_descriptors(NAMES.iter().filter_map(|name| passed.remove(name)).collect())
+    DataplaneListeners::from_descriptors(NAMES.iter().map_while(|name| passed.remove(name)).collect())
         .inspect_err(|error| tracing::warn!(%error, "ignoring the sockets from systemd's file descriptor store"))
         .ok()
 }

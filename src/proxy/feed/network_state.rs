@@ -116,7 +116,13 @@ impl NetworkState {
         slices: "slice/" => Slice(pb::Slice),
         policies: "policy/" => Policy(pb::Policy),
         peers peer: "pod/" => Pod(pb::PolicyPeer),
-        ingresses ingress: "ingress/" => Ingress(pb::Ingress),
+        ingresses: "ingress/" => Ingress(pb::Ingress),
+        gateways gateway: "gateway/" => Gateway(pb::RoutingModel),
+    }
+
+    /// Returns the item with this feed key.
+    pub fn item(&self, key: &str) -> Option<&Item> {
+        self.items.get(key).map(|item| &**item)
     }
 
     fn below(&self, begin: String) -> impl Iterator<Item = (&str, &Item)> {
@@ -297,11 +303,14 @@ impl NetworkState {
         self.below(prefix.to_owned()).fold(0, |sum, (key, item)| sum ^ item_digest(key, item))
     }
 
+    /// Returns a digest of the item with this feed key, or 0 if there is none.
+    pub fn digest_of(&self, key: &str) -> u64 {
+        self.item(key).map_or(0, |item| item_digest(key, item))
+    }
+
     /// Returns a digest of one Service and its EndpointSlices.
     pub fn service_digest(&self, service: &str) -> u64 {
-        let key = format!("service/{service}");
-        let own = self.items.get(key.as_str()).map_or(0, |item| item_digest(&key, item));
-        own ^ self.digest_below(&format!("slice/{service}/"))
+        self.digest_of(&format!("service/{service}")) ^ self.digest_below(&format!("slice/{service}/"))
     }
 
     /// Returns the keys that differ from `old`, in time proportional to their number.

@@ -10,6 +10,7 @@
 pub mod api;
 mod arp;
 mod election;
+mod gateways;
 mod interfaces;
 mod manager;
 pub mod services;

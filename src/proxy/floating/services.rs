@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use base::task::blocking;
 use rpc::pb::Builtin;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::gateways::{GatewayIndex, Summary};
 use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
 use crate::feed::network_state::{ChangedKeys, NetworkState, parse_valid};
 use crate::ingress;
-use crate::ports::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
 use crate::sockets::Drain;
@@ -43,7 +44,8 @@ impl SuspicionTimers {
 struct DigestCache {
     services: BTreeMap<String, u64>,
     /// The digest of all Ingresses and their Secrets, and the Services that they name.
-    ingresses: Option<(u64, BTreeSet<String>)>,
+    ingresses: Option<Summary>,
+    gateways: GatewayIndex,
 }
 
 impl DigestCache {
@@ -56,22 +58,41 @@ impl DigestCache {
         }
     }
 
+    /// Updates the summaries of Gateways, without delaying the other tasks of this thread.
+    async fn index_gateways(&mut self, view: &NetworkState) {
+        let index = std::mem::take(&mut self.gateways);
+        if view.gateways("").next().is_some() {
+            let view = view.clone();
+            self.gateways = blocking(move || index.updated(&view)).await;
+        }
+    }
+
     fn get(&mut self, view: &NetworkState, service: &str) -> u64 {
         let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
         let own = digest_of(service);
-        if view.service(service).is_none_or(|service| service.builtin() != Builtin::Ingress) {
-            return own;
-        }
-        let (routes, backends) = self.ingresses.get_or_insert_with(|| {
-            let backends = view.ingresses("").flat_map(|(name, ingress)| {
-                let namespace = name.split('/').next().unwrap_or_default();
-                let route = rpc::routes::decode(ingress);
-                Vec::from_iter(route.services().map(|service| format!("{namespace}/{service}")))
-            });
-            (view.digest_below("ingress/") ^ view.digest_below("secret/"), backends.collect())
-        });
-        backends.iter().fold(own ^ *routes, |sum, backend| sum ^ digest_of(backend))
+        let routes = match view.service(service).map(|service| service.builtin()) {
+            Some(Builtin::Ingress) => Some(&*self.ingresses.get_or_insert_with(|| summarize_ingresses(view))),
+            Some(Builtin::Gateway) => self.gateways.get(service),
+            _ => None,
+        };
+        let Some(routes) = routes else { return own };
+        routes.backends.iter().fold(own ^ routes.digest, |sum, backend| sum ^ digest_of(backend))
     }
+}
+
+fn summarize_ingresses(view: &NetworkState) -> Summary {
+    let backends = view.ingresses("").flat_map(|(name, ingress)| {
+        let namespace = name.split('/').next().unwrap_or_default();
+        let route = rpc::routes::decode(ingress);
+        Vec::from_iter(route.services().map(|service| format!("{namespace}/{service}")))
+    });
+    Summary { digest: view.digest_below("ingress/") ^ view.digest_below("secret/"), backends: backends.collect() }
+}
+
+/// Returns whether the edge serves one of the Services `names`.
+fn needs_edge(view: &NetworkState, names: &[&str]) -> bool {
+    let mut services = names.iter().filter_map(|name| view.service(name));
+    services.any(|service| matches!(service.builtin(), Builtin::Ingress | Builtin::Gateway))
 }
 
 /// Returns whether `services` have endpoints that serve, and all of them are on suspected nodes.
@@ -155,11 +176,18 @@ fn candidacy(
 
     let mut targets = Vec::new();
     for name in names {
-        match (view.service(name)?.builtin(), &digests.ingresses) {
-            (Builtin::None, _) => targets.push(*name),
-            (Builtin::Ingress, Some((_, backends))) => targets.extend(backends.iter().map(String::as_str)),
-            _ => {}
-        }
+        let routes = match view.service(name)?.builtin() {
+            Builtin::Ingress => digests.ingresses.as_ref(),
+            Builtin::Gateway => digests.gateways.get(name),
+            Builtin::Api | Builtin::Dns => continue,
+            Builtin::None => {
+                targets.push(*name);
+                continue;
+            }
+        };
+        // The state that an earlier version has handed over has a Gateway's Service, but not the Gateway.
+        let Some(routes) = routes else { return Some(Candidate::LAST_RESORT) };
+        targets.extend(routes.backends.iter().map(String::as_str));
     }
     let is_cut_off = are_unreachable(view, suspects, targets.into_iter());
     Some(if is_cut_off { Candidate::LAST_RESORT } else { candidate })
@@ -175,7 +203,7 @@ pub struct Channels {
     pub has_rules: watch::Receiver<bool>,
     /// Whether this node's pods are still starting after a reboot, although they count as ready endpoints.
     pub is_starting: watch::Receiver<bool>,
-    /// The state of the process that serves Ingresses.
+    /// The state of the process that serves Ingresses and Gateways.
     pub edge: watch::Receiver<ingress::Status>,
     /// The nodes that this node cannot reach.
     pub suspects: watch::Receiver<Suspects>,
@@ -220,6 +248,9 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
             let changes = view.changes_since(&old);
             digests.invalidate(&changes);
+            if changes.any("") {
+                digests.index_gateways(&view).await;
+            }
             for name in changes.with_prefix("service/") {
                 services.remove(name);
                 services.extend(
@@ -235,7 +266,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             let all = groups.iter().filter_map(|(address, names)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
                 let candidate = candidacy(&view, &node, names, is_informed, unreachable, &mut digests)?;
-                let can_serve = can_serve && !(edge_fails && names.contains(&INGRESS_SERVICE));
+                let can_serve = can_serve && !(edge_fails && needs_edge(&view, names));
                 Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
@@ -287,6 +318,40 @@ mod tests {
 
     use super::*;
     use crate::bench::{service, slice};
+    use crate::floating::gateways::tests::{gateway, route};
+
+    #[tokio::test]
+    async fn a_gateway_prefers_a_node_that_knows_it_and_reaches_a_backend() {
+        let edge = pb::Service { builtin: Builtin::Gateway.into(), external_local: true, ..service("10.96.0.2") };
+        let pod_on = |node: &str| {
+            let mut pods = slice(["10.244.1.2".to_owned()].into_iter());
+            pods.endpoints[0].node = node.into();
+            Item::Slice(pods)
+        };
+        let suspects = Suspects::from_iter(["lost"]);
+        let mut view = NetworkState::default();
+        let mut digests = DigestCache::default();
+        view.set("node/here", Some(Item::Node(pb::NodeNetwork::default())));
+
+        let mut previous = None;
+        for (key, item, is_last_resort) in [
+            ("service/b/edge", Item::Service(edge), true),
+            ("gateway/b/public", gateway(), false),
+            ("httproute/a/site", route("b/public"), false),
+            ("slice/a/web/1", pod_on("there"), false),
+            ("slice/a/web/1", pod_on("lost"), true),
+        ] {
+            let old = view.clone();
+            view.set(key, Some(item));
+            digests.invalidate(&view.changes_since(&old));
+            digests.index_gateways(&view).await;
+
+            let candidate = candidacy(&view, "here", &["b/edge"], true, &suspects, &mut digests).unwrap();
+            assert_eq!(candidate == Candidate::LAST_RESORT, is_last_resort, "{key}");
+            assert_ne!(previous.replace(candidate), Some(candidate), "{key} changes the digest");
+        }
+        assert!(needs_edge(&view, &["b/edge"]));
+    }
 
     #[test]
     fn a_node_that_reaches_no_backend_is_the_last_resort() {

@@ -1,5 +1,5 @@
-//! The dataplane's supervisor of the [edge] process, which serves Ingresses. It starts one when the cluster has
-//! an Ingress, sends it the network feed, and replaces it when it exits, hangs or exceeds its memory limit.
+//! The dataplane's supervisor of the [edge] process, which serves Ingresses and Gateways. It starts one when the
+//! cluster has either, sends it the network feed, and replaces it when it exits, hangs or exceeds its memory limit.
 //!
 //! **Invariant:** nothing else in the dataplane waits for the edge or trusts its reports. The listening sockets stay
 //! open here, so clients wait for the next edge instead of being refused.
@@ -98,7 +98,8 @@ impl Supervisor {
     async fn keep_running(&self) {
         let Channels { problems, status, drain, .. } = &self.channels;
         let mut views = self.channels.view.clone();
-        let is_needed = |view: &NetworkState| view.service(INGRESS_SERVICE).is_some();
+        let is_needed =
+            |view: &NetworkState| view.service(INGRESS_SERVICE).is_some() || view.gateways("").next().is_some();
         if !is_needed(&views.borrow()) {
             publish(status, Status::Ready);
             drain.shutdown.run_until_cancelled(async { views.wait_for(is_needed).await.is_ok() }).await;

@@ -26,6 +26,8 @@ pub struct Sockets {
     pub http: OwnedFd,
     /// The listening socket for HTTPS.
     pub https: OwnedFd,
+    /// The listening socket for all ports of all Gateways.
+    pub gateway: OwnedFd,
     /// The UDP port of the cluster's DNS server.
     pub dns_port: u16,
 }
@@ -46,10 +48,11 @@ impl Process {
 
         let http = sockets.http.as_raw_fd();
         let https = sockets.https.as_raw_fd();
+        let gateway = sockets.gateway.as_raw_fd();
         // SAFETY: the descriptors are open in the child, and fcntl is async-signal-safe.
         unsafe {
             command.pre_exec(move || {
-                for descriptor in [http, https] {
+                for descriptor in [http, https, gateway] {
                     fcntl(BorrowedFd::borrow_raw(descriptor), FcntlArg::F_SETFD(FdFlag::empty()))?;
                 }
                 Ok(())
@@ -60,7 +63,8 @@ impl Process {
         task::spawn("edge-stderr", child::log_stderr(child.stderr.take(), child.id()));
 
         let memory_limit = (nix::sys::sysinfo::sysinfo()?.ram_total() / 4).clamp(MIN_MEMORY_BYTES, MAX_MEMORY_BYTES);
-        protocol::send(&mut stream, &Setup { http, https, dns_port: sockets.dns_port.into(), memory_limit }).await?;
+        let setup = Setup { http, https, gateway, dns_port: sockets.dns_port.into(), memory_limit };
+        protocol::send(&mut stream, &setup).await?;
         tracing::info!(pid = child.id(), memory_limit_mib = memory_limit >> 20, "started the edge process");
         Ok((Self { child, memory_limit }, stream))
     }

@@ -1,4 +1,4 @@
-//! Sums the edge's responses by rule and status, and renders them for Prometheus. A series ends with its Ingress.
+//! Sums the edge's responses by rule and status, and renders them for Prometheus. A series ends with its object.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,25 @@ use crate::feed::network_state::NetworkState;
 const MAX_SERIES: usize = 50_000;
 const MAX_LABEL_BYTES: usize = 2048;
 
-/// Returns whether `route` is the feed key of an existing Ingress, or empty.
+/// The kinds about which the edge may report, by the first segment of their feed keys.
+const KINDS: [(&str, &str); 6] = [
+    ("ingress", "Ingress"),
+    ("gateway", "Gateway"),
+    ("httproute", "HTTPRoute"),
+    ("grpcroute", "GRPCRoute"),
+    ("tlsroute", "TLSRoute"),
+    ("backendtlspolicy", "BackendTLSPolicy"),
+];
+
+/// Splits a feed key into one of [`KINDS`] and `NAMESPACE/NAME`.
+fn split_kind(key: &str) -> Option<(&'static str, &str)> {
+    let (prefix, name) = key.split_once('/')?;
+    KINDS.iter().find(|(known, _)| *known == prefix).map(|(_, kind)| (*kind, name))
+}
+
+/// Returns whether `route` is the feed key of an existing object that the edge serves, or empty.
 pub fn is_current(view: &NetworkState, route: &str) -> bool {
-    route.is_empty() || route.strip_prefix("ingress/").is_some_and(|name| view.ingress(name).is_some())
+    route.is_empty() || (split_kind(route).is_some() && view.item(route).is_some())
 }
 
 /// The sums by their Prometheus labels.
@@ -38,7 +54,7 @@ impl ResponseCounts {
         std::mem::take(&mut self.0).into_values().collect()
     }
 
-    /// Forgets deleted Ingresses, and returns the other series in Prometheus text format.
+    /// Forgets deleted objects, and returns the other series in Prometheus text format.
     pub fn render(&mut self, view: &NetworkState) -> String {
         self.0.retain(|_, sum| is_current(view, &sum.route));
 
@@ -53,10 +69,16 @@ impl ResponseCounts {
 }
 
 fn labels(Responses { route, host, path, status, .. }: &Responses) -> String {
-    let (namespace, name) = route.strip_prefix("ingress/").and_then(|name| name.split_once('/')).unwrap_or_default();
+    let (kind, name) = split_kind(route).unwrap_or(("Ingress", ""));
+    let (namespace, name) = name.split_once('/').unwrap_or_default();
     let escape = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     let [namespace, name, host, path] = [namespace, name, host, path].map(escape);
-    format!(r#"namespace="{namespace}",ingress="{name}",host="{host}",path="{path}",status="{status}""#)
+
+    let object = match kind {
+        "Ingress" => format!(r#"ingress="{name}""#),
+        _ => format!(r#"kind="{kind}",name="{name}""#),
+    };
+    format!(r#"namespace="{namespace}",{object},host="{host}",path="{path}",status="{status}""#)
 }
 
 #[test]
@@ -70,4 +92,18 @@ fn a_series_is_summed_and_escaped_and_ends_with_its_ingress() {
 
     assert!(counts.render(&view).contains(r#"{namespace="a",ingress="web",host="",path="/\"\n",status="502"} 2"#));
     assert!(!counts.render(&NetworkState::default()).contains("web"));
+}
+
+#[test]
+fn a_route_has_its_kind_as_a_label_and_other_items_have_no_series() {
+    use rpc::pb::feed_item::Item;
+    let mut view = NetworkState::default();
+    view.set("httproute/a/web", Some(Item::RouteSet(Default::default())));
+    view.set("service/a/web", Some(Item::Service(Default::default())));
+    let keys = ["httproute/a/web", "grpcroute/a/web", "service/a/web"];
+    let mut counts = ResponseCounts::default();
+    counts.add(keys.map(|key| Responses { route: key.into(), ..Default::default() }).into());
+
+    assert!(counts.render(&view).contains(r#"{namespace="a",kind="HTTPRoute",name="web",host="""#));
+    assert_eq!(counts.take().len(), 1);
 }

@@ -25,8 +25,13 @@ pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) ->
     // Only nodes may reach the failure detector. Docker masquerades a flow that starts before the sender's table
     // exists, so every address of a node counts.
     let detector = format!("meta l4proto {{ tcp, udp }} th dport {}", reachability::PORT);
-    let tcp_ports =
-        BTreeSet::from([dataplane_ports.api, dataplane_ports.dns_tcp, dataplane_ports.http, dataplane_ports.https]);
+    let tcp_ports = BTreeSet::from([
+        dataplane_ports.api,
+        dataplane_ports.dns_tcp,
+        dataplane_ports.http,
+        dataplane_ports.https,
+        dataplane_ports.gateway,
+    ]);
     let tcp_ports = Vec::from_iter(tcp_ports.iter().map(ToString::to_string)).join(", ");
     let input = format!(
         r#"type filter hook input priority -160

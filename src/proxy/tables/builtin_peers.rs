@@ -1,5 +1,6 @@
 //! Decides which servers of the dataplane an egress rule allows. Policies are written for Kubernetes, so DNS and the
 //! Ingress count as pods in `kube-system` at the node's gateway address, and the API forwarder counts as the masters.
+//! Gateways count as further ports of the Ingress.
 //!
 //! **Invariant:** these servers get a verdict before the other rules of a policy, which would match the random ports
 //! on which they really listen.
@@ -37,13 +38,38 @@ fn named_port_group(name: &str, protocol: Protocol) -> u64 {
     u64::from_le_bytes(digest(&format!("\0||{name}/{}", protocol.as_str_name())))
 }
 
+/// Returns the nftables expression that matches the connections to one socket of the dataplane.
+pub fn listener(network: &NodeNetworkConfig, protocol: Protocol, port: u16) -> String {
+    let address = gateway(network.subnet);
+    let (ip, _) = network.family_keywords();
+    format!("meta l4proto {} ct reply {ip} saddr {address} ct reply proto-src {port}", protocol_name(protocol))
+}
+
+/// Returns the first and last port of each range in which an egress rule allows Gateways. Their listeners share one
+/// socket, so these apply to a connection's original destination.
+pub fn gateway_ports(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<(u32, u32)> {
+    let address = gateway(network.subnet);
+    if !(rule.anyone || rule.ingress || rule.blocks.iter().any(|block| covers(block, address, &[]))) {
+        return Vec::new();
+    }
+    if rule.ports.is_empty() {
+        return vec![(0, u16::MAX.into())];
+    }
+
+    let [http, https] = ["http", "https"].map(|name| named_port_group(name, Protocol::Tcp));
+    let range = |port: &pb::PolicyPort| match port.group {
+        Some(group) if group == http => Some((80, 80)),
+        Some(group) if group == https => Some((443, 443)),
+        None if port.protocol() == Protocol::Tcp => Some((port.first, port.last)),
+        _ => None,
+    };
+    rule.ports.iter().filter_map(range).collect()
+}
+
 /// Returns DNS over UDP and TCP, the API, and the Ingress over HTTP and HTTPS.
 pub fn all(network: &NodeNetworkConfig, ports: DataplanePorts, view: &NetworkState) -> [BuiltinPeer; 5] {
     let address = gateway(network.subnet);
-    let (ip, _) = network.family_keywords();
-    let listener = |protocol, port: u16| {
-        format!("meta l4proto {} ct reply {ip} saddr {address} ct reply proto-src {port}", protocol_name(protocol))
-    };
+    let listener = |protocol, port| listener(network, protocol, port);
     let fallback = |protocol| format!("meta l4proto {} ct mark & {FALLBACK_MARK} != 0", protocol_name(protocol));
 
     let dns_address = dns_fallback::cluster_ip(network, view);
@@ -141,6 +167,12 @@ mod tests {
         view.set("slice/default/kubernetes/1", Some(Item::Slice(masters)));
 
         let peers = all(&test_network_config(), DataplanePorts::default(), &view);
+        let ranges = gateway_ports(&test_network_config(), rule);
+        for (ingress, port) in [(&peers[3], 80), (&peers[4], 443)] {
+            let allows_gateways = ranges.iter().any(|(first, last)| (*first..=*last).contains(&port));
+            assert_eq!(allows_gateways, ingress.is_allowed_by(rule), "Gateways differ from the Ingress: {rule:?}");
+        }
+
         let named = ["udp", "tcp", "api", "http", "https"].into_iter().zip(peers);
         Vec::from_iter(named.filter(|(_, peer)| peer.is_allowed_by(rule)).map(|(name, _)| name)).join(" ")
     }

@@ -90,6 +90,8 @@ pub struct DataplanePorts {
     pub http: u16,
     /// HTTPS port of the Ingress proxy.
     pub https: u16,
+    /// TCP port for all listeners of all Gateways, which the edge tells apart by their original destination.
+    pub gateway: u16,
 }
 
 /// Returns the name of the nftables table of the node that has this pod bridge.
@@ -293,8 +295,10 @@ impl NftablesRuleSet {
                 let cost = view.service(&name).map(ServiceCost::estimate);
                 *entries += cost.map_or(0, |cost| cost.entries(view.endpoints(&name).count()));
             }
-            let is_builtin = inputs.view.service(&name).is_some_and(|service| service.builtin() != Builtin::None);
-            if self.quarantined.contains(namespace_of(&name)) && !is_builtin {
+            // A Gateway's Service belongs to a tenant, and so may be the cause of the quarantine.
+            let builtin = inputs.view.service(&name).map(|service| service.builtin());
+            let is_exempt = matches!(builtin, Some(Builtin::Api | Builtin::Dns | Builtin::Ingress));
+            if self.quarantined.contains(namespace_of(&name)) && !is_exempt {
                 continue;
             }
             let key = format!("service/{name}");

@@ -45,6 +45,8 @@ struct RuleMatch {
 struct CompiledRules {
     /// The indexes of the built-in peers that it allows.
     builtin: BTreeSet<usize>,
+    /// The set literal of the ports on which it allows connections to Gateways.
+    gateway_ports: Option<String>,
     /// The ports and the peers of each rule that has both.
     rules: Vec<(Vec<RuleMatch>, Vec<RuleMatch>)>,
 }
@@ -162,6 +164,7 @@ pub fn fragment(
 ) -> (NftablesFragment, BTreeSet<u64>) {
     let (policies, isolated) = isolated_pods(network, inputs, namespace);
     let builtin = builtin_peers::all(network, dataplane_ports, &inputs.view);
+    let gateways = builtin_peers::listener(network, Protocol::Tcp, dataplane_ports.gateway);
     let out = NftablesFragment::default();
     let groups = BTreeSet::new();
     let mut compiled = BTreeMap::new();
@@ -181,13 +184,19 @@ pub fn fragment(
             lines += &peer.rules(all.iter().any(|allowed| allowed.builtin.contains(&index)));
         }
 
+        let mut gateway_lines = String::new();
         let mut count = 0;
         for (index, allowed) in indexes.iter().zip(all) {
-            if let Err(limit) = writer.allow(allowed, &mut lines, &mut count) {
+            let written = writer.allow(allowed, &mut lines, &mut count);
+            if let Err(limit) = written.and_then(|()| writer.allow_gateways(allowed, &mut gateway_lines)) {
                 let message = format!("spec.{} allows only a part of its traffic, because {limit}", direction.name());
                 problems.insert(format!("policy/{}", policies[*index].0), ("PolicyTooLarge", message));
                 break;
             }
+        }
+        if direction == NetworkPolicyDirection::Egress {
+            let chain = writer.out.shared_chain("to-gateways", &format!("{gateway_lines}drop"));
+            lines.insert_str(0, &format!("{gateways} goto {chain}\n"));
         }
         add_chain(&mut writer.out, direction, &pods, &lines);
     }
@@ -203,7 +212,11 @@ impl CompiledRules {
     ) -> Self {
         let is_allowed = |index: &usize| rules.iter().any(|rule| builtin[*index].is_allowed_by(rule));
         let matches = rules.iter().map(|rule| (port_matches(network, rule), peer_matches(network, rule, direction)));
+        let egress = if direction == NetworkPolicyDirection::Egress { rules } else { &[] };
+        let ranges = egress.iter().flat_map(|rule| builtin_peers::gateway_ports(network, rule));
+        let ranges = ranges.map(|(first, last)| (first.into(), last.into())).collect();
         Self {
+            gateway_ports: range_set_literal(ranges, |number| number.to_string()),
             builtin: (0..builtin.len()).filter(is_allowed).collect(),
             rules: matches
                 .filter(|(ports, peers)| !ports.is_empty() && !peers.is_empty())
@@ -281,9 +294,7 @@ impl ChainWriter<'_> {
                 if *count >= MAX_RULES_PER_POD {
                     return Err(TruncationReason::RulesPerPod);
                 }
-                let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
-                self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(bytes).ok_or(TruncationReason::NamespaceBytes)?;
+                self.charge(port.text.len() + peer.text.len())?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
                         self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));
@@ -293,6 +304,22 @@ impl ChainWriter<'_> {
                 *count += 1;
             }
         }
+        Ok(())
+    }
+
+    /// Appends the rule of one policy to the chain that only connections to Gateways visit.
+    fn allow_gateways(&mut self, allowed: &CompiledRules, lines: &mut String) -> Result<(), TruncationReason> {
+        if let Some(ports) = &allowed.gateway_ports {
+            self.charge(ports.len())?;
+            *lines += &format!("meta l4proto tcp ct original proto-dst {ports} return\n");
+        }
+        Ok(())
+    }
+
+    /// Takes one rule from the namespace's budget.
+    fn charge(&mut self, text_bytes: usize) -> Result<(), TruncationReason> {
+        let remaining = self.remaining_bytes.checked_sub(text_bytes + RULE_OVERHEAD_BYTES);
+        self.remaining_bytes = remaining.ok_or(TruncationReason::NamespaceBytes)?;
         Ok(())
     }
 }

@@ -77,6 +77,9 @@ fn dataplane_port(own: DataplanePorts, service: &pb::Service, port: &pb::Port) -
         Builtin::Dns => own.dns_tcp,
         Builtin::Ingress if port.name == "https" => own.https,
         Builtin::Ingress => own.http,
+        Builtin::Gateway if port.protocol() == Protocol::Tcp => own.gateway,
+        // A tenant can edit this Service, and the same number may be another server's UDP port.
+        Builtin::Gateway => return None,
     })
 }
 

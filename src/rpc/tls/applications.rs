@@ -40,6 +40,19 @@ pub struct Site {
     pub config: Arc<ServerConfig>,
     /// Whether a handshake takes too long for a thread that serves requests.
     pub is_slow: bool,
+    /// The names and wildcards of its certificate.
+    names: Arc<[String]>,
+}
+
+impl Site {
+    /// Returns whether its certificate is valid for `host`.
+    pub fn has_name(&self, host: &str) -> bool {
+        let domain = host.split_once('.').map_or("", |(_, domain)| domain);
+        self.names.iter().any(|name| match name.strip_prefix("*.") {
+            Some(wildcard) => wildcard.eq_ignore_ascii_case(domain),
+            None => name.eq_ignore_ascii_case(host),
+        })
+    }
 }
 
 /// Parses the certificate chain and the key of a site.
@@ -69,7 +82,9 @@ pub fn web_server(credential: &CertifiedKeyPem) -> Result<Site, SiteError> {
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
     config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec(), b"http/1.0".to_vec()];
-    Ok(Site { config: Arc::new(config), is_slow })
+    // A certificate without readable names is still presented.
+    let names = inspect::server_names(&credential.certificate_pem, "").unwrap_or_default();
+    Ok(Site { config: Arc::new(config), is_slow, names: names.into() })
 }
 
 /// Returns a TLS client configuration for HTTP/1.1 to pods. It accepts any server certificate, as Kubernetes' probes

@@ -6,6 +6,7 @@
 //! certificate has, and a Raft member by its own name.
 
 mod applications;
+mod bundle;
 mod fallback;
 
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use crate::identity::AuthenticatedCertIdentity;
 use crate::pki::grace::GracePeriod;
 use crate::pki::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
 pub use applications::{Site, SiteError, pod_client, web_server};
+pub use bundle::CaBundle;
 
 /// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
@@ -334,9 +336,7 @@ pub fn api_client(
 /// Fails if the CA certificate is malformed.
 pub fn clock_client(client_issuer_pem: &str) -> Result<Arc<ClientConfig>, PkiError> {
     let issuers = roots(&[("client", client_issuer_pem)])?;
-    let chains = rustls::client::WebPkiServerVerifier::builder_with_provider(issuers, provider()).build();
-    let chains = chains.map_err(|cause| PkiError::malformed("the client issuer", cause))?;
-    let verifier = CaBundleVerifier { trusted: Vec::new(), chains, ignores_dates: true };
+    let verifier = bundle::Verifier::ignoring_dates(CaBundle::from_roots(issuers));
 
     let mut config = Arc::unwrap_or_clone(api_client(client_issuer_pem, None)?);
     config.dangerous().set_certificate_verifier(Arc::new(verifier));
@@ -372,6 +372,10 @@ pub(crate) fn unverified_client() -> Result<Arc<ClientConfig>, PkiError> {
 /// # Errors
 /// When this machine has no root certificates.
 pub fn web_client() -> Result<ClientConfig, PkiError> {
+    web_client_with(system_roots()?)
+}
+
+fn system_roots() -> Result<RootCertStore, PkiError> {
     let mut store = RootCertStore::empty();
     // `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's locations.
     // Unreadable certificates are ignored as long as there are others.
@@ -382,7 +386,7 @@ pub fn web_client() -> Result<ClientConfig, PkiError> {
             "none found; install `ca-certificates`, or correct SSL_CERT_FILE and SSL_CERT_DIR",
         ));
     }
-    web_client_with(store)
+    Ok(store)
 }
 
 /// As [`web_client`], but trusts only the certificates in the PEM file `path`. Blocks.
@@ -447,75 +451,14 @@ pub fn backend_client(
     trust: BackendTrust,
     credential: Option<&CertifiedKeyPem>,
 ) -> Result<Arc<ClientConfig>, PkiError> {
-    let mut config = Arc::unwrap_or_clone(pod_client()?);
-    if let BackendTrust::Certificates(trusted) = trust {
-        let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(trusted.iter().cloned());
-        let chains = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider()).build();
-        let chains = chains.map_err(|cause| PkiError::malformed("the caBundle", cause))?;
-        config.dangerous().set_certificate_verifier(Arc::new(CaBundleVerifier {
-            trusted,
-            chains,
-            ignores_dates: false,
-        }));
-    }
+    let mut config = match trust {
+        BackendTrust::Any => Arc::unwrap_or_clone(pod_client()?),
+        BackendTrust::Certificates(trusted) => CaBundle::new(trusted, "the caBundle")?.client(&[])?,
+    };
     if let Some(credential) = credential {
         config.client_auth_cert_resolver = Arc::new(ReloadableCertificate::new(credential, "front-proxy")?);
     }
     Ok(Arc::new(config))
-}
-
-/// Verifies a server like Go does: a certificate that is itself in the bundle needs no chain, and may be a CA.
-#[derive(Debug)]
-struct CaBundleVerifier {
-    trusted: Vec<CertificateDer<'static>>,
-    chains: Arc<rustls::client::WebPkiServerVerifier>,
-    /// Whether a certificate is verified as of the start of its validity, and not of the current time.
-    ignores_dates: bool,
-}
-
-impl ServerCertVerifier for CaBundleVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let start = self.ignores_dates.then(|| u64::try_from(inspect::validity(leaf)?.not_before).ok()).flatten();
-        let now = start.map_or(now, |start| UnixTime::since_unix_epoch(Duration::from_secs(start)));
-
-        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let is_trusted = self.trusted.iter().any(|trusted| trusted[..] == leaf[..]);
-        if is_trusted && inspect::validity(leaf).is_some_and(|validity| validity.is_valid_at(seconds)) {
-            rustls::client::verify_server_name(&rustls::server::ParsedCertificate::try_from(leaf)?, name)?;
-            return Ok(ServerCertVerified::assertion());
-        }
-        self.chains.verify_server_cert(leaf, intermediates, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
-    }
 }
 
 #[derive(Debug)]

@@ -138,6 +138,7 @@ pub fn timeouts(annotations: &mut Annotations<'_>) -> Timeouts {
         connect_s: annotations.parse("proxy-connect-timeout", seconds),
         read_s: annotations.parse("proxy-read-timeout", seconds),
         send_s: annotations.parse("proxy-send-timeout", seconds),
+        ..Timeouts::default()
     }
 }
 

@@ -5,10 +5,9 @@
 
 mod annotations;
 mod auth;
-pub mod claims;
 mod dialects;
 mod filters;
-pub mod hosts;
+pub mod names;
 mod reachability;
 #[cfg(test)]
 mod tests;
@@ -51,7 +50,7 @@ pub fn translate(state: &State, ingress: &Ingress) -> Translation {
 
     // A canary has the paths of another Ingress, whose protections it would inherit in ingress-nginx.
     if annotations.flag("canary") == Some(true) {
-        annotations.close("canary", "hactl does not split traffic, so all of it stays with the main Ingress");
+        annotations.close("canary", "all traffic stays with the main Ingress; to split it, use an HTTPRoute");
         return Translation { route: Route::default(), errors: annotations.errors, warnings: Vec::new() };
     }
 
@@ -63,6 +62,7 @@ pub fn translate(state: &State, ingress: &Ingress) -> Translation {
         created_ms: typed::time_ms(&ingress.metadata.creation_timestamp).unwrap_or(0),
         listeners: listeners.collect(),
         rules: Vec::new(),
+        backends: Vec::new(),
         filters: filters::read(state, ingress, &mut annotations),
         protocol: filters::protocol(&mut annotations),
         timeouts: filters::timeouts(&mut annotations),
@@ -144,14 +144,14 @@ fn rules(spec: &IngressSpec, path_match: impl Fn(&str, &HTTPIngressPath) -> Path
     for rule in items(&spec.rules) {
         let host = text(&rule.host);
         for path in rule.http.iter().flat_map(|http| &http.paths) {
-            rules.push(Rule { host: host.into(), path: path_match(host, path), backend: backend(&path.backend) });
+            rules.push(Rule::new(host, path_match(host, path), backend(&path.backend)));
         }
     }
 
     if let Some(default) = &spec.default_backend {
         let hosts = BTreeSet::from_iter(items(&spec.rules).iter().map(|rule| text(&rule.host)).chain([""]));
         for host in hosts {
-            rules.push(Rule { host: host.into(), path: PathMatch::Default, backend: backend(default) });
+            rules.push(Rule::new(host, PathMatch::Default, backend(default)));
         }
     }
     rules

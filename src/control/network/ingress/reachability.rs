@@ -88,15 +88,16 @@ impl AuthUrl {
     }
 }
 
-/// Returns the other objects on which the translation of `ingress` depends. A Namespace also stands for its
-/// NetworkPolicies.
+/// Returns the other objects on which the translation of `ingress` depends. A key without a name stands for all
+/// objects of its resource and namespace.
 pub fn dependencies(ingress: &Ingress) -> Vec<Key> {
     let namespace = text(&ingress.metadata.namespace);
     let Some(url) = Annotations::new(&ingress.metadata).parse("auth-url", AuthUrl::parse) else { return Vec::new() };
+    let with_policies = |name: &str| vec![Key::namespace(name), Key::new(GROUP, "networkpolicies", name, "")];
     match url.service() {
         Some(service) if service.namespace == namespace => Vec::new(),
-        Some(service) => vec![Key::namespace(namespace), Key::namespace(&service.namespace), service],
-        None => vec![Key::namespace(namespace)],
+        Some(service) => [with_policies(namespace), with_policies(&service.namespace), vec![service]].concat(),
+        None => with_policies(namespace),
     }
 }
 

@@ -133,7 +133,7 @@ fn no_spelling_gets_around_the_claim_of_a_path() {
         PathMatch::Regex("/APP(/|$)(.*)".into()),
         PathMatch::Regex("/[a]pp/x".into()),
     ] {
-        assert_eq!(claims::route_name("", &path), "/app");
+        assert_eq!(names::route_name("", &path), "/app");
     }
 }
 

@@ -18,7 +18,7 @@ fn ports(count: u32) -> Vec<pb::Port> {
     (1..=count).map(|port| pb::Port { name: format!("p{port}"), port, ..Default::default() }).collect()
 }
 
-fn add_pod(inputs: &mut NftablesRuleInputs, namespace: &str, last: u8) {
+pub(super) fn add_pod(inputs: &mut NftablesRuleInputs, namespace: &str, last: u8) {
     let address = Ipv4Addr::new(10, 244, 0, last).into();
     let pod =
         rpc::link::LocalPod { namespace: namespace.into(), labels: BTreeMap::new(), address, host_ports: Vec::new() };

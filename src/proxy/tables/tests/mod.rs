@@ -1,6 +1,8 @@
 //! Tests of the computed rules, and that the kernel accepts them. `tests/e2e/network` tests where packets really go.
 
 #[cfg(test)]
+mod gateways;
+#[cfg(test)]
 mod limits;
 
 use std::sync::Arc;

@@ -1,7 +1,11 @@
 //! Tests of tenant isolation in the network feed: budgets, ownership of Ingress hosts, and extreme objects.
 
+mod gateways;
+mod incremental;
+mod statuses;
+
 use control::admission::{self, AdmissionOperation};
-use control::network::ingress::claims::SHARE_ANNOTATION;
+use control::network::claims::SHARE_ANNOTATION;
 use control::network::{GROUP, INGRESS_CONTROLLER};
 use control::object::private;
 use prost::Message as _;
@@ -16,6 +20,7 @@ use crate::leader::catch_panic;
 struct Fixture {
     root: State,
     compiler: FeedCompiler,
+    settings: Arc<Services>,
 }
 
 fn named(name: &str, mut object: Value) -> Value {
@@ -34,7 +39,8 @@ fn rules(routes: &[(&str, &str)]) -> Value {
 impl Fixture {
     fn new() -> Self {
         let state = State::default();
-        let mut cluster = Self { compiler: FeedCompiler::new(&state, Arc::default()), root: state };
+        let mut cluster =
+            Self { compiler: FeedCompiler::new(&state, Arc::default()), root: state, settings: Arc::default() };
         for namespace in ["a", "b", "c", "default"] {
             cluster.store("", "namespaces", named(namespace, json!({})));
         }
@@ -49,20 +55,32 @@ impl Fixture {
         self.compiler.update(&self.root);
     }
 
+    fn cx(&self) -> ReconcileContext {
+        ReconcileContext::new(&self.root, Default::default(), self.root.revision(), self.settings.clone())
+    }
+
     /// Writes an object without admission, as a master of an older version did for an Ingress.
-    fn store(&mut self, group: &str, resource: &str, mut object: Value) {
-        object["metadata"]["uid"] =
-            format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
-        let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
-        let mut put = record::put(kind, &object).expect("complete");
+    fn store(&mut self, group: &str, resource: &str, object: Value) {
+        let mut put = self.encode(group, resource, object);
         private::hide(&mut put);
         self.apply(StoreTransactionOp::put(put));
     }
 
+    fn encode(&self, group: &str, resource: &str, mut object: Value) -> state::PutObjectOp {
+        object["metadata"]["generation"] = (self.root.revision() + 1).into();
+        object["metadata"]["uid"] =
+            format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
+        record::put(self.cx().kinds.by_resource(group, resource).expect("a kind"), &object).expect("complete")
+    }
+
     /// Creates or replaces an Ingress as the API does.
     fn admit(&mut self, name: &str, ingress: Value) {
-        let kind = objects::ServedKindSet::builtin().by_resource(GROUP, "ingresses").expect("a kind");
-        let mut object = named(name, ingress);
+        self.admit_object(GROUP, "ingresses", named(name, ingress));
+    }
+
+    fn admit_object(&mut self, group: &str, resource: &str, mut object: Value) {
+        let kinds = self.cx().kinds;
+        let kind = kinds.by_resource(group, resource).expect("a kind");
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old).expect("readable"));
         let mut request = admission::AdmissionRequest {
@@ -77,7 +95,7 @@ impl Fixture {
             settings: &Default::default(),
         };
         admission::mutate(&mut request, &self.root).expect("admitted");
-        self.store(GROUP, "ingresses", object);
+        self.store(group, resource, object);
     }
 
     fn item(&self, key: &str) -> Option<Item> {

@@ -1,0 +1,119 @@
+//! Translates the objects of Gateway API to the [routing model](routing::gateway), and computes their status.
+//! `docs/reference/gateway-api.md` describes the behaviour.
+//!
+//! A translation also returns its dependencies: the keys that it has read, whether or not they exist. A key with an
+//! empty name stands for all objects of that resource in the namespace. No translation reads a status.
+//!
+//! The installed CRDs may be of any release and channel, so nothing here relies on their validation or defaults.
+//!
+//! **Invariant:** a rule, listener or policy that cannot be honoured stays in the model and is closed. Without it, a
+//! broader rule or listener would serve its requests, or they would reach the backend as plain text.
+
+pub mod backend_tls;
+pub mod cache;
+pub mod class;
+pub mod crds;
+mod fields;
+mod filters;
+pub mod listeners;
+mod matches;
+mod references;
+pub mod route;
+mod rules;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+use state::{Key, State};
+
+/// The API group of Gateway API.
+pub const GROUP: &str = "gateway.networking.k8s.io";
+/// The `spec.controllerName` of the GatewayClasses that hactl implements.
+pub const CONTROLLER: &str = "hactl.io/gateway-controller";
+/// Name of the built-in GatewayClass.
+pub const CLASS: &str = "hactl";
+/// The resource of GatewayClasses.
+pub const CLASSES: &str = "gatewayclasses";
+/// The resource of Gateways.
+pub const GATEWAYS: &str = "gateways";
+/// The resource of ReferenceGrants.
+pub const GRANTS: &str = "referencegrants";
+/// The resource of BackendTLSPolicies.
+pub const TLS_POLICIES: &str = "backendtlspolicies";
+
+/// A kind of route that hactl serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RouteKind {
+    /// HTTPRoute.
+    Http,
+    /// GRPCRoute.
+    Grpc,
+    /// TLSRoute.
+    Tls,
+}
+
+impl RouteKind {
+    /// Every kind.
+    pub const ALL: [Self; 3] = [Self::Http, Self::Grpc, Self::Tls];
+
+    /// Returns the `kind`, such as `HTTPRoute`.
+    pub const fn kind(self) -> &'static str {
+        match self {
+            Self::Http => "HTTPRoute",
+            Self::Grpc => "GRPCRoute",
+            Self::Tls => "TLSRoute",
+        }
+    }
+
+    /// Returns the resource, such as `httproutes`.
+    pub const fn resource(self) -> &'static str {
+        match self {
+            Self::Http => "httproutes",
+            Self::Grpc => "grpcroutes",
+            Self::Tls => "tlsroutes",
+        }
+    }
+
+    /// Returns the kind of a resource of [`GROUP`], if it is a route.
+    pub fn from_resource(resource: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.resource() == resource)
+    }
+}
+
+/// Returns the key of an object of [`GROUP`].
+pub fn key(resource: &str, namespace: &str, name: &str) -> Key {
+    Key::new(GROUP, resource, namespace, name)
+}
+
+/// Returns whether hactl is the controller of a Gateway's class. A class that cannot be read names no controller.
+pub fn is_builtin_gateway(state: &State, gateway: &Value) -> bool {
+    references::Resolver::new(state, "Gateway", gateway).builtin_class(&gateway["spec"]).is_some()
+}
+
+/// Returns the name of a Gateway's Service: `gateway-NAME`, or a name with a hash if that is not a DNS label.
+pub fn service_name(gateway: &str) -> String {
+    let plain = format!("gateway-{gateway}");
+    if objects::names::dns1035_label(&plain).is_empty() {
+        return plain;
+    }
+
+    let hash = hex::encode(digest(&SHA256, gateway.as_bytes()));
+    format!("gw-{:.43}-{hash:.16}", gateway.replace('.', "-"))
+}
+
+/// Returns the warnings for a client that writes an object of `resource`. Another controller's object has none.
+///
+/// Missing Services, Secrets and grants are left to the status, since they often follow in the same manifest. So are
+/// BackendTLSPolicies, which name no controller.
+pub fn warnings(state: &State, resource: &str, object: &Value) -> Vec<String> {
+    match (resource, RouteKind::from_resource(resource)) {
+        (_, Some(kind)) => route::translate(state, kind, object).warnings(),
+        (GATEWAYS, _) => listeners::translate(state, object, &|_| true).warnings(),
+        (CLASSES, _) if class::is_builtin(object) => {
+            Vec::from_iter(class::rejection(object).map(|problem| problem.warning("GatewayClass")))
+        }
+        _ => Vec::new(),
+    }
+}
