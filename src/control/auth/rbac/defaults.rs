@@ -4,6 +4,7 @@
 //! delegation. Of the roles of Kubernetes' own components, only those that charts bind exist, and only a second
 //! kube-scheduler is bound: hactl's components do not use the API, and nodes are authorized in
 //! [`crate::auth::authorizer`]. Removed API groups such as `extensions` are omitted.
+//! Unlike in Kubernetes, the user-facing roles also cover Gateway API, which hactl implements.
 //!
 //! As in Kubernetes, reconciliation restores missing rules, subjects and labels and keeps additions, unless the
 //! object's `autoupdate` annotation is `false`.
@@ -18,6 +19,7 @@ use state::{Key, State};
 
 use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, RbacPolicyRule, covers};
 use crate::auth::authorizer::{AUTHENTICATED_GROUP, MASTERS_GROUP, UNAUTHENTICATED_GROUP};
+use crate::network::gateway;
 use crate::object::{json, record};
 
 /// The label on every default role and binding.
@@ -34,6 +36,8 @@ const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "updat
 const READ_UPDATE: &[&str] = &["get", "list", "patch", "update", "watch"];
 const RECORD_EVENTS: &[&str] = &["create", "patch", "update"];
 const READ_WRITE: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+
+const ROUTES: &[&str] = &["grpcroutes", "httproutes", "tlsroutes"];
 
 /// The definition of a default ClusterRole. A ClusterRoleBinding of the same name binds its groups and users.
 struct DefaultClusterRole {
@@ -143,6 +147,8 @@ static ROLES: &[DefaultClusterRole] = &[
         rules: &[
             on("authorization.k8s.io", &["localsubjectaccessreviews"], &["create"]),
             on(GROUP, &["rolebindings", "roles"], READ_WRITE),
+            // Like a RoleBinding, these can give other namespaces access.
+            on(gateway::GROUP, &["gateways", "referencegrants"], WRITE),
         ],
         ..DefaultClusterRole::BASE
     },
@@ -188,6 +194,8 @@ static ROLES: &[DefaultClusterRole] = &[
             on("batch", &["cronjobs", "jobs"], WRITE),
             on("policy", &["poddisruptionbudgets"], WRITE),
             on("networking.k8s.io", &["ingresses", "networkpolicies"], WRITE),
+            on(gateway::GROUP, ROUTES, WRITE),
+            on(gateway::GROUP, &["backendtlspolicies"], WRITE),
             on("coordination.k8s.io", &["leases"], READ_WRITE),
             on("resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"], WRITE),
         ],
@@ -252,6 +260,8 @@ static ROLES: &[DefaultClusterRole] = &[
             on("batch", &["cronjobs", "cronjobs/status", "jobs", "jobs/status"], READ),
             on("policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"], READ),
             on("networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"], READ),
+            on(gateway::GROUP, ROUTES, READ),
+            on(gateway::GROUP, &["backendtlspolicies", "gateways", "referencegrants"], READ),
             on("resource.k8s.io", &["resourceclaims", "resourceclaims/status", "resourceclaimtemplates"], READ),
         ],
         ..DefaultClusterRole::BASE
@@ -382,6 +392,8 @@ static ROLES: &[DefaultClusterRole] = &[
             on("autoscaling", &["horizontalpodautoscalers"], READ),
             on("batch", &["cronjobs", "jobs"], READ),
             on("networking.k8s.io", &["ingresses"], READ),
+            on(gateway::GROUP, ROUTES, READ),
+            on(gateway::GROUP, &["gateways"], READ),
             on("metrics.k8s.io", &["nodes", "pods"], READ),
         ],
         ..DefaultClusterRole::BASE
@@ -623,6 +635,23 @@ mod tests {
                 )
                 .allowed
         );
+    }
+
+    #[test]
+    fn only_admin_writes_the_gateway_kinds_that_admit_other_namespaces() {
+        let writers = |resource: &str| {
+            let grants = |rule: &DefaultRule| {
+                matches!(rule, DefaultRule::Resources { group: gateway::GROUP, resources, verbs }
+                    if resources.contains(&resource) && verbs.contains(&"update"))
+            };
+            Vec::from_iter(ROLES.iter().filter(|role| role.rules.iter().any(grants)).map(|role| role.aggregate_to))
+        };
+        assert_eq!(writers("httproutes"), ["edit"]);
+        assert_eq!(writers("gateways"), ["admin"]);
+        assert_eq!(writers("referencegrants"), ["admin"]);
+        for resource in ["gatewayclasses", "gateways/status", "httproutes/status"] {
+            assert!(writers(resource).is_empty(), "{resource}");
+        }
     }
 
     #[test]
