@@ -1,6 +1,7 @@
 //! `hactl autoscale`: creates a HorizontalPodAutoscaler that scales on traffic or CPU usage.
 
 use anyhow::{Result, bail};
+use control::network::gateway::{self, RouteKind, route};
 use control::network::traffic;
 use control::object::json::items;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -26,7 +27,7 @@ pub struct AutoscaleArgs {
     /// Name of a deployment, or a reference such as `statefulset/db`
     #[arg(required = true, value_name = "NAME")]
     what: Vec<String>,
-    /// Target number of Ingress requests per second per pod
+    /// Target number of requests per second per pod, through an Ingress or a Gateway
     #[arg(long, value_name = "N", group = "load")]
     requests_per_second: Option<f64>,
     /// Target number of new Service connections per second per pod
@@ -48,6 +49,32 @@ pub struct AutoscaleArgs {
     create_flags: DryRunFlags,
     #[command(flatten)]
     scope: ConfigFlags,
+}
+
+/// Returns whether an Ingress, HTTPRoute or GRPCRoute of the namespace names the Service.
+async fn is_routed(
+    client: &kube::Client,
+    catalog: &DiscoveredApiResources,
+    namespace: &str,
+    service: &str,
+) -> Result<bool> {
+    let ingresses = read(client, &catalog.find("ingresses")?.collection_path(Some(namespace))).await?;
+    for ingress in items(&ingresses, "items") {
+        if control::network::ingress_backends(&Ingress::from_json(ingress)?).any(|one| one == service) {
+            return Ok(true);
+        }
+    }
+
+    let service = state::Key::new("", "services", namespace, service);
+    for kind in [RouteKind::Http, RouteKind::Grpc] {
+        // The kind may be missing or forbidden, and the result only decides about a warning.
+        let Ok(resource) = catalog.find(&format!("{}.{}", kind.resource(), gateway::GROUP)) else { continue };
+        let Ok(routes) = read(client, &resource.collection_path(Some(namespace))).await else { continue };
+        if items(&routes, "items").iter().any(|one| route::backends(one).contains(&service)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl AutoscaleArgs {
@@ -78,18 +105,10 @@ impl AutoscaleArgs {
         {
             let Some(rate) = rate else { continue };
             let service = self.service_of(&target, &list("services").await?)?;
-            if metric == traffic::REQUESTS
-                && !items(&list("ingresses").await?, "items")
-                    .iter()
-                    .map(Ingress::from_json)
-                    .collect::<Result<Vec<_>, _>>()?
-                    .iter()
-                    .flat_map(control::network::ingress_backends)
-                    .any(|one| one == service)
-            {
+            if metric == traffic::REQUESTS && !is_routed(&client, &catalog, namespace, &service).await? {
                 print_warning(format!(
-                    "requests are counted at an Ingress, and none leads to {service}: it keeps its pods \
-                     until one does; --connections-per-second needs none"
+                    "requests are counted at an Ingress or a route, and none in this namespace leads to {service}: \
+                     it keeps its pods until one does; --connections-per-second needs none"
                 ));
             }
             metrics.push(json!({"type": "Object", "object": {

@@ -1,6 +1,6 @@
 //! Evaluates one metric of an autoscaler: selects its samples, and returns the replica count that it recommends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::{
@@ -22,9 +22,10 @@ use super::remote::{RemoteMetricError, RemoteMetricResult, RemoteMetricSamples};
 use super::replica_calculator::{self, PodMetric, PodSample, PodTarget};
 use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
+use crate::network::gateway::{self, RouteKind, route};
 use crate::network::traffic::{self, PodTrafficRate};
 use crate::object::header::PodHeader;
-use crate::object::record;
+use crate::object::{json, record};
 use crate::timers;
 
 /// A pod that has been unready since this many milliseconds after its start has never been ready. Upstream:
@@ -33,6 +34,8 @@ const INITIAL_READINESS_DELAY_MS: i64 = 30_000;
 /// Time after a pod's start, in milliseconds, during which its CPU usage counts only while it is ready. Upstream:
 /// `--horizontal-pod-autoscaler-cpu-initialization-period`.
 const CPU_INITIALIZATION_MS: i64 = 300_000;
+/// Maximum number of other namespaces that are searched for a route to a Service.
+const MAX_GRANTED_NAMESPACES: usize = 32;
 
 /// The reason why a metric of an autoscaler is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -74,9 +77,9 @@ pub enum HpaMetricError {
     /// The metric's selector matches no Service.
     #[error("the selector ({0}) matches no Service; metrics have the one label `service`")]
     NoMatchingService(LabelSelector),
-    /// The named metric is measured at Ingresses, and none routes to the Service.
+    /// The named metric is measured at Ingresses and Gateways, and none routes to the Service.
     #[error(
-        "{} is counted at hactl's Ingresses, and none routes to the Service; {} needs none",
+        "{} is counted at hactl's Ingresses and Gateways, and none routes to the Service; {} needs none",
         .0,
         traffic::CONNECTIONS
     )]
@@ -92,7 +95,7 @@ pub enum HpaMetricError {
     /// The installed server of the metric provides no samples.
     #[error("unable to fetch metrics from the metrics API: {0}")]
     Remote(RemoteMetricError),
-    /// The record of a pod or Ingress is damaged.
+    /// The record of a pod, Ingress or route is damaged.
     #[error("an object {0}")]
     Damaged(#[from] DecodeError),
 }
@@ -288,14 +291,16 @@ impl TargetMetrics<'_> {
         }
         let is_included =
             |backend: &str| traffic::selects(&selector, backend) && service.is_none_or(|service| service == backend);
-        if [traffic::REQUESTS, traffic::LATENCY].contains(&name) && !self.has_ingress_to(is_included)? {
+        if [traffic::REQUESTS, traffic::LATENCY].contains(&name)
+            && !self.has_ingress_to(is_included)?
+            && !self.has_route_to(is_included)?
+        {
             return Err(HpaMetricError::NoIngress(name.to_owned()));
         }
         Ok(all.into_iter().flatten().filter(|flow| traffic::selects(&selector, &flow.service)).collect())
     }
 
-    /// Returns whether a built-in Ingress routes to one of the selected Services; request and latency metrics exist
-    /// only then.
+    /// Returns whether a built-in Ingress routes to one of the selected Services.
     fn has_ingress_to(&self, is_included: impl Fn(&str) -> bool) -> Result<bool, DecodeError> {
         for (_, current) in self.state.list(network::GROUP, "ingresses", Some(self.namespace)) {
             let ingress: Ingress = record::decode(current)?;
@@ -303,6 +308,34 @@ impl TargetMetrics<'_> {
                 && network::ingress_backends(&ingress).any(&is_included)
             {
                 return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether a route that is attached to a built-in Gateway sends requests to one of the selected Services.
+    fn has_route_to(&self, is_included: impl Fn(&str) -> bool) -> Result<bool, DecodeError> {
+        let mut granted = BTreeSet::new();
+        for (_, grant) in self.state.list(gateway::GROUP, gateway::GRANTS, Some(self.namespace)) {
+            let grant = record::parse(grant)?;
+            let sources = json::items(&grant, "spec.from");
+            granted.extend(sources.iter().map(|source| json::text(source, "namespace").to_owned()));
+        }
+
+        let is_selected = |service: &Key| service.namespace == self.namespace && is_included(&service.name);
+        let others = granted.iter().take(MAX_GRANTED_NAMESPACES).map(String::as_str);
+        for namespace in std::iter::once(self.namespace).chain(others) {
+            for kind in [RouteKind::Http, RouteKind::Grpc] {
+                for (_, stored) in self.state.list(gateway::GROUP, kind.resource(), Some(namespace)) {
+                    let object = record::parse(stored)?;
+                    if !route::backends(&object).iter().any(is_selected) {
+                        continue;
+                    }
+                    let translation = route::translate(self.state, kind, &object);
+                    if translation.model.is_some() && translation.services.iter().any(is_selected) {
+                        return Ok(true);
+                    }
+                }
             }
         }
         Ok(false)

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
+use crate::network::gateway;
 use crate::network::traffic::REQUESTS;
 
 /// Test fixture with an autoscaler for four pods that request 100m CPU each, behind a Service and an Ingress.
@@ -109,6 +110,31 @@ fn a_missing_metric_is_reported_and_prevents_scale_down() {
     web.world.change(&web.key, "spec.scaleTargetRef.name", "nothing".into());
     web.after(3, 0.0);
     assert!(web.world.has_event("web", "FailedGetScale"));
+}
+
+#[test]
+fn requests_count_once_a_route_is_attached_and_may_reach_the_service() {
+    for namespace in ["default", "kube-public"] {
+        let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
+        web.world.remove(&Key::new(crate::network::GROUP, "ingresses", "default", "web"));
+        web.world.enable_gateway_api();
+        let object = |spec| with(named("web", spec), "metadata.namespace", json!(namespace));
+        let rule = json!({"backendRefs": [{"namespace": "default", "name": "web", "port": 80}]});
+        let route = json!({"parentRefs": [{"name": "web"}], "rules": [rule]});
+        web.world.create(gateway::GROUP, "httproutes", object(route));
+        assert_eq!(web.after(400, 400.0), 4);
+
+        let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+        let spec = json!({"gatewayClassName": "hactl", "listeners": listeners});
+        web.world.create(gateway::GROUP, gateway::GATEWAYS, object(spec));
+        if namespace != "default" {
+            assert_eq!(web.after(400, 400.0), 4);
+            let from = json!({"group": gateway::GROUP, "kind": "HTTPRoute", "namespace": namespace});
+            let grant = json!({"from": [from], "to": [{"group": "", "kind": "Service"}]});
+            web.world.create(gateway::GROUP, gateway::GRANTS, named("web", grant));
+        }
+        assert_eq!(web.after(400, 400.0), 8);
+    }
 }
 
 #[test]
