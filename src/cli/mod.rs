@@ -108,7 +108,7 @@ enum TopLevelCommand {
     },
     #[command(hide = true)]
     Dataplane(run::DataplaneArgs),
-    /// Serve Ingresses without privileges; started automatically by the dataplane
+    /// Serve Ingresses and Gateways without privileges; started automatically by the dataplane
     #[command(hide = true)]
     Edge,
     /// Install a new binary, and restore this one if it fails; started automatically during an upgrade

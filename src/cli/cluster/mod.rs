@@ -1,6 +1,7 @@
 //! `hactl cluster …`: creates and administers a cluster of machines. The commands call any master over gRPC with the
 //! administrator's certificate; the masters implement the operations.
 
+mod enable;
 pub mod init;
 mod init_secrets;
 mod join;
@@ -31,6 +32,7 @@ pub enum ClusterCommand {
     Status(status::ClusterStatusArgs),
     Upgrade(upgrade::ClusterUpgradeArgs),
     Rebalance(rebalance::RebalanceArgs),
+    Enable(enable::EnableArgs),
     /// Manage the tokens with which machines join
     #[command(subcommand)]
     Token(security::token::JoinTokenCommand),
@@ -71,6 +73,7 @@ impl ClusterCommand {
             ClusterCommand::Status(command) => command.run().await,
             ClusterCommand::Upgrade(command) => command.run().await,
             ClusterCommand::Rebalance(command) => command.run().await,
+            ClusterCommand::Enable(command) => Box::pin(command.run()).await,
             ClusterCommand::Token(command) => command.run().await,
             ClusterCommand::Kubeconfig(command) => Box::pin(command.run()).await,
             ClusterCommand::Snapshot(command) => command.run().await,
