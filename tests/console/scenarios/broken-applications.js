@@ -49,3 +49,30 @@ scenario("the cause of each broken application is within two clicks of the first
   await shows(page.getByRole("list", { name: "The way of a request" }), "1 of 1 Ready");
   assert.equal(await page.locator("[data-broken], [data-testid=cause]").count(), 0);
 });
+
+scenario("a viewer follows a route through its Gateway to the backend that is broken", async (t, open) => {
+  await cluster.hactl("cluster", "enable", "gateway-api");
+  const namespace = await cluster.createNamespace(t, "routes");
+  const apply = (kind, name, spec) =>
+    cluster.apply({ apiVersion: "gateway.networking.k8s.io/v1", kind, metadata: { namespace, name }, spec });
+  const backendRefs = [
+    { name: "stable", port: 80, weight: 9 },
+    { name: "canary", port: 80, weight: 1 },
+  ];
+  await cluster.apply(cluster.deployment(namespace, "stable"));
+  for (const { name } of backendRefs) await cluster.apply(service(namespace, name));
+  await apply("HTTPRoute", "site", { parentRefs: [{ name: "public" }], rules: [{ backendRefs }] });
+
+  const { subject, token } = await cluster.createServiceAccount(namespace, "viewer");
+  await cluster.grant(t, "view", subject, namespace);
+  const page = await open(await cluster.startProxy(t, cluster.writeKubeconfig("local", { token })));
+  await shows(finding(page, "site"), "Gateway public does not exist");
+
+  const listeners = [{ name: "http", port: 80, protocol: "HTTP" }];
+  await apply("Gateway", "public", { gatewayClassName: "hactl", listeners });
+  await shows(finding(page, "public"), "load-balancer-pool");
+  await finding(page, "site").getByRole("link", { name: "site", exact: true }).click();
+  await shows(page.getByTestId("cause"), "app=canary of Service canary matches no pod");
+  await shows(page.getByRole("main"), "stable 90%, canary 10%");
+  await assertAccessible(page);
+});

@@ -68,11 +68,11 @@ export function Applications({ result }) {
   `;
 }
 
-/** The rate of requests through the built-in Ingress, and the share of them that fail. */
+/** The rate of requests through the built-in Ingress and Gateways, and the share of them that fail. */
 export function RequestStats({ traffic }) {
   const { requests = 0, errors = 0 } = traffic ?? {};
   return html`
-    <${Stat} label="Requests" value="${number(requests)}/s" detail="Through Ingresses" />
+    <${Stat} label="Requests" value="${number(requests)}/s" detail="Ingresses and Gateways" />
     <${Stat}
       label="Error rate"
       value=${html`<span data-testid="error-rate">${errorRate(errors, requests)}</span>`}

@@ -1,4 +1,4 @@
-// Ingresses, Services, claims and autoscalers: their table in a namespace, and the page of one.
+// Ingresses, Gateways, routes, Services, claims and autoscalers: their table in a namespace, and the page of one.
 
 import { Age, Card, Empty, Facts, PageHeader, Table, placeholder } from "../components.js";
 import { NONE, errorRate, number, printable, sentence } from "../format.js";
@@ -14,7 +14,7 @@ import { YamlButton } from "./yaml.js";
 
 /** `diagnosis` is the result of `useDiagnosis` for one namespace. Renders nothing if it has no such objects. */
 export function RelatedCard({ diagnosis: { data, error } }) {
-  const title = "Ingresses, Services, claims and autoscalers";
+  const title = "Routes, Services, claims and autoscalers";
   if (error) return html`<${Card} title=${title}>${placeholder({ error })}<//>`;
   const rows = data?.items.filter(({ resource }) => RELATED_KINDS.has(resource)) ?? [];
   if (rows.length === 0) return null;
@@ -59,7 +59,7 @@ export function RelatedPage({ namespace, resource, name }) {
     return html`<${PageHeader} title=${name} crumbs=${crumbs} /><${Card}>${placeholder(result) ?? missing}<//>`;
   }
 
-  const { metadata, spec, status = {} } = result.object;
+  const { metadata, spec = {}, status = {} } = result.object;
   const created = ["Created", html`<${Age} time=${metadata.creationTimestamp} suffix=" ago" />`];
   const labelSelector = resource === "services" && selectorText({ matchLabels: spec.selector });
   return html`
@@ -95,10 +95,33 @@ function RoutesCard({ entry }) {
 const list = (values) => printable(values?.join(", ")) || NONE;
 const addresses = ({ loadBalancer }) => list(loadBalancer?.ingress?.map(({ ip, hostname }) => ip ?? hostname));
 const port = ({ port, nodePort, protocol }) => `${port}${nodePort ? `:${nodePort}` : ""}/${protocol}`;
+const listener = ({ protocol, hostname = "*", port }) => `${protocol} ${hostname}:${port}`;
+
+function routeFacts({ hostnames, parentRefs, rules }) {
+  return [
+    ["Hosts", list(hostnames)],
+    ["Gateways", list(parentRefs?.map(({ namespace, name }) => (namespace ? `${namespace}/${name}` : name)))],
+    ...(rules ?? []).map(({ backendRefs }, index) => [`Backends of rule ${index + 1}`, shares(backendRefs ?? [])]),
+  ];
+}
+
+/** Formats the backends of a rule as `web 90%, canary 10%`. */
+function shares(backends) {
+  const total = backends.reduce((sum, { weight = 1 }) => sum + weight, 0) || 1;
+  return list(backends.map(({ name, weight = 1 }) => `${name} ${number((100 * weight) / total)}%`));
+}
 
 /** The items of `Facts` for an object, by its resource. */
 const FACTS = {
   ingresses: (spec, status) => [["Addresses", addresses(status)]],
+  gateways: (spec, status) => [
+    ["Class", printable(spec.gatewayClassName)],
+    ["Addresses", list(status.addresses?.map(({ value }) => value))],
+    ["Listeners", list(spec.listeners?.map(listener))],
+  ],
+  httproutes: routeFacts,
+  grpcroutes: routeFacts,
+  tlsroutes: routeFacts,
   services: (spec, status) => [
     ["Type", spec.type],
     spec.externalName ? ["External name", spec.externalName] : ["Cluster IP", spec.clusterIP],

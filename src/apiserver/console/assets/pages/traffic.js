@@ -1,5 +1,5 @@
 // The traffic that the node proxies count, from the custom metrics API. Requests and their latency are known only for
-// traffic through an Ingress.
+// traffic through an Ingress or a Gateway.
 
 import { useAccess } from "../access.js";
 import { path, withQuery } from "../api.js";
@@ -18,9 +18,9 @@ const METRICS = [
   { name: "connections_per_second", title: "Connections", format: (value) => `${number(value)}/s` },
   { name: "received_bytes_per_second", title: "Received", format: (value) => `${bytes(value)}/s` },
   { name: "sent_bytes_per_second", title: "Sent", format: (value) => `${bytes(value)}/s` },
-  { name: REQUESTS, title: "Ingress requests", format: (value) => `${number(value)}/s` },
+  { name: REQUESTS, title: "HTTP requests", format: (value) => `${number(value)}/s` },
   { name: ERRORS, title: "5xx responses", format: (value) => `${number(value)}/s` },
-  { name: LATENCY, title: "Mean Ingress latency", format: (value) => (value ? latency(value * 1000) : NONE) },
+  { name: LATENCY, title: "Mean HTTP latency", format: (value) => (value ? latency(value * 1000) : NONE) },
 ];
 
 /** A metric that could not be loaded is shown as missing, so that one failed request does not hide the others. */

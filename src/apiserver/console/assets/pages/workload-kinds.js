@@ -13,9 +13,15 @@ export const WORKLOAD_KINDS = new Map([
   ["cronjobs", { kind: "CronJob", group: "batch" }],
 ]);
 
+const gatewayKind = (kind) => ({ kind, group: "gateway.networking.k8s.io", nouns: [kind] });
+
 /** The kinds that serve a workload, by resource. `nouns` has a short name and, if it is irregular, its plural. */
 export const RELATED_KINDS = new Map([
   ["ingresses", { kind: "Ingress", group: "networking.k8s.io", nouns: ["Ingress", "Ingresses"] }],
+  ["gateways", gatewayKind("Gateway")],
+  ["httproutes", gatewayKind("HTTPRoute")],
+  ["grpcroutes", gatewayKind("GRPCRoute")],
+  ["tlsroutes", gatewayKind("TLSRoute")],
   ["services", { kind: "Service", group: "", nouns: ["Service"] }],
   ["persistentvolumeclaims", { kind: "PersistentVolumeClaim", group: "", nouns: ["claim"] }],
   [
