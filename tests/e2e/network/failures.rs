@@ -5,6 +5,7 @@ use std::time::Instant;
 use lab::{Fault, ProcessSignal};
 
 use super::Fixture;
+use super::gateway::GATEWAY;
 use super::lab::{NetworkNamespace, http_get};
 use super::services::wait_for_backends;
 use crate::fixtures::pods::READY;
@@ -95,6 +96,7 @@ pub fn traffic_flows_without_masters(fixture @ Fixture { lab, a, c, shell, .. }:
     lab.sh("w1", "nft flush ruleset");
     lab.start_hactl("w1");
     a.reach(TRIO);
+    eventually("the Gateway serves", || http_get(a.connect(GATEWAY), "trio.example"));
     fixture.wait_for_resolution("trio.default", "10.96.0.20");
     shell.wait_until_blocked(&format!("{}:8080", c.1));
 

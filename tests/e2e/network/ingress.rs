@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use super::Fixture;
-use super::lab::http_get;
+use super::lab::{NetworkTestLab, http_get};
 use crate::support::eventually;
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
@@ -21,12 +21,18 @@ pub fn serves_with_the_newest_certificate(Fixture { lab, router, .. }: &Fixture)
             "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=trio -addext subjectAltName=DNS:trio.example -keyout key -out crt",
         );
         lab.kubectl.apply(&sh("kubectl create secret tls site --cert crt --key key --dry-run=client -o yaml"));
-        eventually("the certificate is served", || {
-            let curl = "curl -sS -m 9 --noproxy '*' --cacert crt -w 'HTTP/%{http_version} %{http_code}'";
-            let output = sh(&format!("{curl} --resolve trio.example:443:192.0.2.10 https://trio.example 2>&1 || true"));
-            if output.ends_with("HTTP/2 200") { Ok(()) } else { Err(output) }
-        });
+        wait_for_certificate(lab, "192.0.2.10");
     }
+}
+
+/// Waits until `address` serves `trio.example` over HTTP/2, with the certificate of the Secret `site`.
+pub fn wait_for_certificate(lab: &NetworkTestLab, address: &str) {
+    let curl = "curl -sS -m 9 --noproxy '*' --cacert crt -w 'HTTP/%{http_version} %{http_code}'";
+    let request = format!("{curl} --resolve trio.example:443:{address} https://trio.example");
+    eventually("the certificate is served", || {
+        let output = lab.sh("router", &format!("cd {}; {request} 2>&1 || true", lab.dir));
+        if output.ends_with("HTTP/2 200") { Ok(()) } else { Err(output) }
+    });
 }
 
 pub fn protects_or_closes_and_explains(Fixture { lab, .. }: &Fixture) {

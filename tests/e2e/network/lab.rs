@@ -95,6 +95,16 @@ pub struct NetworkTestLab {
 impl NetworkTestLab {
     /// Starts a cluster of up to three masters and three workers. `settings` are arguments of `init`.
     pub fn up(masters: u8, workers: u8, settings: &[&str]) -> Self {
+        Self::up_with_environment(masters, workers, settings, Vec::new())
+    }
+
+    /// Like [`Self::up`], with environment variables for all machines.
+    pub fn up_with_environment(
+        masters: u8,
+        workers: u8,
+        settings: &[&str],
+        environment: Vec<(String, String)>,
+    ) -> Self {
         let mut machines = Vec::from_iter((1..=masters).map(|n| Spec::new(&format!("m{n}"), 1 + n, Role::Master)));
         for number in 1..=workers {
             let mut worker = Spec::new(&format!("w{number}"), 4 + number, Role::Node);
@@ -108,7 +118,7 @@ impl NetworkTestLab {
         machines[0].arguments = addresses.iter().chain(settings).map(ToString::to_string).collect();
 
         let lab = Lab::new(Backend::Namespaces, HACTL).expect("a lab");
-        lab.start(&Topology { machines, ..Topology::default() }).expect("a cluster");
+        lab.start(&Topology { machines, environment, ..Topology::default() }).expect("a cluster");
 
         let dir = lab.dir().display().to_string();
         let kubeconfig = format!("{dir}/kubeconfig");

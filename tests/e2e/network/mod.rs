@@ -1,8 +1,10 @@
 //! Tests of traffic between machines. Most scenarios share one lab and run in turn, because building it takes longer
 //! than any of them.
 
+mod acme;
 mod addresses;
 mod failures;
+mod gateway;
 mod health;
 mod host_ports;
 mod ingress;
@@ -67,6 +69,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     services::resolve_by_dns(fixture);
     ingress::serves_with_the_newest_certificate(fixture);
     ingress::protects_or_closes_and_explains(fixture);
+    gateway::serves_by_weight_and_respects_the_owner_of_a_host(fixture);
     host_ports::udp_senders_reach_each_new_pod(fixture);
     host_ports::the_ingress_yields_its_ports_and_returns(fixture);
     policies::forged_sources_are_dropped(fixture);

@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use serde_json::json;
 
 use super::Fixture;
+use super::gateway::GATEWAY;
 use super::lab::{DROP_TIMEOUT, NetworkTestLab, http_get};
 use crate::fixtures::pods::pod;
 use crate::support::eventually;
@@ -91,6 +92,7 @@ pub fn ingress_rules_are_enforced(Fixture { lab, a, b, c, shell, router }: &Fixt
         let answer = || http_get(router.connect("192.0.2.5:80"), "trio.example");
         eventually("the Ingress proxy is let in", || answer().ok().filter(|page| page.ends_with(name)).ok_or(name));
     }
+    eventually("the same rule lets a Gateway in", || http_get(router.connect(GATEWAY), "trio.example"));
     apply_policy(lab, "default", "podSelector: {matchLabels: {app: mistyped}}");
     c.reach(http);
     lab.kubectl.wait_for_output("events --for networkpolicy/only", "selects no pod");
@@ -114,6 +116,7 @@ pub fn egress_rules_are_enforced(fixture @ Fixture { lab, b, c, shell, router, .
     assert_eq!(std::iter::from_fn(|| outside.recv(&mut [0]).ok()).count(), 1);
     assert_eq!(fixture.resolve("trio.default.svc.cluster.local."), "");
     shell.wait_until_blocked("10.96.0.1:443");
+    shell.wait_until_blocked(GATEWAY);
 
     let rules = "{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53, protocol: UDP}]},
         {to: [{namespaceSelector: {}, podSelector: {matchLabels: {name: b}}}], ports: [{port: http}]},
@@ -130,6 +133,7 @@ pub fn egress_rules_are_enforced(fixture @ Fixture { lab, b, c, shell, router, .
     apply_policy(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{others}]"));
     shell.wait_until_blocked("10.96.0.1:443");
     assert_eq!(fixture.resolve("trio.default.svc.cluster.local."), "");
+    shell.reach(GATEWAY);
 
     let by_name = rules.replace("port: 53", "port: dns");
     apply_policy(lab, "other", &format!("podSelector: {{}}, policyTypes: [Egress], egress: [{by_name}]"));

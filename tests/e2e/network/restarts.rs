@@ -9,6 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 
+use super::gateway::GATEWAY;
 use super::lab::{NetworkNamespace, NetworkTestLab, http_get};
 use crate::fixtures::pods::READY;
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
@@ -231,7 +232,8 @@ fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
 
 #[test]
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
-    let lab = &NetworkTestLab::up(1, 2, &[]);
+    let lab = &NetworkTestLab::up(1, 2, &["--ingress-access-log", "on"]);
+    lab.sh("router", &format!("{HACTL} cluster enable gateway-api"));
     lab.kubectl.apply(OBJECTS);
     let pod = &lab.pod("default", "a");
     let router = &lab.machine("router");
@@ -244,10 +246,17 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
         RepeatingClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
         RepeatingClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
         RepeatingClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
+        RepeatingClient::new("a Gateway", router, get(GATEWAY)),
         RepeatingClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
         RepeatingClient::new("a health check port", router, get("192.0.2.5:30093")),
         RepeatingClient::new("a hostPort", router, get("192.0.2.5:8081")),
     ];
+    eventually("the Gateway's requests are logged with their client's address", || {
+        let path = format!("{}/{}/data/proxy/access.log", lab.dir, lab.holder("192.0.2.18"));
+        let log = std::fs::read_to_string(path).unwrap_or_default();
+        let is_expected = |line: &str| line.contains("httproute/default/web") && line.contains(r#""192.0.2.1""#);
+        if log.lines().any(is_expected) { Ok(()) } else { Err(log) }
+    });
     let mut response = StreamingIngressResponse::begin(router, pod);
     let stopped = AtomicBool::new(false);
     let holder = lab.holder(INGRESS);

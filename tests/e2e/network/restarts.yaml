@@ -25,3 +25,14 @@ items:
     rules:
     - {host: web.example, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {name: http}}}}]}}
     - {host: open.example, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {name: open}}}}]}}
+- apiVersion: gateway.networking.k8s.io/v1
+  kind: Gateway
+  metadata: {name: public}
+  spec:
+    gatewayClassName: hactl
+    addresses: [{type: IPAddress, value: 192.0.2.18}]
+    listeners: [{name: http, port: 8080, protocol: HTTP}]
+- apiVersion: gateway.networking.k8s.io/v1
+  kind: HTTPRoute
+  metadata: {name: web}
+  spec: {parentRefs: [{name: public}], hostnames: [web.example], rules: [{backendRefs: [{name: web, port: 80}]}]}
