@@ -17,6 +17,7 @@ use crate::run::stability::cluster::eventually;
 use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, provide_files};
 
 pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
+pub const GATEWAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 120);
 pub const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
 pub const UDP_NODE_PORT: u16 = 30081;
 pub const REPLICAS: usize = 6;
@@ -62,7 +63,31 @@ pub async fn install(program: &Path) -> Result<Cluster> {
     let udp = json!({"name": "echo", "port": 7, "targetPort": PORT, "nodePort": UDP_NODE_PORT, "protocol": "UDP"});
     cluster.expose(json!({"clusterIP": CLUSTER_IP, "ports": [tcp, udp]})).await?;
     cluster.create(DEPLOYMENTS, &deployment()).await?;
+    create_gateway(&cluster).await?;
     Ok(cluster)
+}
+
+/// Creates a Gateway at [`GATEWAY_ADDRESS`], and a route to the application.
+async fn create_gateway(cluster: &Cluster) -> Result<()> {
+    cluster.sh(OBSERVER, "hactl cluster enable gateway-api").await?;
+
+    let gateway = json!({
+        "gatewayClassName": "hactl",
+        "addresses": [{"type": "IPAddress", "value": GATEWAY_ADDRESS}],
+        "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}],
+    });
+    let route = json!({
+        "parentRefs": [{"name": "web"}],
+        "hostnames": ["web.example"],
+        "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
+    });
+
+    let version = "gateway.networking.k8s.io/v1";
+    for (kind, spec) in [("Gateway", gateway), ("HTTPRoute", route)] {
+        let object = json!({"apiVersion": version, "kind": kind, "metadata": {"name": "web"}, "spec": spec});
+        cluster.create(&format!("/apis/{version}/namespaces/default/{}s", kind.to_lowercase()), &object).await?;
+    }
+    Ok(())
 }
 
 fn deployment() -> Value {

@@ -1,7 +1,7 @@
 //! Pulls the plug on machines of a real installation, and measures what the visitors of an application notice.
 //!
-//! The cluster has three machines on one link, each a master and a node, and floating addresses for the API and the
-//! Ingress. Other trials check that a bad network causes no harm, and measure the cost of an idle cluster.
+//! The cluster has three machines on one link, each a master and a node, and floating addresses for the API, the
+//! Ingress and a Gateway. Other trials check that a bad network causes no harm, and measure an idle cluster's cost.
 
 mod application;
 mod idle;
@@ -34,6 +34,7 @@ const TRIALS: &[(&str, Trial)] = &[
     ("unplug/m2", Trial::Outage(Failure::Unplug, Victim::Named("m2"))),
     ("unplug/m3", Trial::Outage(Failure::Unplug, Victim::Named("m3"))),
     ("freeze/ingress", Trial::Outage(Failure::Freeze, Victim::IngressHolder)),
+    ("freeze/gateway", Trial::Outage(Failure::Freeze, Victim::GatewayHolder)),
     ("freeze/api", Trial::Outage(Failure::Freeze, Victim::ApiHolder)),
     ("no-quorum", Trial::Outage(Failure::UnplugWithoutQuorum, Victim::IngressHolder)),
     ("one-survivor", Trial::Outage(Failure::UnplugTwo, Victim::IngressHolder)),

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lab::{Direction, Fault, ProcessSignal};
 use tokio::time::sleep;
 
-use super::application::{self, API_ADDRESS, REPLICAS};
+use super::application::{self, API_ADDRESS, GATEWAY_ADDRESS, REPLICAS};
 use super::visitors::{BadVisit, Path, SLOW, Site, Visitors, neighbour};
 use crate::run::matrix::cluster::{Cluster, MASTERS, OBSERVER, write};
 use crate::run::matrix::overload::saturate_cores;
@@ -41,6 +41,7 @@ pub enum Failure {
 pub enum Victim {
     Named(&'static str),
     IngressHolder,
+    GatewayHolder,
     ApiHolder,
 }
 
@@ -56,6 +57,7 @@ impl Roles {
         let victim = match victim {
             Victim::Named(name) => name,
             Victim::IngressHolder => holder(cluster, application::ingress_address(cluster).await?).await?,
+            Victim::GatewayHolder => holder(cluster, GATEWAY_ADDRESS).await?,
             Victim::ApiHolder => holder(cluster, API_ADDRESS).await?,
         };
         let others = Vec::from_iter(MASTERS.into_iter().filter(|machine| *machine != victim));
@@ -109,7 +111,7 @@ impl Timeline {
             Some("a request was bad at the machine's return")
         } else if visit.begun > self.began + OUTAGE_LIMIT {
             Some("the outage was too long")
-        } else if failure == Failure::Kill && !matches!(visit.path, Path::FloatingIngress | Path::FloatingApi) {
+        } else if failure == Failure::Kill && !visit.path.is_floating() {
             Some("a request was bad although all pods served")
         } else if was_retransmitted && visit.error.is_some() {
             Some("a connection attempt did not succeed elsewhere")

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::application::{self, API_ADDRESS, BODY, CLUSTER_IP, REPLICAS, UDP_NODE_PORT};
+use super::application::{self, API_ADDRESS, BODY, CLUSTER_IP, GATEWAY_ADDRESS, REPLICAS, UDP_NODE_PORT};
 use crate::run::clients::ApiClients;
 use crate::run::matrix::cluster::{Cluster, NODE_PORT};
 use crate::run::stability::cluster::eventually;
@@ -37,6 +37,7 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     FloatingIngress,
+    FloatingGateway,
     NodeIngress,
     NodePort,
     ClusterIp,
@@ -45,8 +46,20 @@ pub enum Path {
 }
 
 impl Path {
-    pub const ALL: [Self; 6] =
-        [Self::FloatingIngress, Self::NodeIngress, Self::NodePort, Self::ClusterIp, Self::Udp, Self::FloatingApi];
+    pub const ALL: [Self; 7] = [
+        Self::FloatingIngress,
+        Self::FloatingGateway,
+        Self::NodeIngress,
+        Self::NodePort,
+        Self::ClusterIp,
+        Self::Udp,
+        Self::FloatingApi,
+    ];
+
+    /// Returns whether the path's address moves between machines.
+    pub fn is_floating(self) -> bool {
+        matches!(self, Self::FloatingIngress | Self::FloatingGateway | Self::FloatingApi)
+    }
 }
 
 /// A request that failed or was slow.
@@ -94,6 +107,7 @@ impl Site {
     fn address(&self, path: Path) -> SocketAddr {
         SocketAddr::from(match path {
             Path::FloatingIngress => (self.ingress, 80_u16),
+            Path::FloatingGateway => (GATEWAY_ADDRESS, 80),
             Path::NodeIngress => (self.entry.address(), 80),
             Path::NodePort => (self.entry.address(), NODE_PORT),
             Path::ClusterIp => (CLUSTER_IP, 80),
@@ -187,7 +201,8 @@ impl Visitors {
 
     /// Opens long-lived connections on every TCP path to the application.
     pub async fn open_sessions(&mut self, site: &Site) -> Result<()> {
-        for path in [Path::FloatingIngress, Path::NodeIngress, Path::NodePort, Path::ClusterIp].repeat(REPLICAS) {
+        let paths = [Path::FloatingIngress, Path::FloatingGateway, Path::NodeIngress, Path::NodePort, Path::ClusterIp];
+        for path in paths.repeat(REPLICAS) {
             let stream = timeout(VISIT_TIMEOUT, site.connect(path)).await??;
             let session = keep_alive(stream, self.stop.clone());
             self.sessions.spawn(async move { session.await.with_context(|| format!("{path:?}")) });
@@ -217,7 +232,7 @@ async fn keep_alive(mut stream: TcpStream, stop: CancellationToken) -> Result<()
 async fn visit_all(site: Site, stop: CancellationToken) -> Result<Record> {
     let mut record = Record::default();
     let mut in_flight = JoinSet::new();
-    let mut holders = [(site.ingress, None::<String>), (API_ADDRESS, None)];
+    let mut holders = [(site.ingress, None::<String>), (GATEWAY_ADDRESS, None), (API_ADDRESS, None)];
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
