@@ -25,6 +25,7 @@ pub mod fencing;
 mod image;
 mod network;
 pub mod node;
+mod plugins;
 mod pod;
 mod run;
 pub mod runtime;

@@ -31,6 +31,7 @@ use crate::node::host::LinuxHost;
 use crate::node::ownership::NodeOwnership;
 use crate::node::status::{NodeStatusInputs, Reporter};
 use crate::node::{self, MachineInfo};
+use crate::plugins::watcher;
 use crate::pod::checkpoint::CheckpointStore;
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::worker::PodWorkerContext;
@@ -39,6 +40,7 @@ use crate::runtime;
 use crate::stats::server::ApiListener;
 use crate::stats::usage;
 use crate::store::Store;
+use crate::volumes::csi::PLUGINS_REGISTRY;
 
 /// The directory of the links to the containers' log files, as in Kubernetes.
 const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
@@ -259,6 +261,9 @@ impl Kubelet {
         tasks.essential("node-status", reporter.run());
 
         self.spawn_volume_tasks(tasks);
+        if let Some(root_dir) = &self.config.root_dir {
+            self.spawn_plugin_tasks(tasks, &self.config.data_dir.join(root_dir));
+        }
         if options.checks_health {
             self.spawn_health_checks(tasks);
         }
@@ -414,6 +419,12 @@ impl Kubelet {
         tasks.restarting("volume-reclaim", move || {
             volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone())
         });
+    }
+
+    fn spawn_plugin_tasks(&self, tasks: &Supervisor, root_dir: &Path) {
+        let handlers: watcher::Handlers = vec![self.components.csi.handler()];
+        let registry = root_dir.join(PLUGINS_REGISTRY);
+        tasks.restarting("plugin-watcher", move || watcher::run(registry.clone(), handlers.clone()));
     }
 
     fn spawn_health_checks(&self, tasks: &Supervisor) {

@@ -1,52 +1,23 @@
 //! Calls CSI drivers over their Unix sockets. Each call has its own connection, so a driver may restart at any time.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rpc::csi::node_client::NodeClient;
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
 use rpc::{csi, pb};
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::CsiError;
 use super::requests::TOKENS_KEY;
+use crate::plugins::call;
 use crate::stats::operations;
 use crate::util::redact::Redactor;
 
 /// Timeout for a call about a volume, as in Kubernetes.
 const VOLUME_CALL_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Connects to a socket and makes one call.
-///
-/// # Errors
-/// Fails with the call's status. A lost connection counts as `Unavailable`, and the timeout as `DeadlineExceeded`.
-pub async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
-    socket: &Path,
-    timeout: Duration,
-    message: Q,
-    send: impl FnOnce(Channel, Request<Q>) -> F,
-) -> Result<R, CsiError> {
-    let mut request = Request::new(message);
-    request.set_timeout(timeout);
-    let attempt = async {
-        let unavailable = |error: tonic::transport::Error| CsiError::Call {
-            code: Code::Unavailable,
-            message: format!("cannot connect to {}: {error}", socket.display()),
-        };
-        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(unavailable)?;
-        let channel = endpoint.connect().await.map_err(unavailable)?;
-        send(channel, request).await.map(Response::into_inner).map_err(|status| {
-            // Only a status that the driver did not send has a source. Its code would be `Unknown`, which is final.
-            let is_lost = std::error::Error::source(&status).is_some();
-            let code = if is_lost { Code::Unavailable } else { status.code() };
-            CsiError::Call { code, message: status.message().to_owned() }
-        })
-    };
-    let timed_out = || CsiError::Call { code: Code::DeadlineExceeded, message: "context deadline exceeded".into() };
-    tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| Err(timed_out()))
-}
 
 /// Returns the ServiceAccount tokens that a request hands to the driver.
 fn tokens(message: &csi::NodePublishVolumeRequest) -> Vec<String> {
@@ -83,7 +54,7 @@ impl RegisteredCsiDriver {
         send: impl FnOnce(Channel, Request<Q>) -> F,
     ) -> Result<(), CsiError> {
         let started = Instant::now();
-        let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await;
+        let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await.map_err(CsiError::from);
         let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
         operations::csi(&self.info.name, method, code, started.elapsed());
         match result {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use tonic::Code;
 
+use crate::plugins::CallError;
 use crate::volumes::error::VolumeError;
 use crate::volumes::tokens::TokenFetchError;
 
@@ -40,6 +41,12 @@ pub enum CsiError {
     /// The driver has reported a success without unmounting the volume.
     #[error("the driver has left {0} mounted")]
     LeftMounted(PathBuf),
+}
+
+impl From<CallError> for CsiError {
+    fn from(CallError { code, message }: CallError) -> Self {
+        Self::Call { code, message }
+    }
 }
 
 impl From<CsiError> for VolumeError {

@@ -17,7 +17,8 @@ use tonic::Code;
 
 use super::records::{CsiMountState, CsiRecordKey, CsiVolumeRecord};
 use super::requests::CsiRequestBuilder;
-use super::{CsiError, CsiPlugin, RetryBackOff};
+use super::{CsiError, CsiPlugin};
+use crate::plugins::RetryBackOff;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, io_context};
 use crate::volumes::plugins::BoundVolume;

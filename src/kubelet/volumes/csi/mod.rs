@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use base::backoff::Backoff;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::{CLOUD_DRIVER, LOCAL_DRIVER};
@@ -44,6 +43,7 @@ pub use root_dir::{PLUGINS_REGISTRY, prepare as prepare_root_dir, private_root_d
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
+use crate::plugins::watcher::PluginHandler;
 use crate::runtime::RuntimeNamedVolume;
 use crate::spec::podspec;
 use crate::stats::operations::storage;
@@ -60,8 +60,6 @@ const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_RECORDS: usize = 1024;
 /// The share of [`MAX_RECORDS`] that the pods of one namespace may take.
 const MAX_NAMESPACE_RECORDS: usize = MAX_RECORDS / 2;
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(32);
 
 /// The settings of a node's CSI plugin, and the parts of the kubelet that it calls.
 pub struct CsiPluginConfig {
@@ -84,31 +82,10 @@ pub struct CsiPluginConfig {
 /// Mounts, expands and unmounts the volumes of the CSI drivers on one node.
 pub struct CsiPlugin {
     config: CsiPluginConfig,
-    registry: CsiDriverRegistry,
+    registry: Arc<CsiDriverRegistry>,
     records: RecordStore,
     /// The lock of each volume, by its unique name, which is held during calls to the driver.
     volumes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CsiVolumeSchedule>>>>,
-}
-
-/// How often an operation has failed, and when it may be tried again.
-struct RetryBackOff {
-    failures: u32,
-    retry_at: Option<Instant>,
-    delays: Backoff,
-}
-
-impl Default for RetryBackOff {
-    fn default() -> Self {
-        let delays = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY).with_seed(rand::random());
-        Self { failures: 0, retry_at: None, delays }
-    }
-}
-
-impl RetryBackOff {
-    fn record_failure(&mut self) {
-        self.failures = self.failures.saturating_add(1);
-        self.retry_at = Some(Instant::now() + self.delays.next_delay());
-    }
 }
 
 fn sha256(text: &str) -> String {
@@ -141,21 +118,25 @@ async fn check_unmounted(result: Result<(), CsiError>, path: &Path) -> Result<()
 }
 
 impl CsiPlugin {
-    /// Creates the plugin. Does no IO. Mounts wait until [`Self::run`] has looked for drivers.
+    /// Creates the plugin. Does no IO. Mounts wait until the plugin watcher has looked for drivers.
     pub fn new(mut config: CsiPluginConfig) -> Self {
         config.root_dir = config.root_dir.map(|root| config.data_dir.join(root));
         Self {
-            registry: CsiDriverRegistry::new(config.root_dir.is_some()),
+            registry: Arc::new(CsiDriverRegistry::new(config.root_dir.is_some(), config.outbox.clone())),
             records: RecordStore::new(&config.data_dir, config.boot_id.clone(), config.outbox.clone()),
             volumes: Mutex::default(),
             config,
         }
     }
 
-    /// Registers drivers and maintains the published volumes, until the future is dropped.
+    /// Returns the handler through which the plugin watcher registers drivers.
+    pub fn handler(&self) -> Arc<dyn PluginHandler> {
+        self.registry.clone()
+    }
+
+    /// Maintains the published volumes, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let Some(root) = &self.config.root_dir else { return };
-        tokio::join!(self.registry.run(root.join(root_dir::PLUGINS_REGISTRY), &self.config.outbox), self.maintain());
+        self.maintain().await;
     }
 
     async fn lock(&self, record: &CsiVolumeRecord) -> OwnedMutexGuard<CsiVolumeSchedule> {

@@ -169,9 +169,8 @@ impl CsiNodeFixture {
             plugins,
             runtime: &PROFILE,
         };
-        let shared = csi.clone();
         let directory = private_root_dir(data_dir).join(root_dir::PLUGINS_REGISTRY);
-        let registry = tokio::spawn(async move { shared.registry.run(directory, &shared.config.outbox).await });
+        let registry = tokio::spawn(crate::plugins::watcher::run(directory, vec![csi.handler()]));
         KubeletProcess { volumes, csi, outbox, _registry: AbortOnDropHandle::new(registry) }
     }
 
