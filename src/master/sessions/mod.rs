@@ -18,6 +18,7 @@ pub(crate) mod balance;
 mod budget;
 mod conditions;
 mod exec;
+mod extended_resources;
 mod feed;
 mod mirrors;
 mod node_fit;

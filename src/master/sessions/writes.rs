@@ -21,7 +21,7 @@ use futures::TryFutureExt as _;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, PodStatus};
 use objects::kinds::builtin;
 use objects::typed::{self, DecodeError, TypedJson as _};
-use objects::{Kind, meta, names};
+use objects::{Kind, meta};
 use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
@@ -532,15 +532,9 @@ fn node_status(
         status["addresses"] = addresses.into();
     }
 
-    // Keep extended resources, which the node's administrator writes into its capacity.
-    let capacity = meta::strings(&old, &["status", "capacity"]);
-    for (resource, amount) in capacity.iter().filter(|(resource, _)| names::is_extended_resource(resource)) {
-        for list in ["capacity", "allocatable"] {
-            meta::set(&mut status, &[list, resource], amount.as_str().into());
-        }
-    }
     correct_transition_times(&mut status, &old, now);
     node["status"] = status;
+    super::extended_resources::merge(&mut node, &old);
     volumes::keep_volume_status(&mut node, &old);
     kind.default(&mut node);
     meta::copy(&mut node, &old, &["spec"]);
