@@ -12,6 +12,7 @@ use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::config::Config;
 use crate::dependencies::KubeletDependencies;
+use crate::devices::DeviceManager;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
@@ -118,6 +119,7 @@ impl Components {
                 operations.clone(),
                 pressures.subscribe(),
             ),
+            devices: Arc::new(DeviceManager::load(data_dir, runtime.clone(), store.clone())),
             leases: Arc::new(FencingLeaseManager::new(guard)),
             proxy: ProxyClient(config.proxy.clone()),
             bridge: PodBridge::new(Err(PodBridgeError::Starting)),

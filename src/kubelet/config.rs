@@ -42,7 +42,7 @@ pub struct Config {
     pub capacity: NodeCapacityOverrides,
     /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
     pub reserved: ReservedResources,
-    /// Directory for CSI drivers and the aliases of volumes (kubelet's `--root-dir`). `None` disables both.
+    /// Directory for plugins and the aliases of volumes (kubelet's `--root-dir`). `None` disables both.
     pub root_dir: Option<PathBuf>,
     /// Directory that contains the manifests of static pods.
     pub static_pods: Option<PathBuf>,

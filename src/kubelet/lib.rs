@@ -20,6 +20,7 @@ mod client;
 mod components;
 mod config;
 mod dependencies;
+mod devices;
 mod error;
 pub mod fencing;
 mod image;

@@ -305,6 +305,7 @@ impl Kubelet {
             pressures: eviction.pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             disks: disks.subscribe(),
+            devices: workers.devices.subscribe(),
             runtime_health: self.runtime_health.subscribe(),
             certificate: self.tls.certificate.clone(),
         };
@@ -422,9 +423,17 @@ impl Kubelet {
     }
 
     fn spawn_plugin_tasks(&self, tasks: &Supervisor, root_dir: &Path) {
-        let handlers: watcher::Handlers = vec![self.components.csi.handler()];
+        let devices = self.components.workers.devices.clone();
+        let handlers = vec![self.components.csi.handler(), devices.handler()];
         let registry = root_dir.join(PLUGINS_REGISTRY);
         tasks.restarting("plugin-watcher", move || watcher::run(registry.clone(), handlers.clone()));
+
+        let root_dir = root_dir.to_owned();
+        let recorder = self.components.workers.recorder.clone();
+        let node_uid = self.config.node_uid.clone();
+        tasks.restarting("device-plugins", move || {
+            devices.clone().run(root_dir.clone(), recorder.clone(), node_uid.clone())
+        });
     }
 
     fn spawn_health_checks(&self, tasks: &Supervisor) {

@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "hactl/v1/cloud.proto",
         "etcd/kv.proto",
         "csi/csi.proto",
+        "deviceplugin/api.proto",
         "pluginregistration/api.proto",
     ];
     println!("cargo::rerun-if-changed={}", root.display());

@@ -32,8 +32,14 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
+pub mod device_plugin {
+    //! The kubelet's device plugin API (`proto/deviceplugin`).
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("v1beta1");
+}
+
 pub mod plugin_registration {
-    //! The service through which a CSI driver registers with the kubelet (`proto/pluginregistration`).
+    //! The service through which a plugin registers with the kubelet (`proto/pluginregistration`).
     #![allow(clippy::all, missing_docs)]
     tonic::include_proto!("pluginregistration");
 }

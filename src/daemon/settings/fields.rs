@@ -326,8 +326,8 @@ pub struct Settings {
     /// Directory of static Pod manifests, which the node runs even when no master is available.
     #[arg(long, alias = "static-pods", value_parser = units::path)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Directory in which CSI drivers register and backup tools find the pods' volumes. Each node on a machine needs
-    /// its own.
+    /// Directory in which CSI drivers and device plugins register and backup tools find the pods' volumes. Each node
+    /// on a machine needs its own.
     #[arg(long, default_value = "/var/lib/kubelet", value_parser = units::path)]
     pub root_dir: PathBuf,
     /// Directory of the containers' log files for log collectors; `/var/log/containers` has links to them.

@@ -16,6 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::config::Config;
+use crate::devices::{self, DeviceCount};
 use crate::network::bridge_manager::{BridgeState, PodBridge};
 use crate::node::health::is_machine_sick;
 use crate::node::pressure::NodePressure;
@@ -55,6 +56,8 @@ pub struct NodeStatusInputs {
     pub shutting_down: watch::Receiver<bool>,
     /// The mounted cloud disks.
     pub disks: watch::Receiver<MountedDisks>,
+    /// The device plugins and their devices.
+    pub devices: watch::Receiver<devices::Plugins>,
     /// The container runtime's current health.
     pub runtime_health: watch::Receiver<runtime::Health>,
     /// Description of the node's current certificate.
@@ -68,6 +71,7 @@ struct Snapshot {
     runtime: ContainerRuntimeInfo,
     host_ip: String,
     certificate: NodeCertificateReport,
+    devices: BTreeMap<String, DeviceCount>,
 }
 
 /// The task that keeps the Node object up to date.
@@ -143,6 +147,7 @@ impl Reporter {
                 Ok(()) = self.inputs.pressures.changed() => {}
                 Ok(()) = self.inputs.shutting_down.changed() => {}
                 Ok(()) = self.inputs.disks.changed() => self.report_due = Instant::now(),
+                Ok(()) = self.inputs.devices.changed() => {}
                 Ok(()) = self.problems.changed() => {}
             }
             self.sync().await;
@@ -170,7 +175,8 @@ impl Reporter {
         };
         let host_ip = self.inputs.host_ip.borrow().clone();
         let certificate = self.inputs.certificate.borrow_and_update().clone();
-        let snapshot = Snapshot { health, runtime: self.runtime_info.clone(), host_ip, certificate };
+        let devices = devices::counts(&self.inputs.devices.borrow_and_update());
+        let snapshot = Snapshot { health, runtime: self.runtime_info.clone(), host_ip, certificate, devices };
 
         if self.last_report.as_ref() != Some(&snapshot) || self.report_due <= Instant::now() {
             self.report(snapshot);
@@ -225,12 +231,16 @@ impl Reporter {
     }
 
     fn report(&mut self, snapshot: Snapshot) {
-        let Snapshot { health, runtime, host_ip, certificate } = &snapshot;
+        let Snapshot { health, runtime, host_ip, certificate, devices } = &snapshot;
         let pod_cidr = self.inputs.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
         let machine = self.machine.limited_to(pod_cidr);
         let mut node = build_node(&self.config, &machine, runtime, host_ip, health, certificate, &mut self.transitions);
 
         node["status"]["images"] = json!(self.images);
+        for (resource, count) in devices {
+            node["status"]["capacity"][resource] = json!(count.capacity.to_string());
+            node["status"]["allocatable"][resource] = json!(count.allocatable.to_string());
+        }
         if let Some(conditions) = node["status"]["conditions"].as_array_mut() {
             // Ready stays last, because scripts read `conditions[-1]`.
             conditions.splice(0..0, self.problem_conditions.to_json(Timestamp::now()));

@@ -31,6 +31,8 @@ pub mod label {
     pub const SPEC_HASH: &str = "hactl.io/spec-hash";
     /// Label with the requests and limits that the container was created with, as JSON.
     pub const RESOURCES: &str = "hactl.io/resources";
+    /// Label with the IDs of the container's devices by resource, as JSON. It is absent if there are none.
+    pub const DEVICES: &str = "hactl.io/devices";
     /// Label with the number of times that this container was started before in its pod.
     pub const ATTEMPT: &str = "hactl.io/restart-count";
     /// Label with the container's position in the restart back-off: the number of consecutive short-lived predecessors.
@@ -207,7 +209,7 @@ impl RuntimeContainer {
 }
 
 /// A bind mount of a host path into a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ContainerMount {
     /// Path of the file or directory on the node.
     pub source: String,
@@ -217,6 +219,17 @@ pub struct ContainerMount {
     pub read_only: bool,
     /// Mount propagation mode, `rshared` or `rslave`. `None` means private.
     pub propagation: Option<String>,
+}
+
+/// A device file of the node that a container may use.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ContainerDevice {
+    /// Path of the device on the node.
+    pub source: String,
+    /// Absolute path of the device inside the container.
+    pub target: String,
+    /// The allowed access: any of `r` (read), `w` (write) and `m` (mknod).
+    pub permissions: String,
 }
 
 /// A container port that is published on the node as a `hostPort`.
@@ -355,6 +368,12 @@ pub struct ContainerConfig {
     pub user: Option<String>,
     /// Host paths that are bind-mounted into the container.
     pub mounts: Vec<ContainerMount>,
+    /// Device files that the container may use.
+    pub devices: Vec<ContainerDevice>,
+    /// Devices by their names in the Container Device Interface (CDI), such as `example.com/gpu=0`.
+    pub cdi_devices: Vec<String>,
+    /// Whether a runtime without CDI must reject the container. Otherwise it ignores `cdi_devices`.
+    pub requires_cdi: bool,
     /// ID of the sandbox whose network and IPC namespaces the container joins. `None` uses the node's network.
     pub sandbox_id: Option<String>,
     /// The PID namespace that the container creates or joins.

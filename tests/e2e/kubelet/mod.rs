@@ -1,6 +1,7 @@
 //! Tests of how the kubelet runs pods on Docker: life cycle, resources, volumes, images, security and fencing.
 
 pub(crate) mod broken_pods;
+pub(crate) mod devices;
 pub(crate) mod docker;
 pub(crate) mod faults;
 pub(crate) mod fencing;

@@ -71,6 +71,8 @@ fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
     kubectl.run("delete pod other", &[]);
     kubectl.wait_for("pod/grows", &format!("{has}{pending} {{.status.observedGeneration}}"), "900m 64Mi 0 4");
     kubectl.wait_for_output("describe pod writes", "exceeds the total limit of containers 1Mi");
+
+    super::devices::check_device_plugin(&local, &kubectl);
 }
 
 #[test]

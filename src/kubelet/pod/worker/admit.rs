@@ -55,7 +55,9 @@ impl PodWorker {
         } else if is_unstarted && let Some(failure) = admission::os_rejection(pod) {
             rejection = Some(failure);
         } else if is_new && self.checkpoint.allocation.is_none() {
-            match admission::admit(&self.context.store, &self.context.admissions, pod, fit) {
+            let mut fit = fit.clone();
+            self.context.devices.adjust_admission(&mut fit.extended_resources);
+            match admission::admit(&self.context.store, &self.context.admissions, pod, &fit) {
                 PodAdmitResult::Admit(allocation) => self.checkpoint.allocation = Some(allocation),
                 PodAdmitResult::Reject(failure) => rejection = Some(failure),
                 PodAdmitResult::Wait => {

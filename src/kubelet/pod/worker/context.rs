@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::dependencies::Options;
+use crate::devices::DeviceManager;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
@@ -41,6 +42,8 @@ pub struct PodWorkerContext {
     pub recorder: Arc<EventRecorder>,
     /// Sets up and removes the pods' volumes.
     pub volumes: Arc<VolumeManager>,
+    /// Allocates the containers' devices.
+    pub devices: Arc<DeviceManager>,
     /// Pulls images.
     pub image_manager: ImageManager,
     /// Reads the files of images.

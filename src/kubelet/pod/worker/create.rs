@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
 use super::error::{ContainerStartFailure, reported_as};
+use crate::devices;
 use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook};
 use crate::spec::{container, podspec};
 
@@ -126,8 +127,14 @@ impl PodWorker {
         }
         self.context.proxy.wait_for_policies(pod, &self.checkpoint).await.map_err(reported_as("NetworkNotReady"))?;
         self.checkpoint.policies_enforced = true;
-        let spec = self.configure(pod, desired, params).await?;
+        let mut spec = self.configure(pod, desired, params).await?;
         let context = self.context.clone();
+        // A plugin that hangs must not occupy a slot of the runtime's operations.
+        if !devices::requests(desired).is_empty() {
+            let allocation = Box::pin(context.devices.configure(pod, desired, &mut spec));
+            self.while_probing(allocation).await.map_err(reported_as("CreateContainerError"))?;
+        }
+
         let runtime = &context.runtime;
         let _slot = context.operations.acquire(podspec::namespace(pod)).await;
         let _pending = context.starts.calls.begin();

@@ -9,6 +9,7 @@ use bollard::models::{
     PortBinding, ResourcesUlimits,
 };
 
+use super::devices;
 use crate::runtime::{
     CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, PidNamespaceMode, PodSandboxConfig,
     RuntimeNamedVolume, SandboxNetwork, SecurityProfile,
@@ -206,6 +207,8 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
             uts_mode: spec.host_uts.then(|| "host".to_owned()),
             port_bindings: (!bindings.is_empty()).then_some(bindings),
             mounts: Some(spec.mounts.iter().map(mount).chain(sandbox.volumes.iter().enumerate().map(volume)).collect()),
+            devices: devices::mappings(spec),
+            device_requests: devices::requests(spec),
             cpu_shares: spec.resources.cpu_shares,
             cpu_period: spec.resources.cpu_quota.map(|_| CPU_PERIOD_MICROS),
             cpu_quota: spec.resources.cpu_quota,

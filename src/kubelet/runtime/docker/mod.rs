@@ -8,6 +8,7 @@ mod bodies;
 mod bridge;
 mod cgroup;
 mod chains;
+mod devices;
 mod engine;
 mod exits;
 mod health;
@@ -212,6 +213,10 @@ impl DockerRuntime {
         spec.labels.extend(self.own_labels());
         let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
         images::pin(&mut spec, image)?;
+        if !spec.cdi_devices.is_empty() {
+            let info = client.info().await.map_err(|e| self.error(e))?;
+            devices::check_cdi(&mut spec, &info)?;
+        }
         let open_files = match &spec.sandbox_id {
             Some(id) => self.open_files_limit(client, id).await?,
             None => None,
