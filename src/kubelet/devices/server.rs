@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,9 +70,14 @@ impl Registration for Registrar {
     }
 }
 
-/// Serves the socket. Never returns: a node that cannot have the socket still runs all pods that need no device.
+/// Serves the socket, unless its path is too long. A node without the socket still runs all pods that need no device.
 pub async fn serve(registry: Arc<Registry>, root_dir: PathBuf) {
     let registrar = Registrar { registry, directory: root_dir.join(DIRECTORY) };
+    if let Err(error) = std::os::unix::net::SocketAddr::from_pathname(registrar.directory.join(SOCKET)) {
+        tracing::info!(%error, "device plugins are disabled because root-dir is too long");
+        return;
+    }
+
     let mut last_error = None;
     loop {
         let Err(error) = listen(&registrar).await else { continue };
@@ -83,15 +88,13 @@ pub async fn serve(registry: Arc<Registry>, root_dir: PathBuf) {
     }
 }
 
-/// Creates the socket, and serves it until it is deleted.
+/// Creates the socket, and serves it until it is deleted or replaced.
 async fn listen(registrar: &Registrar) -> io::Result<()> {
     let socket = registrar.directory.join(SOCKET);
-    if UnixStream::connect(&socket).await.is_ok() {
-        return Err(io::ErrorKind::AddrInUse.into());
-    }
     let directory = registrar.directory.clone();
     let listener = blocking::call(move || bind(&directory)).await.map_err(io::Error::other)??;
     let listener = UnixListener::from_std(listener)?;
+    let inode = tokio::fs::metadata(&socket).await?.ino();
 
     let mut connections = FuturesUnordered::new();
     loop {
@@ -102,7 +105,7 @@ async fn listen(registrar: &Registrar) -> io::Result<()> {
             }
             Some(result) = connections.next() => tracing::debug!(?result, "a connection to kubelet.sock has ended"),
             () = tokio::time::sleep(CHECK_INTERVAL) => {
-                if !tokio::fs::try_exists(&socket).await? {
+                if !tokio::fs::metadata(&socket).await.is_ok_and(|current| current.ino() == inode) {
                     return Ok(());
                 }
             }
@@ -112,6 +115,10 @@ async fn listen(registrar: &Registrar) -> io::Result<()> {
 
 /// Removes all sockets and creates the kubelet's. Plugins register again when they notice either. Blocks.
 fn bind(directory: &Path) -> io::Result<std::os::unix::net::UnixListener> {
+    if std::os::unix::net::UnixStream::connect(directory.join(SOCKET)).is_ok() {
+        return Err(io::ErrorKind::AddrInUse.into());
+    }
+
     base::fs::create_dirs(directory, 0o750)?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
