@@ -13,7 +13,7 @@
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
-# make test-peers   run Prometheus, kube-scheduler and client-go against a cluster (docs/internals/testing.md)
+# make test-peers   run Prometheus, kube-scheduler, client-go and the ACME CA Pebble against a cluster (docs/internals/testing.md)
 # make test-applications   run Argo CD, CoreDNS, OpenTofu, Patroni and Vault while masters are killed and frozen; FILTER names one
 # make test-wireguard   send pod traffic through WireGuard, which the kernel must have
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
@@ -133,7 +133,7 @@ test-operators: rocksdb
 	$(LONG_E2E) operators::operators_
 
 test-peers: rocksdb
-	$(LONG_E2E) peers::
+	$(LONG_E2E) peers:: network::acme::
 
 test-applications: rocksdb
 	$(LONG_E2E) applications::$(FILTER)
@@ -146,7 +146,7 @@ test-simulation: test-programs
 	$(CHAOS) sim --seeds 100 --duration 60s --jobs 2
 	$(CHAOS) sim --seeds 20 --duration 60s --jobs 2 --faults sick-master,kill,power,halves,transfer,snapshot,relieve
 	$(CARGO_TEST) --test sim -- --ignored
-	$(CARGO_TEST) --lib --test systemd -- --ignored
+	$(CARGO_TEST) --lib --test systemd --test clouds -- --ignored
 	HACTL_EVERY_STEP=1 $(CARGO_TEST) --test it killed_at_any_step
 
 TARGET ?= json

@@ -29,13 +29,13 @@ fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machin
     assert!(printed.contains("holds   pods leave a dead machine in time"));
 }
 
+/// One cell of the fault matrix. `make test-matrix` runs all.
 #[test]
-fn a_leader_with_a_hung_disk_a_wrong_clock_or_a_blocked_port_is_replaced() {
-    let (code, printed) =
-        run(|chaos| chaos.args(["matrix", "leader/disk-hung", "leader/clock-ahead", "leader/6444-out"]));
+fn a_leader_with_a_hung_disk_is_replaced() {
+    let (code, printed) = run(|chaos| chaos.args(["matrix", "leader/disk-hung"]));
     println!("{printed}");
     assert_eq!(code, Some(0));
-    assert!(printed.contains("3 of 3 trials passed"));
+    assert!(printed.contains("1 of 1 trials passed"));
 }
 
 #[test]
