@@ -17,6 +17,7 @@ pub mod crd;
 mod error;
 pub mod extreme;
 mod field_ref;
+pub mod ip;
 pub mod kinds;
 pub mod meta;
 pub mod names;
