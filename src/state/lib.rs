@@ -50,7 +50,7 @@ pub type Revision = u64;
 
 /// The newest state version whose apply rules this build implements. A member whose state has a higher version must
 /// stop, because it would apply commands differently from the others.
-pub const VERSION: u32 = 10;
+pub const VERSION: u32 = 11;
 
 /// The oldest state version whose apply rules this build implements.
 pub const OLDEST_VERSION: u32 = 8;
