@@ -13,6 +13,8 @@ mod sys;
 use sys::{call, nr};
 
 const VERSION: &str = env!("HACTL_SAMPLE_VERSION");
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
 const SECOND_NS: i64 = 1_000_000_000;
 /// Timeout for each read of a client's request.
 const READ_TIMEOUT_NS: i64 = 2 * SECOND_NS;
@@ -22,7 +24,8 @@ const MAX_CLIENTS: usize = 128;
 /// A connection whose request is incomplete.
 struct Client {
     file: i32,
-    address: [u8; 16],
+    /// A `sockaddr_in` or `sockaddr_in6`.
+    address: [u8; 28],
     time_left_ns: i64,
     length: usize,
     request: [u8; 2048],
@@ -131,10 +134,31 @@ fn hostname(text: &mut FixedSizeTextBuffer) {
     }
 }
 
+/// Appends the IP address of a socket address. An IPv6 address is not abbreviated.
+fn add_address(text: &mut FixedSizeTextBuffer, address: &[u8; 28]) {
+    match address {
+        [AF_INET, _, _, _, a, b, c, d, ..] | [.., 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, a, b, c, d, _, _, _, _] => {
+            for byte in [a, b, c] {
+                text.number(usize::from(*byte)).add(b".");
+            }
+            text.number(usize::from(*d));
+        }
+        _ => {
+            let digit = |value: u8| b"0123456789abcdef"[usize::from(value & 15)];
+            for (at, byte) in address[8..24].iter().enumerate() {
+                if at > 0 && at % 2 == 0 {
+                    text.add(b":");
+                }
+                text.add(&[digit(byte >> 4), digit(*byte)]);
+            }
+        }
+    }
+}
+
 impl Client {
     /// Takes the next connection of `listener`. If that fails, `file` is negative.
     fn accept(&mut self, listener: usize) {
-        let mut size = 16_u32;
+        let mut size = 28_u32;
         self.file = call(nr::ACCEPT4, listener, &raw mut self.address as usize, &raw mut size as usize, 0, 0) as i32;
         self.time_left_ns = READ_TIMEOUT_NS;
         self.length = 0;
@@ -153,13 +177,13 @@ impl Client {
         let read = self.request.get(..self.length).unwrap_or(&[]);
         let is_complete = self.length == self.request.len() || read.windows(4).any(|end| end == b"\r\n\r\n");
         if is_complete {
-            respond(self.file as usize, read, &self.address[4..8]);
+            respond(self.file as usize, read, &self.address);
         }
         !is_complete
     }
 }
 
-fn respond(client: usize, read: &[u8], from: &[u8]) {
+fn respond(client: usize, read: &[u8], from: &[u8; 28]) {
     let mut words = read.split(|byte| *byte == b' ' || *byte == b'\r');
     let method = words.next().unwrap_or(b"-");
     let path = words.next().unwrap_or(b"-");
@@ -181,16 +205,37 @@ fn respond(client: usize, read: &[u8], from: &[u8]) {
     }
     response.send(client);
     let mut log = FixedSizeTextBuffer::new();
-    for (at, byte) in from.iter().enumerate() {
-        if at > 0 {
-            log.add(b".");
-        }
-        log.number(usize::from(*byte));
-    }
+    add_address(&mut log, from);
     log.add(b" ").add(method).add(b" ").add(path).add(b" 200\n").send(1);
     if path == b"/exit" {
         sys::exit(1);
     }
+}
+
+/// Listens on all addresses of both IP families, or only of IPv4 if the kernel lacks IPv6. Exits on an error.
+fn listen(port: u16) -> usize {
+    let mut family = AF_INET6;
+    let mut listener = call(nr::SOCKET, usize::from(family), 1, 0, 0, 0);
+    if listener < 0 {
+        family = AF_INET;
+        listener = call(nr::SOCKET, usize::from(family), 1, 0, 0, 0);
+    }
+    if listener < 0 {
+        fail("socket");
+    }
+
+    let listener = listener as usize;
+    let one = 1_i32;
+    call(nr::SETSOCKOPT, listener, 1, 2, &raw const one as usize, 4);
+    // `sockaddr_in6` and the shorter `sockaddr_in` both begin with the family and the port.
+    let mut address = [0_u8; 28];
+    address[0] = family;
+    address[2..4].copy_from_slice(&port.to_be_bytes());
+    if call(nr::BIND, listener, address.as_ptr() as usize, 28, 0, 0) < 0 || call(nr::LISTEN, listener, 128, 0, 0, 0) < 0
+    {
+        fail("listening");
+    }
+    listener
 }
 
 fn run(environment: *const *const u8) -> ! {
@@ -198,21 +243,11 @@ fn run(environment: *const *const u8) -> ! {
     sys::block(mask);
     let signals = call(nr::SIGNALFD4, usize::MAX, &raw const mask as usize, 8, 0, 0);
     let port = number(environment, b"PORT=").unwrap_or(8080) as u16;
-    let listener = call(nr::SOCKET, 2, 1, 0, 0, 0);
-    if signals < 0 || listener < 0 {
-        fail("socket");
+    if signals < 0 {
+        fail("signalfd");
     }
     let signals = signals as usize;
-    let listener = listener as usize;
-    let one = 1_i32;
-    call(nr::SETSOCKOPT, listener, 1, 2, &raw const one as usize, 4);
-    let mut address = [0_u8; 16];
-    address[0] = 2;
-    address[2..4].copy_from_slice(&port.to_be_bytes());
-    if call(nr::BIND, listener, address.as_ptr() as usize, 16, 0, 0) < 0 || call(nr::LISTEN, listener, 128, 0, 0, 0) < 0
-    {
-        fail("listening");
-    }
+    let listener = listen(port);
     let mut hello = FixedSizeTextBuffer::new();
     hello
         .add(b"sample version ")
