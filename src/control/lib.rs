@@ -15,14 +15,16 @@
 //!
 //! A controller that reconciles a whole resource at once uses a key with an empty name.
 
+use std::net::Ipv4Addr;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use jiff::Timestamp;
 use objects::ServedKindSet;
+use objects::ip::DualCidr;
 use objects::typed::DecodeError;
 use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
@@ -75,10 +77,10 @@ pub struct Settings {
     pub default_toleration_seconds: i64,
     /// Maximum number of failed nodes per zone whose pods are evicted within ten seconds.
     pub eviction_nodes: usize,
-    /// CIDR for pod addresses. Each node is allocated one /24 of it.
-    pub cluster_cidr: Ipv4Net,
-    /// CIDR for the cluster IPs of Services. The first address belongs to the Service `kubernetes`.
-    pub service_cidr: Ipv4Net,
+    /// The ranges of pod addresses. Each node is allocated one subnet of each.
+    pub cluster_cidr: DualCidr,
+    /// The ranges of cluster IPs. The first address of the primary range belongs to the Service `kubernetes`.
+    pub service_cidr: DualCidr,
     /// Settings for the pod network, load balancer addresses and DNS.
     pub network: network::ClusterNetworkSettings,
     /// Settings of the cloud provider; `None` on bare metal.
@@ -107,8 +109,8 @@ impl Default for Settings {
             node_monitor_grace_period: Duration::from_secs(5),
             default_toleration_seconds: 5,
             eviction_nodes: 5,
-            cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 14),
-            service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
+            cluster_cidr: IpNet::new_assert(Ipv4Addr::new(10, 244, 0, 0).into(), 14).into(),
+            service_cidr: IpNet::new_assert(Ipv4Addr::new(10, 96, 0, 0).into(), 16).into(),
             network: network::ClusterNetworkSettings::default(),
             cloud: None,
             builtin_storage_class: true,

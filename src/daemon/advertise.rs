@@ -3,7 +3,7 @@
 //! A master adopts a new address automatically only if it is still on the same machine, and its address was the first
 //! one of an interface that now has another. A cloned VM, a floating address or an interface that comes up late
 //! therefore never changes a master's address. In the other cases `cluster status` suggests `hactl cluster
-//! set-address`.
+//! set-address`. That includes every IPv6 address, because an interface gains several of them in no fixed order.
 //!
 //! **Invariant:** `hactl.json` holds the advertised address. A running process reads it again, so that command needs no
 //! restart.
@@ -12,13 +12,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
+use kubelet::node::interfaces::InterfaceAddresses;
+use objects::ip::IpFamily;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::error::{AddressError, DataDirError, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation};
-use crate::settings::Settings;
+use crate::settings::{Settings, units};
 
 /// The file in the data dir that holds the [`AdvertisedAddressRecord`].
 const RECORD_FILE: &str = "address.json";
@@ -29,6 +30,44 @@ const STABLE_POLLS: u32 = 3;
 const POLLS_PER_PROBE: u32 = 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_API_PORT: u16 = 6443;
+/// Maximum number of the machine's IPv6 addresses in the API certificate.
+const MAX_CERTIFIED_ADDRESSES: usize = 16;
+
+/// The addresses that a master binds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenAddresses {
+    /// The address of the API port.
+    pub api: SocketAddr,
+    /// The address of the peer port.
+    pub peer: SocketAddr,
+}
+
+/// Returns the addresses that a master with the `advertised` host or `host:port` binds.
+///
+/// `0.0.0.0` becomes `[::]`, which serves both families, only if the master uses IPv6. Many machines have a private
+/// IPv4 address and a public IPv6 address, and an IPv4 cluster must not appear on the latter unasked.
+pub fn listen_addresses(settings: &Settings, advertised: &str) -> ListenAddresses {
+    let advertised = master::host(advertised).parse::<IpAddr>().ok();
+    let mut own = settings.node_ip.iter().chain(&settings.virtual_ip).chain(&advertised);
+    let uses_ipv6 = settings.cluster_cidr.secondary.is_some() || own.any(IpAddr::is_ipv6);
+    let widen = |mut address: SocketAddr| {
+        if uses_ipv6 && address.ip().is_unspecified() && Path::new("/proc/net/if_inet6").exists() {
+            address.set_ip(IpFamily::V6.unspecified());
+        }
+        address
+    };
+    ListenAddresses { api: widen(settings.listen_api), peer: widen(settings.listen_peer) }
+}
+
+/// Returns the family of a `host:port`. A DNS name counts as IPv4.
+pub(crate) fn family_of(address: &str) -> IpFamily {
+    master::host(address).parse().map_or(IpFamily::V4, IpFamily::of)
+}
+
+/// Returns `host:port` as a word of a shell command. A shell takes the brackets of an IPv6 address for a pattern.
+pub fn shell_word(address: &str) -> String {
+    if address.starts_with('[') { format!("'{address}'") } else { address.to_owned() }
+}
 
 /// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
 ///
@@ -38,12 +77,17 @@ pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
     if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::Ipv6Addr>() {
         return Ok((format!("[{address}]"), None));
     }
+    if let Ok(address) = text.parse::<std::net::SocketAddrV6>()
+        && address.scope_id() == 0
+    {
+        return Ok((format!("[{}]", address.ip()), Some(address.port())));
+    }
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => (host, Some(port.parse::<u16>().ok())),
         None => (text, None),
     };
     let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-    let is_valid = (is_name || text.parse::<SocketAddr>().is_ok()) && port != Some(None);
+    let is_valid = is_name && port != Some(None);
     if !is_valid {
         return Err(AddressError::Malformed(text.to_owned()).into());
     }
@@ -70,40 +114,46 @@ pub fn advertised_addresses(
     settings: &Settings,
 ) -> Result<(String, String)> {
     let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
-    let listen_api = settings.listen_api;
-    let listen_peer = settings.listen_peer;
     let (host, port) = match advertise {
         Some(text) => split_host_port(text).context("--advertise cannot be used")?,
-        None => (default_address(&interfaces, master, settings.node_ip)?.to_string(), None),
+        None => split_host_port(&default_address(&interfaces, master, settings.node_ip.first().copied())?.to_string())?,
     };
+    let listen = listen_addresses(settings, &host);
     if let Ok(address) = master::host(&host).parse() {
-        validate_advertised_ip(&interfaces, address, listen_api.is_ipv6() && listen_peer.is_ipv6())?;
+        validate_advertised_ip(&interfaces, address, listen.api.is_ipv6() && listen.peer.is_ipv6())?;
     }
-    Ok((format!("{host}:{}", port.unwrap_or(listen_api.port())), format!("{host}:{}", listen_peer.port())))
+    Ok((format!("{host}:{}", port.unwrap_or(listen.api.port())), format!("{host}:{}", listen.peer.port())))
 }
 
-fn default_address(
-    interfaces: &InterfaceAddresses,
-    master: Option<&str>,
-    node_ip: Option<Ipv4Addr>,
-) -> Result<Ipv4Addr> {
+/// Returns `node_ip`, the address towards `master`, or that of a default route. IPv4 wins where both families would do.
+fn default_address(interfaces: &InterfaceAddresses, master: Option<&str>, node_ip: Option<IpAddr>) -> Result<IpAddr> {
     // The join itself reports a name that does not resolve.
-    let resolved = master.and_then(|master| master.to_socket_addrs().ok()).into_iter().flatten();
-    let towards_master = resolved.filter_map(|master| match master.ip() {
-        IpAddr::V4(master) => source_towards(master),
-        IpAddr::V6(_) => None,
-    });
+    let mut resolved = Vec::from_iter(master.and_then(|master| master.to_socket_addrs().ok()).into_iter().flatten());
+    resolved.sort_by_key(SocketAddr::is_ipv6);
+    let towards_master = resolved.iter().filter_map(|master| interfaces.stable_source_towards(master.ip()));
     let preferred = node_ip.into_iter().chain(towards_master).find(|address| interfaces.is_usable(*address));
-    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(AddressError::NoDefault)?)
+    let routed = || IpFamily::ALL.into_iter().find_map(|family| interfaces.default_address(family));
+    Ok(preferred.or_else(routed).ok_or(AddressError::NoDefault)?)
+}
+
+/// Returns the IPv6 addresses at which other machines reach an API that listens on `listen`, sorted.
+fn served_addresses(interfaces: &InterfaceAddresses, listen: IpAddr) -> Vec<IpAddr> {
+    let mut addresses = Vec::from_iter(interfaces.0.iter().map(|(_, network)| network.addr()).filter(IpAddr::is_ipv6));
+    addresses.retain(|address| listen.is_unspecified() || *address == listen);
+    addresses.retain(|address| interfaces.is_usable(*address) && !interfaces.is_container_bridge(*address));
+    addresses.sort_unstable();
+    addresses.truncate(MAX_CERTIFIED_ADDRESSES);
+    addresses
 }
 
 fn validate_advertised_ip(interfaces: &InterfaceAddresses, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
-    if address.is_unspecified() || address.is_multicast() {
+    if address.is_unspecified() || address.is_multicast() || (units::is_special_ipv6(address) && !address.is_loopback())
+    {
         return Err(AddressError::NotUnicast(address).into());
     }
     match address {
         IpAddr::V6(_) if !listens_on_ipv6 => Err(AddressError::NotListeningOnIpv6(address).into()),
-        IpAddr::V4(address) if !address.is_loopback() && interfaces.name_of(address).is_none() => {
+        _ if !address.is_loopback() && interfaces.name_of(address).is_none() => {
             match interfaces.on_link_with(address) {
                 Some(own) => Err(AddressError::OtherMachine { address, own }.into()),
                 // The address may reach this machine through NAT.
@@ -137,7 +187,7 @@ struct AdvertisedAddressRecord {
     /// The machine ID, as returned by `kubelet::machine_id`.
     machine: String,
     /// The advertised host, if it was an address of the machine.
-    address: Option<Ipv4Addr>,
+    address: Option<IpAddr>,
     /// The network interface that had the advertised address as its first address.
     interface: Option<String>,
     /// Whether the advertised address was a /32. If it was not, a /32 that remains on the interface is a floating
@@ -198,12 +248,12 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
     installation.save(data_dir)
 }
 
-/// Whether a master's advertised IPv4 address is still assigned to its machine.
+/// Whether a master's advertised IP address is still assigned to its machine.
 #[derive(Debug, PartialEq, Eq)]
 enum AddressState {
-    /// The address is on the machine. Holds the interface name if it is that interface's first address.
+    /// The address is on the machine. Holds the interface name if it is that interface's first IPv4 address.
     Present(Option<String>),
-    ReplacedBy(Ipv4Addr),
+    ReplacedBy(IpAddr),
     /// The address should be on the machine but is not.
     Missing,
     /// The address has never been on the machine and may be its public address behind NAT.
@@ -211,19 +261,21 @@ enum AddressState {
 }
 
 fn address_presence(
-    address: Ipv4Addr,
+    address: IpAddr,
     record: &AdvertisedAddressRecord,
     machine: &str,
     interfaces: &InterfaceAddresses,
 ) -> AddressState {
     if let Some(interface) = interfaces.name_of(address) {
-        return AddressState::Present((interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()));
+        return AddressState::Present(
+            (interfaces.primary(interface, IpFamily::V4) == Some(address)).then(|| interface.to_owned()),
+        );
     }
     if record.address != Some(address) {
         return if interfaces.may_be_nat(address) { AddressState::BehindNat } else { AddressState::Missing };
     }
     let interface = record.interface.as_ref().filter(|_| record.machine == machine);
-    let primary = interface.and_then(|interface| interfaces.primary(interface));
+    let primary = interface.and_then(|interface| interfaces.primary(interface, IpFamily::V4));
     let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
     replacement.map_or(AddressState::Missing, AddressState::ReplacedBy)
 }
@@ -233,10 +285,12 @@ fn address_presence(
 pub(crate) struct HostAddressWatcher {
     data_dir: PathBuf,
     local_api: Option<String>,
+    /// The address on which the API listens, if that is an IPv6 address.
+    ipv6_listener: Option<IpAddr>,
     /// The addresses with which the master started.
     initial: Option<(String, String)>,
     /// The address that has replaced the advertised one, and the number of polls in a row that have found it.
-    replacement: Option<(Ipv4Addr, u32)>,
+    replacement: Option<(IpAddr, u32)>,
     /// The number of polls in a row that have not found the advertised address.
     missing_polls: u32,
     /// Publishes the master's advertised addresses and any problem with them to the master role.
@@ -249,7 +303,9 @@ impl HostAddressWatcher {
     /// Creates a watcher for a process that starts with this installation and these settings.
     pub fn new(data_dir: &Path, installation: &Installation, settings: &Settings) -> Self {
         let local_api = local_api(settings);
-        Self {
+        let listen = installation.master.as_ref().map(|role| listen_addresses(settings, &role.advertise_api).api.ip());
+        let watcher = Self {
+            ipv6_listener: listen.filter(IpAddr::is_ipv6),
             data_dir: data_dir.to_owned(),
             pinned_masters: watch::Sender::new(pinned_masters(installation, local_api.as_deref())),
             local_api,
@@ -257,7 +313,19 @@ impl HostAddressWatcher {
             replacement: None,
             missing_polls: 0,
             master: watch::Sender::default(),
+        };
+
+        // The certificate must not lose these addresses until the first poll, which also reports an error.
+        if let Ok(addresses) = watcher.ipv6_addresses() {
+            watcher.master.send_modify(|state| state.ipv6_addresses = addresses);
         }
+        watcher
+    }
+
+    fn ipv6_addresses(&self) -> Result<Vec<IpAddr>> {
+        let Some(listen) = self.ipv6_listener else { return Ok(Vec::new()) };
+        let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
+        Ok(served_addresses(&interfaces, listen))
     }
 
     /// Polls for address changes until the future is dropped.
@@ -287,6 +355,7 @@ impl HostAddressWatcher {
             problem: self.check_master(&advertised, &record)?,
             advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
             changed_at: record.changed_at,
+            ipv6_addresses: self.ipv6_addresses()?,
         };
         self.master.send_if_modified(|known| std::mem::replace(known, state) != *known);
         Ok(())
@@ -301,9 +370,12 @@ impl HostAddressWatcher {
     ) -> Result<Option<String>> {
         let replacement = self.replacement.take();
         let missing_polls = std::mem::take(&mut self.missing_polls);
-        let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
+        let Some(address) = master::host(api).parse::<IpAddr>().ok().filter(|address| !address.is_loopback()) else {
             return Ok(None);
         };
+        if address.is_ipv6() && self.ipv6_listener.is_none() {
+            return Ok(Some(format!("advertises {api}, but listens on IPv4 only: restart hactl there")));
+        }
         let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
         match address_presence(address, record, &machine, &interfaces) {
@@ -331,7 +403,7 @@ impl HostAddressWatcher {
             }
             AddressState::Missing => {
                 self.missing_polls = missing_polls.wrapping_add(1);
-                return Ok(self.missing_problem(api, missing_polls, &interfaces));
+                return Ok(self.missing_problem(api, IpFamily::of(address), missing_polls, &interfaces));
             }
             AddressState::BehindNat => {}
         }
@@ -339,7 +411,13 @@ impl HostAddressWatcher {
     }
 
     /// Returns the problem with an API address that is not on the machine, unless a port mapping makes it work.
-    fn missing_problem(&self, api: &str, polls: u32, interfaces: &InterfaceAddresses) -> Option<String> {
+    fn missing_problem(
+        &self,
+        api: &str,
+        family: IpFamily,
+        polls: u32,
+        interfaces: &InterfaceAddresses,
+    ) -> Option<String> {
         let known = self.master.borrow().problem.clone();
         if polls % POLLS_PER_PROBE != STABLE_POLLS {
             return known;
@@ -348,7 +426,7 @@ impl HostAddressWatcher {
         if api.parse().is_ok_and(is_reachable) {
             return None;
         }
-        let own = interfaces.default_address().map_or("HOST".to_owned(), |address| address.to_string());
+        let own = interfaces.default_address(family).map_or("HOST".to_owned(), |address| address.to_string());
         let problem = format!(
             "advertises {api}, which is not an address of its machine and does not respond: give the machine that \
              address again, or run `hactl cluster set-address --advertise {own}` there"
@@ -376,6 +454,7 @@ mod tests {
             ("m.example", "m.example:6443"),
             ("https://10.0.0.1:8443/", "10.0.0.1:8443"),
             ("fd00::1", "[fd00::1]:6443"),
+            ("[FD00:0::1]:8443", "[fd00::1]:8443"),
             ("[fd00::1]", "[fd00::1]:6443"),
             ("[fd00::1]:8443", "[fd00::1]:8443"),
         ] {
@@ -394,6 +473,40 @@ mod tests {
         {
             let addresses = advertised_addresses(Some(given), None, &settings).expect(given);
             assert_eq!(addresses, (api.to_owned(), peer.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_master_listens_on_ipv6_only_if_it_uses_ipv6() {
+        let dual = vec![("cluster-cidr", "10.1.0.0/16,fd00:1::/56"), ("service-cidr", "10.2.0.0/16,fd00:2::/112")];
+        for (recorded, advertised, expected) in [
+            (vec![], "10.0.0.5:6443", "0.0.0.0:6443"),
+            (vec![], "[fd00::5]:6443", "[::]:6443"),
+            (dual, "10.0.0.5:6443", "[::]:6443"),
+            (vec![("virtual-ip", "fd00::9")], "m.example:6443", "[::]:6443"),
+            (vec![("node-ip", "fd00::5"), ("listen-api", "10.0.0.5:1")], "10.0.0.5:1", "10.0.0.5:1"),
+        ] {
+            let recorded = recorded.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let settings = crate::settings::SettingFlags::without_file().resolve(&recorded.collect()).expect("valid");
+            assert_eq!(listen_addresses(&settings, advertised).api.to_string(), expected, "{advertised}");
+        }
+    }
+
+    #[test]
+    fn a_machine_without_ipv4_uses_its_routable_ipv6_address() {
+        let own: IpAddr = "2001:db8::5".parse().expect("an address");
+        let machine = interfaces(&[
+            ("lo", "::1/128"),
+            ("docker0", "198.18.77.1/24"),
+            ("docker0", "2001:db8:1::1/64"),
+            ("eth0", "fe80::5/64"),
+            ("eth0", "2001:db8::5/64"),
+        ]);
+        assert_eq!(default_address(&machine, None, None).expect("an address"), own);
+        assert_eq!(served_addresses(&machine, IpFamily::V6.unspecified()), [own]);
+        assert!(validate_advertised_ip(&machine, own, true).is_ok());
+        for wrong in ["fe80::5", "2001:db8::6", "::ffff:192.0.2.1"] {
+            assert!(validate_advertised_ip(&machine, wrong.parse().expect(wrong), true).is_err(), "{wrong}");
         }
     }
 
@@ -418,8 +531,8 @@ mod tests {
 
     #[test]
     fn only_the_first_address_of_an_interface_of_the_same_machine_is_followed() {
-        let old = Ipv4Addr::new(10, 0, 0, 5);
-        let new = Ipv4Addr::new(10, 0, 0, 6);
+        let old = IpAddr::from([10, 0, 0, 5]);
+        let new = IpAddr::from([10, 0, 0, 6]);
         let record = |interface: Option<&str>| AdvertisedAddressRecord {
             machine: "m".into(),
             address: Some(old),
@@ -456,7 +569,7 @@ mod tests {
             AddressState::Missing,
             "it has floated away"
         );
-        let public = Ipv4Addr::new(203, 0, 113, 1);
+        let public = IpAddr::from([203, 0, 113, 1]);
         assert_eq!(
             address_presence(public, &AdvertisedAddressRecord::default(), "m", &renumbered),
             AddressState::BehindNat

@@ -2,14 +2,14 @@
 //! apply to that role.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
 use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
-use crate::{cleanup, setting};
+use crate::{advertise, cleanup, routes, setting};
 
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 /// Default number of automatic snapshots in the data directory, where they share the disk with the database.
@@ -42,8 +42,9 @@ pub fn master_config(
     let mut config = master::Config::new(data_dir, &installation.cluster_id, role.member_id);
     config.epoch = installation.epoch;
     config.name = installation.name.clone();
-    config.listen_api = settings.listen_api.to_string();
-    config.listen_peer = settings.listen_peer.to_string();
+    let listen = advertise::listen_addresses(settings, &role.advertise_api);
+    config.listen_api = listen.api.to_string();
+    config.listen_peer = listen.peer.to_string();
     config.advertise_api = role.advertise_api.clone();
     config.advertise_peer = role.advertise_peer.clone();
     config.settings = control_settings(settings)?;
@@ -241,7 +242,7 @@ pub(crate) fn node_config(
         runtime_endpoint: settings.docker_host.clone(),
         masters,
         pinned_masters: Default::default(),
-        node_ip: settings.node_ip.map(Into::into),
+        node_ips: settings.node_ip.clone(),
         api_port: settings.kubelet_port,
         proxy: None,
         agent: None,
@@ -287,16 +288,13 @@ pub(crate) fn proxy_config(data_dir: &Path, installation: &Installation, role: &
 }
 
 /// Returns the API address on the virtual IP, which any healthy master may serve, if `virtual-ip` is set.
-pub fn virtual_api(settings: &Settings) -> Option<SocketAddrV4> {
-    settings.virtual_ip.map(|address| SocketAddrV4::new(address, 6443))
+pub fn virtual_api(settings: &Settings) -> Option<SocketAddr> {
+    settings.virtual_ip.map(|address| SocketAddr::new(address, 6443))
 }
 
 fn network_settings(settings: &ResolvedSettings) -> Result<control::network::ClusterNetworkSettings> {
     let pool = settings.load_balancer_pool.clone().unwrap_or_default();
-    for (other, range) in [
-        (setting!(cluster_cidr).name, settings.cluster_cidr),
-        (setting!(service_cluster_ip_range).name, settings.service_cluster_ip_range),
-    ] {
+    for (other, range) in routes::cluster_ranges(settings) {
         let rule = format!("and {other} {range} overlap: choose free addresses of the machines' own link");
         settings.require(!pool.overlaps(range), setting!(load_balancer_pool), &rule)?;
         settings.require(settings.virtual_ip.is_none_or(|ip| !range.contains(&ip)), setting!(virtual_ip), &rule)?;

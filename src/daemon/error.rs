@@ -1,6 +1,6 @@
 //! The errors of this crate. Each message names the cause and, if the user can fix it, the remedy.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use base::error::BoxError;
@@ -128,17 +128,17 @@ pub enum AddressError {
     Malformed(String),
     /// No address was given, and the machine has none to use as the default.
     #[error(
-        "this machine has no IPv4 address that other machines can reach; add one, or give --advertise (127.0.0.1 for a \
+        "this machine has no IP address that other machines can reach; add one, or give --advertise (127.0.0.1 for a \
          cluster on this machine only)"
     )]
     NoDefault,
-    /// The advertised address is unspecified or a multicast address.
+    /// The advertised address is unspecified, a multicast address, or an IPv6 address that is not routed.
     #[error("--advertise {0} is not the address of one machine; give the address that others reach this one at")]
     NotUnicast(IpAddr),
     /// The advertised address is an IPv6 address, and the listen addresses are not.
     #[error(
-        "--advertise {0} is an IPv6 address, but the master listens on IPv4 only. Pods reach the API over IPv4, so \
-         give an IPv4 address; or add --listen-api '[::]:6443' --listen-peer '[::]:6444'"
+        "--advertise {0} is an IPv6 address, but the master listens on IPv4 only: give an IPv4 address, or add \
+         --listen-api '[::]:6443' --listen-peer '[::]:6444'"
     )]
     NotListeningOnIpv6(IpAddr),
     /// The advertised `address` is on a link where this machine has the address `own`.
@@ -148,9 +148,9 @@ pub enum AddressError {
     )]
     OtherMachine {
         /// The rejected address.
-        address: Ipv4Addr,
+        address: IpAddr,
         /// The address of this machine on the same link.
-        own: Ipv4Addr,
+        own: IpAddr,
     },
     /// The listen `address` of `setting` cannot be bound.
     #[error(
@@ -178,28 +178,33 @@ pub enum AddressError {
     )]
     RangesOverlap {
         /// The pod CIDR.
-        pods: ipnet::Ipv4Net,
+        pods: ipnet::IpNet,
         /// The Service CIDR.
-        services: ipnet::Ipv4Net,
+        services: ipnet::IpNet,
     },
     /// The `range` of `setting` overlaps the route to `network`.
     #[error(
         "{range} overlaps {network} of the interface {interface} of this host; choose another range with --{setting}, \
-         such as 10.200.0.0/16"
+         such as {}",
+        example_range(.range)
     )]
     RangeInUse {
         /// The CIDR range of the cluster.
-        range: ipnet::Ipv4Net,
+        range: ipnet::IpNet,
         /// The name of the setting.
         setting: &'static str,
         /// The destination of this machine's route.
-        network: ipnet::Ipv4Net,
+        network: ipnet::IpNet,
         /// The network interface of the route.
         interface: String,
     },
     /// No pod CIDR is left for a local cluster.
     #[error("every range of 10.128.0.0/9 is in use here; give --cluster-cidr")]
     NoFreeRange,
+}
+
+fn example_range(range: &ipnet::IpNet) -> &'static str {
+    if range.addr().is_ipv4() { "10.200.0.0/16" } else { "one within fd00:10:200::/48" }
 }
 
 /// A selection of a Docker Engine that a node cannot use.

@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use futures::future::LocalBoxFuture;
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 
 use crate::error::{AddressError, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig, SetupGuard};
 use crate::settings::{self, SettingFlags, Settings};
-use crate::{config, routes, setting};
+use crate::{advertise, config, routes, setting};
 
 /// The context of an error about an immutable setting that differs from the cluster's.
 pub(crate) const INCOMPATIBLE_SETTINGS: &str = "this machine cannot run in that cluster; fix this and join again";
@@ -143,10 +143,11 @@ pub fn join_instance(
 ) -> LocalBoxFuture<'_, Result<Installation>> {
     Box::pin(async move {
         Installation::reject_existing(&options.data_dir)?;
-        if options.master.is_some() {
+        if let Some((advertised, _)) = &options.master {
             let settings = options.flags.resolve(&Default::default())?;
             check_ports(&settings)?;
-            master::check_peer_ports(&options.request(String::new()), &settings.listen_peer.to_string()).await?;
+            let listen = advertise::listen_addresses(&settings, advertised);
+            master::check_peer_ports(&options.request(String::new()), &listen.peer.to_string()).await?;
         }
         register(options, cloud).await
     })
@@ -266,12 +267,13 @@ pub fn machine_name(given: Option<&str>) -> Result<String> {
 ///
 /// # Errors
 /// Fails if the routes cannot be read, or no range is free.
-pub fn free_range(taken: Ipv4Net) -> Result<Ipv4Net> {
-    let mut networks: Vec<Ipv4Net> = routes::read()?.into_iter().map(|route| route.network).collect();
+pub fn free_range(taken: IpNet) -> Result<IpNet> {
+    let mut networks: Vec<IpNet> = routes::read()?.into_iter().map(|route| route.network).collect();
     // The default range stays free for a cluster that is installed on this host later.
-    networks.extend([taken, control::Settings::default().cluster_cidr]);
+    networks.extend([taken, control::Settings::default().cluster_cidr.primary]);
     let first = rand::random::<u8>() % 127;
-    let mut ranges = (0..127).map(|step| Ipv4Net::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
+    let mut ranges =
+        (0..127).map(|step| IpNet::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0).into(), 16));
     let free = ranges.find(|range| !networks.iter().any(|network| routes::overlap(*range, *network)));
     Ok(free.ok_or(AddressError::NoFreeRange)?)
 }

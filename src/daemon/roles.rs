@@ -1,7 +1,7 @@
 //! Runs the roles recorded in a data directory until a signal arrives. This is the process that systemd, Docker
 //! Compose, tests and `hactl local` start as `hactl run`.
 
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use rpc::trusted_path;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::advertise::HostAddressWatcher;
+use crate::advertise::{HostAddressWatcher, listen_addresses};
 use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
 use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
@@ -102,7 +102,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.address = addresses.master.clone();
         config.health = master_health;
         config.ready = master_ready;
-        let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api: settings.listen_api });
+        let api = listen_addresses(&settings, &role.advertise_api).api;
+        let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api });
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
 
@@ -243,7 +244,7 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
 
 /// The address of the API that floats between the masters.
 struct VirtualIp {
-    address: SocketAddrV4,
+    address: SocketAddr,
     /// The address on which this master's API listens.
     api: SocketAddr,
 }
@@ -312,7 +313,7 @@ pub fn remove_network<'a>(
     role: &'a InstalledNodeConfig,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        let pods = installation.resolve_settings()?.cluster_cidr.into();
+        let pods = installation.resolve_settings()?.cluster_cidr;
         let config = proxy_config(data_dir, installation, role);
         proxy::teardown(&config, pods).await.context("cannot remove the node's rules and routes")
     })

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::health::Registry;
 use base::task::{self, Tasks, blocking};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, UnixStream};
@@ -43,13 +43,21 @@ pub fn run(mut dataplane: UnixStream) -> BoxFuture<'static, io::Result<()>> {
     Box::pin(async move {
         nix::sys::prctl::set_name(c"hactl-edge")?;
         let setup: Setup = protocol::receive(&mut dataplane, u32::MAX).await?;
-        let listeners = [inherit(setup.http)?, inherit(setup.https)?, inherit(setup.gateway)?];
-        let dns =
-            SocketAddr::new(listeners[0].local_addr()?.ip(), setup.dns_port.try_into().map_err(io::Error::other)?);
+        let mut listeners = Vec::new();
+        let mut gateways = Vec::new();
+        for family in &setup.listeners {
+            let http = inherit(family.http)?;
+            gateways.push(http.local_addr()?.ip());
+            listeners.push((http, Socket::Http));
+            listeners.push((inherit(family.https)?, Socket::Https));
+            listeners.push((inherit(family.gateway)?, Socket::Gateway));
+        }
+        let primary = *gateways.first().ok_or_else(|| io::Error::other("there is no listening socket"))?;
+        let dns = SocketAddr::new(primary, setup.dns_port.try_into().map_err(io::Error::other)?);
 
         // The other half is for the routes, idle connections to pods, and buffers that exceed their estimate.
         let capacity = (setup.memory_limit / 2).min(sandbox::raise_file_limit()?.saturating_mul(REQUEST_BYTES as u64));
-        let shared = Arc::new(Shared::new(capacity as usize, dns, start_thread("edge-handshakes")?)?);
+        let shared = Arc::new(Shared::new(capacity as usize, dns, gateways, start_thread("edge-handshakes")?)?);
         let count = std::thread::available_parallelism()?.get().min(MAX_WORKERS);
         let workers =
             (0..count).map(|_| Ok(Arc::new(Worker::new(shared.clone(), start_thread("edge-worker")?, count))));
@@ -77,7 +85,7 @@ fn start_thread(name: &str) -> io::Result<Handle> {
 pub async fn serve(
     shared: Arc<Shared>,
     workers: Vec<Arc<Worker>>,
-    listeners: [TcpListener; 3],
+    listeners: Vec<(TcpListener, Socket)>,
     dataplane: UnixStream,
 ) -> io::Result<()> {
     let mut tasks = Tasks::new(&CancellationToken::new(), &Registry::<()>::default());
@@ -164,14 +172,11 @@ impl Server {
         }
     }
 
-    async fn accept_and_drain(&self, [http, https, gateway]: [TcpListener; 3]) {
+    async fn accept_and_drain(&self, listeners: Vec<(TcpListener, Socket)>) {
+        let loops = Vec::from_iter(listeners.into_iter().map(|(listener, socket)| self.accept(listener, socket)));
         let accepting = async {
             self.ready.wait().await;
-            tokio::join!(
-                self.accept(http, Socket::Http),
-                self.accept(https, Socket::Https),
-                self.accept(gateway, Socket::Gateway)
-            )
+            join_all(loops).await
         };
         self.drain.run_until_cancelled(accepting).await;
 

@@ -15,20 +15,28 @@ pub const NODE_REASONS: [&str; 4] = ["AccessLogFailed", "IngressFailed", "Ingres
 /// The first message to the edge.
 #[derive(Message)]
 pub struct Setup {
-    /// The inherited descriptor of the listening socket for HTTP.
-    #[prost(int32, tag = "1")]
-    pub http: i32,
-    /// The same for HTTPS.
-    #[prost(int32, tag = "2")]
-    pub https: i32,
-    /// The UDP port of the cluster's DNS server, at the address of those sockets.
+    /// The listening sockets of each IP family, IPv4 first.
+    #[prost(message, repeated, tag = "1")]
+    pub listeners: Vec<Listeners>,
+    /// The UDP port of the cluster's DNS server, at the address of the first sockets.
     #[prost(uint32, tag = "3")]
     pub dns_port: u32,
     /// The resident memory at which the process is killed, in bytes.
     #[prost(uint64, tag = "4")]
     pub memory_limit: u64,
-    /// The inherited descriptor of the listening socket for all ports of all Gateways.
-    #[prost(int32, tag = "5")]
+}
+
+/// The inherited descriptors of the listening sockets on one gateway address of the node.
+#[derive(Message)]
+pub struct Listeners {
+    /// The socket for HTTP.
+    #[prost(int32, tag = "1")]
+    pub http: i32,
+    /// The socket for HTTPS.
+    #[prost(int32, tag = "2")]
+    pub https: i32,
+    /// The socket for all ports of all Gateways.
+    #[prost(int32, tag = "3")]
     pub gateway: i32,
 }
 

@@ -39,15 +39,15 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Creates the state with a budget of `capacity` bytes. `dns` is the name server on the node's gateway address,
-    /// from which pods are contacted. Blocks to read the machine's root certificates.
-    pub fn new(capacity: usize, dns: SocketAddr, slow_handshakes: Handle) -> io::Result<Self> {
+    /// Creates the state with a budget of `capacity` bytes. `dns` is the node's name server, and pods are contacted
+    /// from its `gateways`. Blocks to read the machine's root certificates.
+    pub fn new(capacity: usize, dns: SocketAddr, gateways: Vec<IpAddr>, slow_handshakes: Handle) -> io::Result<Self> {
         let telemetry = Arc::new(Telemetry::default());
         Ok(Self {
             table: ArcSwap::default(),
             budget: Arc::new(Budget::new(capacity)),
             filters: filters::State::new(dns),
-            upstream: upstream::Client::new(dns.ip(), telemetry.clone())?,
+            upstream: upstream::Client::new(gateways, telemetry.clone())?,
             telemetry,
             slow_handshakes,
             is_draining: false.into(),

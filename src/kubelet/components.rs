@@ -1,6 +1,7 @@
 //! Creates and connects the components that several of the kubelet's tasks use.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use rpc::node_problems::NodeProblemRegistry;
@@ -42,7 +43,7 @@ pub(crate) struct Components {
     pub eviction: Arc<EvictionManager>,
     pub csi: Arc<CsiPlugin>,
     pub disks: MountedCloudDisks,
-    pub host_ip: watch::Sender<String>,
+    pub host_ips: watch::Sender<Vec<IpAddr>>,
     pub shutting_down: watch::Sender<bool>,
 }
 
@@ -52,7 +53,7 @@ impl Components {
         config: &Config,
         dependencies: &KubeletDependencies,
         store: Arc<Store>,
-        host_ip: String,
+        host_ips: Vec<IpAddr>,
         problems: NodeProblemRegistry,
     ) -> Self {
         let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
@@ -60,7 +61,7 @@ impl Components {
         let data_dir = &config.data_dir;
         let name_prefix = podspec::short_hash(&config.cluster_id, &config.node_uid);
 
-        let host_ip = watch::Sender::new(host_ip);
+        let host_ips = watch::Sender::new(host_ips);
         let shutting_down = watch::Sender::new(false);
         let pressures = watch::Sender::new(BTreeSet::new());
         let disks = MountedCloudDisks::default();
@@ -123,7 +124,7 @@ impl Components {
             leases: Arc::new(FencingLeaseManager::new(guard)),
             proxy: ProxyClient(config.proxy.clone()),
             bridge: PodBridge::new(Err(PodBridgeError::Starting)),
-            host_ip: host_ip.subscribe(),
+            host_ips: host_ips.subscribe(),
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             admissions: Default::default(),
@@ -143,7 +144,7 @@ impl Components {
             host,
             name_prefix,
         });
-        Self { workers, storage, garbage_collector, eviction, csi, disks, host_ip, shutting_down }
+        Self { workers, storage, garbage_collector, eviction, csi, disks, host_ips, shutting_down }
     }
 
     /// Returns the server for the masters' stream requests.
@@ -153,7 +154,7 @@ impl Components {
         usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
         certificate: watch::Receiver<NodeCertificateReport>,
     ) -> StreamingServer {
-        let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
+        let PodWorkerContext { runtime, store, proxy, host, host_ips, .. } = &*self.workers;
         let stats = StatsSources {
             runtime: runtime.clone(),
             store: store.clone(),
@@ -170,7 +171,7 @@ impl Components {
         StreamingServer {
             runtime: runtime.clone(),
             store: store.clone(),
-            host_ip: host_ip.clone(),
+            host_ips: host_ips.clone(),
             proxy: proxy.clone(),
             streams: stats.streams.clone(),
             stats: Arc::new(stats),

@@ -30,8 +30,9 @@ pub struct Config {
     /// API addresses that the node keeps regardless of what the masters advertise, such as the address it joined
     /// through. They may change while the kubelet runs.
     pub pinned_masters: tokio::sync::watch::Sender<Vec<String>>,
-    /// Address that the Node object reports as InternalIP. Detected automatically when `None`.
-    pub node_ip: Option<std::net::IpAddr>,
+    /// Addresses that the Node reports as InternalIP: at most one of each family, the primary one first. Those that
+    /// are missing are detected.
+    pub node_ips: Vec<std::net::IpAddr>,
     /// TCP port of the kubelet's read-only API, or 0 to serve it only through the masters.
     pub api_port: u16,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.

@@ -176,8 +176,8 @@ impl Kubelet {
         let configured_masters = [config.masters.clone(), config.pinned_masters.borrow().clone()].concat();
         uplink.set_addresses(session::master_addresses(&checkpoint, &configured_masters));
         let mut address =
-            NodeAddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
-        address.start().await;
+            NodeAddressTracker::new(host.clone(), uplink.clone(), &config.node_ips, &checkpoint.machine.address);
+        address.start(checkpoint.is_dual_stack()).await;
 
         let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
         let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
@@ -208,7 +208,7 @@ impl Kubelet {
             proxy.announce_reboot(store);
         }
         proxy.announce_existing(store);
-        proxy.publish_site(&self.address.announced(), self.ownership.is_blocked(), self.uplink.client());
+        proxy.publish_site(self.address.primary(), self.ownership.is_blocked(), self.uplink.client());
 
         recorder.record_node_event(node_uid, "Normal", "Starting", "Starting kubelet.");
         if self.has_rebooted {
@@ -249,7 +249,8 @@ impl Kubelet {
 
         if let Some(listener) = self.tls.api_listener.take() {
             let stats = session.stream_server.stats.clone();
-            tasks.restarting("kubelet-port", move || listener.clone().serve(stats.clone()));
+            let host_ips = workers.host_ips.clone();
+            tasks.restarting("kubelet-port", move || listener.clone().serve(stats.clone(), host_ips.clone()));
         }
         self.spawn_pod_tasks(tasks, assigned, running_pods);
         self.spawn_usage_reports(tasks);
@@ -278,7 +279,8 @@ impl Kubelet {
         }
 
         let subscribers = NodeAddressSubscribers {
-            host_ip: self.components.host_ip,
+            host_ips: self.components.host_ips,
+            store: workers.store.clone(),
             claim: self.ownership,
             proxy: workers.proxy.clone(),
             problems: self.problems,
@@ -294,14 +296,14 @@ impl Kubelet {
     }
 
     fn status_reporter(&self) -> Reporter {
-        let Components { workers, host_ip, eviction, shutting_down, disks, .. } = &self.components;
+        let Components { workers, host_ips, eviction, shutting_down, disks, .. } = &self.components;
         let inputs = NodeStatusInputs {
             runtime: workers.runtime.clone(),
             images: workers.images.clone(),
             store: workers.store.clone(),
             problems: self.problems.clone(),
             bridge: workers.bridge.clone(),
-            host_ip: host_ip.subscribe(),
+            host_ips: host_ips.subscribe(),
             pressures: eviction.pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             disks: disks.subscribe(),

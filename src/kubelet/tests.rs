@@ -46,7 +46,7 @@ fn condition(node: &[u8], kind: &str) -> Option<String> {
 #[tokio::test(start_paused = true)]
 async fn a_task_runs_again_after_a_panic_and_is_a_node_condition_meanwhile() {
     let dir = tempfile::tempdir().expect("a directory");
-    let config = Config { data_dir: dir.path().to_owned(), node_ip: Some([192, 0, 2, 1].into()), ..Config::default() };
+    let config = Config { data_dir: dir.path().to_owned(), node_ips: vec![[192, 0, 2, 1].into()], ..Config::default() };
     let runtime = Arc::new(HollowRuntime::new("c", "n"));
     let host = Arc::new(FaultyHost::default());
     let uplink = Arc::new(NoMasters::default());

@@ -40,6 +40,8 @@ pub struct AddressChanges {
     /// The message for `cluster status` if the advertised address does not reach this master. It follows the master's
     /// name.
     pub problem: Option<String>,
+    /// The IPv6 addresses of the machine on which the API listens. The API serving certificate includes them.
+    pub ipv6_addresses: Vec<IpAddr>,
 }
 
 /// The certificate authority for automatic certificates, whose terms the operator has accepted.
@@ -190,6 +192,7 @@ impl Config {
     pub fn api_name(&self) -> rpc::pki::ApiServerSubject {
         let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
+        hosts.extend(self.address.borrow().ipv6_addresses.iter().map(IpAddr::to_string));
         rpc::pki::ApiServerSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
 }
@@ -289,7 +292,7 @@ pub fn host(address: &str) -> &str {
 
 /// Returns the IP addresses that all masters share: the ClusterIP of the `kubernetes` Service and the virtual IP.
 pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
-    settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
+    objects::ip::nth(settings.service_cidr.primary, 1).into_iter().chain(settings.network.virtual_ip).collect()
 }
 
 /// Returns the cluster's network settings under their stored names (`docs/reference/settings.md`). They are sent to joining

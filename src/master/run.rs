@@ -22,7 +22,7 @@ use crate::aggregation::{availability, front_proxy};
 use crate::leader::{LeaderContext, Task, cloud_controller};
 use crate::membership::fence::{self, Fence};
 use crate::membership::versions::StateVersionUpgrader;
-use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, voter};
+use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, ranges, voter};
 use crate::pki::rotation::Rotations;
 use crate::pki::token_secrets;
 use crate::problem::Problem;
@@ -67,6 +67,9 @@ pub(crate) async fn run_with(
     on_listening(listeners.addresses);
     let config = Arc::new(config);
     let Some(store) = Store::open(&config, &identity, peers, &shutdown).await? else { return Ok(()) };
+    let own_settings = config.settings.clone();
+    let settings = ranges::adopt(&own_settings, &store.replica.local_state());
+    let config = Arc::new(Config { settings, ..Config::clone(&config) });
 
     // The tasks outlive `shutdown`, because leadership is transferred first. The peer port stops last.
     let mut tasks = Tasks::new(&CancellationToken::new(), &health);
@@ -118,6 +121,7 @@ pub(crate) async fn run_with(
         // Corruption is the only disk problem that stops the process, because the data can no longer be trusted.
         reason = store.consensus.failed() => Err(Error::Consensus(consensus::Error::Corrupt(reason))),
         error = fence.run() => Err(error),
+        Err(error) = ranges::register(&own_settings, &store.replica) => Err(error),
         failure = tasks.failed() => Err(Error::Task(failure)),
         failure = peer_tasks.failed() => Err(Error::Task(failure)),
     };

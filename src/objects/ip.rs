@@ -186,6 +186,14 @@ impl fmt::Display for DualCidr {
     }
 }
 
+/// Returns the key of a client in limits per address: its IPv4 address, or its IPv6 /64, all of which one host can use.
+pub fn client_key(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address => address,
+    }
+}
+
 /// Returns an address as a number.
 pub fn to_bits(address: IpAddr) -> u128 {
     match address {

@@ -12,6 +12,7 @@ use base::task::{self, blocking};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use nix::sched::{CloneFlags, unshare};
+use objects::ip::IpFamily;
 use rpc::pb::{self, feed_item::Item};
 use tokio::sync::watch;
 
@@ -68,6 +69,16 @@ pub(crate) fn test_network_config() -> NodeNetworkConfig {
     }
 }
 
+#[cfg(test)]
+pub(crate) fn test_network(family: IpFamily) -> NodeNetworkConfig {
+    let [subnet, pods, services] =
+        ["fd00:244::/64", "fd00:244::/56", "fd00:96::/112"].map(|range| range.parse().expect("a range"));
+    match family {
+        IpFamily::V4 => test_network_config(),
+        IpFamily::V6 => NodeNetworkConfig { subnet, pods, services, ..test_network_config() },
+    }
+}
+
 /// Returns the `nft` script for a feed, on a node that runs one pod without labels in `namespace`. Nothing is applied.
 ///
 /// # Errors
@@ -75,7 +86,13 @@ pub(crate) fn test_network_config() -> NodeNetworkConfig {
 pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
     let address = IpAddr::from([10, 244, 0, 2]);
     let (labels, host_ports) = Default::default();
-    let pod = Arc::new(rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports });
+    let pod = Arc::new(rpc::link::LocalPod {
+        namespace: namespace.into(),
+        labels,
+        address,
+        secondary_address: None,
+        host_ports,
+    });
     let inputs = NftablesRuleInputs {
         view: NetworkState::default().updated(feed)?,
         pods: [(String::new(), pod)].into(),
@@ -156,7 +173,7 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
         shell(
             "ip link set lo up; ip link add hbenchn0 address 02:00:00:00:00:01 up type bridge; ip address add 10.244.0.1/24 dev hbenchn0",
         )?;
-        crate::kernel::prepare().await?;
+        crate::kernel::sysctl::prepare(IpFamily::V4).await?;
         let view = watch::Sender::new(synthetic_network_state(services));
         let (problems, _) = ProxyProblemReporter::new();
         let channels = sync::Channels::standalone(view.subscribe(), problems.clone());
@@ -173,7 +190,7 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
 
         let own = DataplanePorts { dns_udp: 53, ..DataplanePorts::default() };
         let nft = NftRunner::default();
-        let monitor = NftablesMonitor::open(&table_name(&test_network_config().bridge), &nft)?;
+        let monitor = NftablesMonitor::open(IpFamily::V4, &table_name(&test_network_config().bridge), &nft)?;
         let mut sync = NftablesSyncer::new(channels, &test_network_config(), own, nft);
         task::spawn("bench-repair", sync.watch_for_external_changes(monitor));
 

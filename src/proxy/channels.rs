@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rpc::link::{PodNetworkSettings, ProxyLink};
+use rpc::node_problems::NodeProblemType;
 use tokio::sync::watch::Sender;
 
 use crate::Error;
@@ -21,6 +22,24 @@ pub fn publish_pod_network(link: &ProxyLink, offer: Result<PodNetworkSettings, E
             _ => false,
         };
         *current = Some(offer.map_err(|error| Arc::new(error) as rpc::link::PodNetworkError));
+        !is_same
+    });
+}
+
+/// Tells the kubelet and the operator why this node cannot give pods IPv6, or with `None` that it can.
+pub fn publish_secondary_error(link: &ProxyLink, error: Option<Error>) {
+    let conditions = link.problems.about("IPv6 setup");
+    match &error {
+        Some(error) => {
+            let message = format!("its new pods get only an IPv4 address: {error}");
+            conditions.raise(NodeProblemType::PodNetwork, "IPv6Unavailable", message);
+        }
+        None => conditions.clear(NodeProblemType::PodNetwork),
+    }
+
+    link.secondary_error.send_if_modified(|current| {
+        let is_same = current.as_ref().map(ToString::to_string) == error.as_ref().map(ToString::to_string);
+        *current = error.map(|error| Arc::new(error) as rpc::link::PodNetworkError);
         !is_same
     });
 }

@@ -1,8 +1,9 @@
 //! The configuration of the proxy, and the node's network configuration that follows from it and the feed.
 
+use objects::ip::IpFamily;
 use rpc::link::interface_prefix;
 
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::{NetworkState, node_subnet};
 use crate::mesh::PodNetworkMode;
 use crate::tables::NodeNetworkConfig;
 
@@ -19,17 +20,21 @@ pub struct Config {
     pub bridge: String,
 }
 
-/// Derives this node's network configuration. Returns `None` until the feed holds the cluster's ranges and the node's
-/// pod CIDR.
-pub fn network_config(config: &Config, view: &NetworkState) -> Option<NodeNetworkConfig> {
+/// Derives this node's network configuration for one family. Returns `None` until the feed holds the cluster's ranges
+/// and the node's pod CIDR in that family.
+pub fn network_config(config: &Config, view: &NetworkState, family: IpFamily) -> Option<NodeNetworkConfig> {
     let cluster = view.cluster()?;
+    let (pods, services) = match family {
+        IpFamily::V4 => (&cluster.pods, &cluster.services),
+        IpFamily::V6 => (&cluster.secondary_pods, &cluster.secondary_services),
+    };
     Some(NodeNetworkConfig {
         node: config.node_name.clone(),
         bridge: config.bridge.clone(),
         prefix: interface_prefix(&config.cluster_id),
-        subnet: view.node(&config.node_name)?.subnet.parse::<ipnet::IpNet>().ok()?.trunc(),
-        pods: cluster.pods.parse().ok()?,
-        services: cluster.services.parse().ok()?,
+        subnet: node_subnet(view.node(&config.node_name)?, family)?,
+        pods: pods.parse().ok()?,
+        services: services.parse().ok()?,
         mode: PodNetworkMode::from_name(&cluster.mode)?,
     })
 }

@@ -54,9 +54,18 @@ pub enum Error {
         /// The Service CIDR.
         range: IpNet,
     },
-    /// The network probe supports only IPv4.
-    #[error("the pod range is not IPv4")]
-    PodRangeNotIpv4,
+    /// The kernel lacks IPv6, or disables it on new interfaces.
+    #[error(
+        "IPv6 is disabled on this machine: set the sysctl net.ipv6.conf.all.disable_ipv6 to 0, and boot without \
+         ipv6.disable=1"
+    )]
+    Ipv6Disabled,
+    /// The pods' MTU is below the minimum of IPv6.
+    #[error("the pods' MTU is {mtu}, and IPv6 needs 1280: raise the MTU of the machine's interface")]
+    MtuTooSmall {
+        /// The MTU of the machine's interface less the tunnel's overhead, in bytes.
+        mtu: u32,
+    },
     /// The thread of the network probe has ended.
     #[error("the probe's thread has ended")]
     ProbeStopped,

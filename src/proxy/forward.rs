@@ -131,8 +131,9 @@ impl Channels {
     fn masters(&self, recently_failed: &RecentlyFailedServers) -> (Vec<SocketAddr>, usize) {
         let view = self.view.borrow().clone();
         let suspects = self.suspects.borrow().clone();
-        let suspected: BTreeSet<IpAddr> =
-            suspects.iter().filter_map(|name| view.node(name)?.address.parse().ok()).collect();
+        let nodes = suspects.iter().filter_map(|name| view.node(name));
+        let addresses = nodes.flat_map(|node| [&node.address, &node.secondary_address]);
+        let suspected: BTreeSet<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
 
         let mut masters = view.masters();
         recently_failed.order(&mut masters, |master| *master);

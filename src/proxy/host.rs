@@ -1,6 +1,7 @@
 //! Sets up the node's rules and routes, and starts again whenever its address or its network configuration changes.
 //!
 //! **Invariant:** the kubelet learns that the pod network is ready only after the first rules and routes are applied.
+//! Each IP family is set up on its own, and only IPv4 decides whether the pod network is ready.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,20 +10,23 @@ use std::time::Duration;
 use base::error::BoxError;
 use base::health::Registry;
 use base::task::{Failure, Tasks};
+use objects::ip::IpFamily;
 use rpc::link::{PodNetworkSettings, ProxyLink};
+use rpc::node_problems::NodeProblemType;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::channels::publish_pod_network;
+use crate::channels::{publish_pod_network, publish_secondary_error};
 use crate::config::network_config;
 use crate::dataplane::supervisor::DataplaneListenStatus;
 use crate::feed::network_state::{NetworkState, parse_valid};
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::kernel::monitor::NftablesMonitor;
 use crate::kernel::nft::NftRunner;
+use crate::kernel::sysctl;
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::tables::{DataplanePorts, NodeNetworkConfig, gateway, table_name};
-use crate::{Config, Error, feed, health, kernel, routes, sync, traffic};
+use crate::tables::{DataplanePorts, NodeNetworkConfig, family_keyword, gateway, table_name};
+use crate::{Config, Error, feed, health, routes, sync, traffic};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -55,7 +59,7 @@ impl HostNetwork {
     /// With `wait_for_feed`, the feed may catch up before the first rules. `stop` stops the tasks that this starts.
     ///
     /// # Errors
-    /// Fails if a task that maintains the rules or the routes ends. It does not return otherwise.
+    /// Fails if a task that maintains the rules or the routes of IPv4 ends. It does not return otherwise.
     pub async fn run(self, wait_for_feed: bool, stop: CancellationToken) -> Result<(), BoxError> {
         let mut registrations = self.link.registration.subscribe();
         if wait_for_feed {
@@ -72,23 +76,25 @@ impl HostNetwork {
             };
 
             tokio::select! {
-                ended = self.follow_config(address, &stop) => return ended,
+                ended = self.follow_config(IpFamily::V4, address, &stop) => return ended,
+                ended = self.follow_config(IpFamily::V6, address, &stop) => return ended,
                 changed = registrations.changed() => changed?,
             }
         }
     }
 
     /// Runs [`Self::serve`], and restarts it when its setup fails or the network configuration changes.
-    async fn follow_config(&self, address: IpAddr, stop: &CancellationToken) -> Result<(), BoxError> {
+    async fn follow_config(&self, family: IpFamily, address: IpAddr, stop: &CancellationToken) -> Result<(), BoxError> {
         let mut views = self.view.clone();
         loop {
-            let network = network_config(&self.config, &views.borrow_and_update());
+            let network = network_config(&self.config, &views.borrow_and_update(), family);
             let Some(network) = network else {
                 views.changed().await?;
                 continue;
             };
 
-            let changed = views.wait_for(|view| network_config(&self.config, view).is_some_and(|new| new != network));
+            let changed =
+                views.wait_for(|view| network_config(&self.config, view, family).is_some_and(|new| new != network));
             let served = tokio::select! {
                 served = self.serve(&network, address, stop) => served,
                 changed = changed => {
@@ -98,6 +104,8 @@ impl HostNetwork {
             };
 
             match served {
+                Ok(failure) if family == IpFamily::V6 => publish_secondary_error(&self.link, Some(failure.into())),
+                Err(error) if family == IpFamily::V6 => publish_secondary_error(&self.link, Some(error)),
                 Ok(failure) => {
                     let error = Error::from(failure);
                     publish_pod_network(&self.link, Err(error.clone()));
@@ -120,18 +128,28 @@ impl HostNetwork {
         stop: &CancellationToken,
     ) -> Result<Failure, Error> {
         check_service_cidr(network.services)?;
+        let family = network.family();
         let table = table_name(&network.bridge);
         let nft = NftRunner::default();
-        nft.run(&format!("add table ip {table}")).await?;
-        kernel::prepare().await?;
+        sysctl::check_enabled(family).await?;
+        nft.run(&format!("add table {} {table}", family_keyword(family))).await?;
+        sysctl::prepare(family).await?;
 
-        let monitor = NftablesMonitor::open(&table, &nft).map_err(Error::context("netlink"))?;
-        let changes = HostNetworkWatcher::open()?;
+        let monitor = NftablesMonitor::open(family, &table, &nft).map_err(Error::context("netlink"))?;
+        let changes = HostNetworkWatcher::open(family)?;
 
         let key_file = self.config.data_dir.join("proxy/wireguard.key");
         let mut mesh = PodRouteReconciler::new(network.clone(), address, key_file)?;
         let view = self.view.borrow().clone();
-        let (mtu, _) = mesh.reconcile(&view).await?;
+        let mtu = match mesh.reconcile(&view).await {
+            Ok((mtu, _)) => Some(mtu),
+            Err(error) if family == IpFamily::V4 => return Err(error),
+            // The pods that have an IPv6 address already still need current rules.
+            Err(error) => {
+                publish_secondary_error(&self.link, Some(error));
+                None
+            }
+        };
 
         // These tasks restart together. The condition is raised for the task that runs this method, which can recover.
         let mut tasks = Tasks::new(stop, &Registry::<()>::default());
@@ -139,10 +157,18 @@ impl HostNetwork {
         let mut rules = sync::NftablesSyncer::new(self.rules.clone(), network, ports, nft);
         tasks.essential("proxy-repair", rules.watch_for_external_changes(monitor));
         rules.start().await?;
+        if family == IpFamily::V6 {
+            sysctl::enable_forwarding(network).await?;
+        }
 
+        tasks.essential("proxy-sysctls", rules.repair_sysctls());
         tasks.essential("proxy-rules", rules.run());
         tasks.essential("proxy-routes", routes::run(self.routes.clone(), mesh, changes));
-        tasks.essential("proxy-pod-settings", publish_pod_settings(self.link.clone(), self.view.clone(), mtu));
+        if family == IpFamily::V6 {
+            tasks.essential("proxy-rules-condition", report_secondary_rules(self.link.clone()));
+        } else {
+            tasks.essential("proxy-pod-settings", publish_pod_settings(self.link.clone(), self.view.clone(), mtu));
+        }
         let _observers = self.start_observers(network, stop);
 
         tracing::info!(subnet = %network.subnet, mode = ?network.mode, mtu, "proxy started");
@@ -153,7 +179,7 @@ impl HostNetwork {
     async fn dataplane_ports(&self, network: &NodeNetworkConfig) -> Result<DataplanePorts, Error> {
         let mut listening = self.listening.clone();
         loop {
-            let status = listening.borrow_and_update().clone();
+            let status = listening.borrow_and_update().get(network.family()).cloned();
             if let Some((address, ports)) = status.transpose()?
                 && address == gateway(network.subnet)
             {
@@ -167,13 +193,17 @@ impl HostNetwork {
     fn start_observers(&self, network: &NodeNetworkConfig, stop: &CancellationToken) -> Tasks {
         let tasks = Tasks::new(stop, &self.link.problems);
 
+        let channels = self.health.clone();
+        let config = network.clone();
+        if network.family() == IpFamily::V6 {
+            tasks.restarting("proxy-health-ipv6", move || health::keep_probing(channels.clone(), config.clone()));
+            return tasks;
+        }
+        tasks.restarting("proxy-health", move || health::run(channels.clone(), config.clone()));
+
         let channels = self.traffic.clone();
         let config = network.clone();
         tasks.restarting("proxy-traffic", move || traffic::run(channels.clone(), config.clone()));
-
-        let channels = self.health.clone();
-        let config = network.clone();
-        tasks.restarting("proxy-health", move || health::run(channels.clone(), config.clone()));
 
         tasks
     }
@@ -183,7 +213,10 @@ impl HostNetwork {
 /// so the machine would lose its neighbours.
 fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
     for one in nix::ifaddrs::getifaddrs().map_err(Error::context("failed to list the machine's addresses"))? {
-        let address = one.address.and_then(|address| Some(IpAddr::V4(address.as_sockaddr_in()?.ip())));
+        let address = one.address.and_then(|address| match range {
+            ipnet::IpNet::V4(_) => Some(IpAddr::V4(address.as_sockaddr_in()?.ip())),
+            ipnet::IpNet::V6(_) => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),
+        });
         if let Some(address) = address
             && range.contains(&address)
         {
@@ -193,16 +226,34 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
     Ok(())
 }
 
+/// Raises a Node condition while the IPv6 rules cannot be applied.
+async fn report_secondary_rules(link: Arc<ProxyLink>) {
+    let conditions = link.problems.about("IPv6 rules");
+    let mut results = link.secondary_enforced.subscribe();
+    results.mark_changed();
+    while results.changed().await.is_ok() {
+        if matches!(*results.borrow(), Some(Err(_))) {
+            let message = "its new pods get only an IPv4 address; its RulesNotApplied Events say why";
+            conditions.raise(NodeProblemType::PodNetwork, "IPv6Unavailable", message);
+        } else {
+            conditions.clear(NodeProblemType::PodNetwork);
+        }
+    }
+}
+
 /// Gives the kubelet the MTU and the current DNS address for pods.
-async fn publish_pod_settings(link: Arc<ProxyLink>, mut views: watch::Receiver<NetworkState>, mtu: u32) {
+async fn publish_pod_settings(link: Arc<ProxyLink>, mut views: watch::Receiver<NetworkState>, mtu: Option<u32>) {
     let mut dns = None;
     views.mark_changed();
     while views.changed().await.is_ok() {
-        let current = views.borrow().service(DNS_SERVICE).and_then(|service| parse_valid(&service.cluster_ips).next());
+        let current = views
+            .borrow()
+            .service(DNS_SERVICE)
+            .and_then(|service| parse_valid(&service.cluster_ips).find(IpAddr::is_ipv4));
         // Keep the last address if the Service is deleted, because it will be recreated.
         if current.is_some() {
             dns = current;
         }
-        publish_pod_network(&link, Ok(PodNetworkSettings { mtu: Some(mtu), dns }));
+        publish_pod_network(&link, Ok(PodNetworkSettings { mtu, dns }));
     }
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use objects::ip::{IpFamily, PerFamily};
 
 use crate::digest::digest;
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::{NetworkState, node_subnet};
 use crate::tables::NodeNetworkConfig;
 
 /// UDP port of VXLAN tunnels. It is the Linux default, which flannel also uses; Docker's overlay networks use 4789.
@@ -45,9 +46,10 @@ impl PodNetworkMode {
     }
 
     /// Returns the tunnel overhead per packet, in bytes. `Auto` always reserves it, because pods keep their MTU and a
-    /// machine on another link may join later.
-    pub fn overhead(self) -> u32 {
+    /// machine on another link may join later. `underlay` is the family of the outer packets.
+    pub fn overhead(self, underlay: IpFamily) -> u32 {
         match self {
+            Self::Auto | Self::Vxlan if underlay == IpFamily::V6 => 70,
             Self::Auto | Self::Vxlan => 50,
             Self::WireGuard => 80,
             Self::Routes | Self::None => 0,
@@ -77,15 +79,64 @@ pub fn hardware_address(machine: IpAddr) -> [u8; 6] {
     [2, a, b, c, d, e]
 }
 
+/// Returns the next hop for a machine's pod CIDR on a VXLAN interface. It only selects a static neighbour entry.
+pub fn next_hop(subnet: IpNet, machine: IpAddr) -> IpAddr {
+    if subnet.addr().is_ipv4() {
+        return subnet.addr();
+    }
+    // The kernel may reject a global next hop that a route of another interface covers.
+    let [a, b, c, d, e, f] = hardware_address(machine);
+    IpAddr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d, e, f])
+}
+
+/// The addresses at which a machine is reached.
+#[derive(Clone, Copy, Debug)]
+pub struct Machine {
+    /// The family of the Node's first InternalIP.
+    pub primary: IpFamily,
+    /// The Node's InternalIPs.
+    pub addresses: PerFamily<IpAddr>,
+}
+
+impl Machine {
+    /// Combines a node's addresses. `secondary` is the text from the feed, which is empty if there is none.
+    pub fn new(primary: IpAddr, secondary: &str) -> Self {
+        let addresses = std::iter::once(primary).chain(secondary.parse::<IpAddr>()).collect();
+        Self { primary: IpFamily::of(primary), addresses }
+    }
+
+    /// Returns the machine's address in a family.
+    pub fn address(&self, family: IpFamily) -> Option<IpAddr> {
+        self.addresses.get(family).copied()
+    }
+
+    /// Returns the address of `peer` at which the tunnel ends. Both machines choose the same family.
+    fn tunnel_endpoint(&self, peer: &Self) -> Option<IpAddr> {
+        if self.primary == peer.primary {
+            return peer.address(self.primary);
+        }
+        self.addresses.iter().find_map(|(family, _)| peer.address(family))
+    }
+
+    /// Returns the address of `peer` in `family` if it is on this machine's link.
+    fn neighbour(&self, peer: &Self, family: IpFamily, networks: &[IpNet]) -> Option<IpAddr> {
+        let own = self.address(family)?;
+        let address = peer.address(family)?;
+        networks.iter().any(|network| network.addr() == own && network.contains(&address)).then_some(address)
+    }
+}
+
 /// Another machine whose pods this node can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodNetworkPeer {
-    /// IP address of the peer machine.
+    /// IP address of the peer machine. With a tunnel, its family may differ from that of the pods.
     pub machine: IpAddr,
     /// Whether traffic to the peer goes through a tunnel instead of a direct route.
     pub tunnelled: bool,
     /// The peer's public WireGuard key; empty if it has none.
     pub wireguard_key: String,
+    /// The peer's pod CIDRs in all families, because WireGuard takes them as one list.
+    pub subnets: Vec<IpNet>,
 }
 
 /// The routes that this node needs to reach the pods of other machines.
@@ -97,39 +148,42 @@ pub struct PodRoutePlan {
     pub unreachable: Vec<String>,
 }
 
-/// Computes the routes to other machines' pods. `own` is this node's address, and `networks` holds the machine's
-/// addresses with their prefix lengths, without those of the cluster's own interfaces.
-pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: IpAddr, networks: &[IpNet]) -> PodRoutePlan {
+/// Computes the routes to other machines' pods in the family of `config`. `networks` holds this machine's addresses
+/// with their prefix lengths, without those of the cluster's own interfaces.
+pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: &Machine, networks: &[IpNet]) -> PodRoutePlan {
     let mut plan = PodRoutePlan::default();
+    let family = config.family();
     for (name, node) in view.nodes("").filter(|(name, _)| config.mode != PodNetworkMode::None && *name != config.node) {
-        let (Ok(machine), Ok(subnet)) = (node.address.parse::<IpAddr>(), node.subnet.parse::<IpNet>()) else {
-            continue;
-        };
+        let Ok(primary) = node.address.parse::<IpAddr>() else { continue };
+        let Some(subnet) = node_subnet(node, family) else { continue };
         let keyless = config.mode == PodNetworkMode::WireGuard && node.wireguard_key.is_empty();
-        if keyless || machine == own || networks.iter().any(|network| network.addr() == machine) {
+        let is_own = own.address(IpFamily::of(primary)) == Some(primary);
+        if keyless || is_own || networks.iter().any(|network| network.addr() == primary) {
             continue;
         }
-        let on_link = networks.iter().any(|network| network.addr() == own && network.contains(&machine));
+
+        let peer = Machine::new(primary, &node.secondary_address);
+        let always_tunnels = matches!(config.mode, PodNetworkMode::Vxlan | PodNetworkMode::WireGuard);
+        let direct = if always_tunnels { None } else { own.neighbour(&peer, family, networks) };
         let clash = networks.iter().find(|network| network.contains(&subnet) || subnet.contains(*network));
-        let why = match clash {
-            Some(network) => format!("their range {subnet} overlaps with {network} of this machine"),
-            None if !config.pods.contains(&subnet) => {
-                format!("their range {subnet} is outside of cluster-cidr {}", config.pods)
+
+        let why = if let Some(network) = clash {
+            format!("their range {subnet} overlaps with {network} of this machine")
+        } else if !config.pods.contains(&subnet) {
+            format!("their range {subnet} is outside of cluster-cidr {}", config.pods)
+        } else if config.mode == PodNetworkMode::Routes && direct.is_none() {
+            match own.address(family).and(peer.address(family)) {
+                Some(machine) => format!("{machine} is on another link, and pod-network is routes"),
+                None => format!("both nodes need an {family} address in node-ip, because pod-network is routes"),
             }
-            None if !config.is_same_family(machine) || !config.is_same_family(own) => {
-                "both nodes need an IPv4 address as node-ip".into()
-            }
-            None if config.mode == PodNetworkMode::Routes && !on_link => {
-                format!("{machine} is on another link, and pod-network is routes")
-            }
-            None => {
-                let tunnelled = !on_link || matches!(config.mode, PodNetworkMode::Vxlan | PodNetworkMode::WireGuard);
-                plan.peers.insert(
-                    subnet.trunc(),
-                    PodNetworkPeer { machine, tunnelled, wireguard_key: node.wireguard_key.clone() },
-                );
-                continue;
-            }
+        } else if let Some(machine) = direct.or_else(|| own.tunnel_endpoint(&peer)) {
+            let subnets = IpFamily::ALL.into_iter().filter_map(|family| node_subnet(node, family)).collect();
+            let wireguard_key = node.wireguard_key.clone();
+            let tunnelled = direct.is_none();
+            plan.peers.insert(subnet.trunc(), PodNetworkPeer { machine, tunnelled, wireguard_key, subnets });
+            continue;
+        } else {
+            "both nodes need an address of the same IP family in node-ip".to_owned()
         };
         plan.unreachable.push(format!("the pods of node {name} cannot be reached: {why}"));
     }
@@ -196,11 +250,46 @@ mod tests {
             let plan = plan(
                 &NodeNetworkConfig { mode, ..crate::bench::test_network_config() },
                 &view,
-                networks[0].addr(),
+                &Machine::new(networks[0].addr(), ""),
                 &networks,
             );
             assert_eq!(Vec::from_iter(plan.peers.values().map(|peer| peer.tunnelled)), tunnelled, "{mode:?}");
             assert_eq!(plan.unreachable.len(), unreachable, "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn each_pod_family_takes_a_shared_link_or_a_tunnel_in_a_shared_family() {
+        let networks: [IpNet; 2] = ["192.0.2.1/24", "fd01::1/64"].map(|network| network.parse().expect("a network"));
+        for (own, peer, expected) in [
+            (["192.0.2.1", "fd01::1"], ["192.0.2.2", "fd01::2"], ["via 192.0.2.2", "via fd01::2"]),
+            (["192.0.2.1", "fd01::1"], ["192.0.2.2", ""], ["via 192.0.2.2", "tunnel 192.0.2.2"]),
+            (["192.0.2.1", "fd01::1"], ["fd01::2", ""], ["tunnel fd01::2", "via fd01::2"]),
+            (["fd01::1", "192.0.2.1"], ["fd02::2", "192.0.3.2"], ["tunnel fd02::2"; 2]),
+            (["fd01::1", "192.0.2.1"], ["192.0.3.2", "fd02::2"], ["tunnel 192.0.3.2"; 2]),
+            (["192.0.2.1", "fd01::1"], ["fd02::2", "192.0.3.2"], ["tunnel 192.0.3.2"; 2]),
+            (["192.0.2.1", ""], ["fd01::2", ""], ["1 unreachable"; 2]),
+        ] {
+            let node = pb::NodeNetwork {
+                address: peer[0].into(),
+                secondary_address: peer[1].into(),
+                subnet: "10.244.1.0/24".into(),
+                secondary_subnet: "fd00:244:0:1::/64".into(),
+                ..Default::default()
+            };
+            let mut view = NetworkState::default();
+            view.set("node/there", Some(Item::Node(node)));
+            let machine = Machine::new(own[0].parse().expect("an address"), own[1]);
+
+            let paths = IpFamily::ALL.map(|family| {
+                let plan = plan(&crate::bench::test_network(family), &view, &machine, &networks);
+                match plan.peers.values().next() {
+                    Some(peer) if peer.tunnelled => format!("tunnel {}", peer.machine),
+                    Some(peer) => format!("via {}", peer.machine),
+                    None => format!("{} unreachable", plan.unreachable.len()),
+                }
+            });
+            assert_eq!(paths, expected, "from {own:?} to {peer:?}");
         }
     }
 }

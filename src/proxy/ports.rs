@@ -5,15 +5,15 @@
 //! The Ingress proxy's ports 80 and 443 are never bound. They are only translated, and only while nothing else listens
 //! on them.
 //!
-//! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1`. It also serves
-//! health check ports.
+//! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1` and `::1`. It also
+//! serves health check ports. A port is bound separately in each family of its Service.
 //!
 //! `PortTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the
 //! dataplane and binds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use base::{dial, task};
 use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
+use objects::ip::IpFamily;
 use rpc::link::{HostPortClaims, ProxyLink};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
@@ -30,10 +31,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_address, parse_in_family};
 use crate::problems::ProxyProblemReporter;
-use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
+use crate::tables::{loopback, protocol_name};
 use crate::{forward, ingress, sockets};
 
 const MAX_CONNECTIONS: usize = 1024;
@@ -49,6 +50,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceHostPort {
+    /// The family in which the port is bound.
+    pub family: IpFamily,
     /// Transport protocol of the host port.
     pub protocol: Protocol,
     /// Port number on the host.
@@ -63,7 +66,7 @@ pub type NodePorts = imbl::OrdMap<String, BTreeSet<ServiceHostPort>>;
 impl ServiceHostPort {
     fn bind(self, shared: bool) -> io::Result<Socket> {
         let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-        sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
+        sockets::bound((self.family.unspecified(), self.number).into(), kind, shared)
     }
 
     fn report_in_use(self, problems: &ProxyProblemReporter, node: &str, service: &str, error: &io::Error) {
@@ -73,12 +76,13 @@ impl ServiceHostPort {
     }
 }
 
-/// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
+/// Tracks which node ports of one family are free on this machine and publishes them for the dataplane to bind.
 pub struct PortTracker {
     link: Arc<ProxyLink>,
     node_ports: watch::Sender<NodePorts>,
     problems: ProxyProblemReporter,
     node: String,
+    family: IpFamily,
     view: NetworkState,
     /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
     waiting: BTreeSet<String>,
@@ -98,6 +102,7 @@ impl PortTracker {
         node_ports: watch::Sender<NodePorts>,
         problems: ProxyProblemReporter,
         node: String,
+        family: IpFamily,
     ) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = node_ports.borrow().keys().cloned().collect();
@@ -107,6 +112,7 @@ impl PortTracker {
             node_ports,
             problems,
             node,
+            family,
             view,
             waiting,
             claims,
@@ -137,14 +143,14 @@ impl PortTracker {
             let claimed = before.iter().filter(|(_, ports)| ports.iter().any(|port| self.claimant(*port).is_some()));
             services.extend(claimed.map(|(service, _)| service.clone()));
         }
-        let mut all = before.clone();
+        let mut changed = BTreeMap::new();
         let mut yielded = BTreeMap::new();
         for service in services {
-            let held = before.get(&service);
+            let held = before.get(&service).into_iter().flatten().copied();
+            let held = BTreeSet::from_iter(held.filter(|port| port.family == self.family));
             let mut free = BTreeSet::new();
             for port in self.desired_ports(&service) {
-                let is_ours =
-                    held.into_iter().flatten().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
+                let is_ours = held.iter().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
                 if self.is_ingress_port(&service, port) {
                     self.waiting.insert(service.clone());
                     // After an upgrade, the old socket serves loopback until the kernel has the first rules.
@@ -166,17 +172,28 @@ impl PortTracker {
                     }
                 }
             }
-            if free.is_empty() && held.is_some() {
-                all.remove(&service);
-            } else if !free.is_empty() && held != Some(&free) {
-                all.insert(service, free);
+            if free != held {
+                changed.insert(service, free);
             }
         }
-        if !all.ptr_eq(&before) {
-            self.node_ports.send_replace(all);
-        }
+        self.publish(changed);
         self.report_yielded(yielded);
         taken
+    }
+
+    /// Replaces this family's ports of some Services. The tracker of the other family writes to the same channel.
+    fn publish(&self, changed: BTreeMap<String, BTreeSet<ServiceHostPort>>) {
+        if changed.is_empty() {
+            return;
+        }
+        self.node_ports.send_modify(|all| {
+            for (service, mut ports) in changed {
+                ports.extend(all.remove(&service).into_iter().flatten().filter(|port| port.family != self.family));
+                if !ports.is_empty() {
+                    all.insert(service, ports);
+                }
+            }
+        });
     }
 
     /// Returns the name of a pod that asks for the port.
@@ -191,7 +208,7 @@ impl PortTracker {
     /// Returns the name of another Service that has this port on the node's address, as an external or load balancer
     /// IP.
     fn service_on_node_address(&self, port: ServiceHostPort) -> Option<&str> {
-        let address = self.view.node(&self.node)?.address.parse().ok()?;
+        let address = node_address(self.view.node(&self.node)?, self.family)?;
         let is_same = |one: &pb::Port| one.protocol() == port.protocol && one.port == u32::from(port.number);
         self.view.lookup(ServiceIndexKey::Address(address)).find_map(|(name, item)| match item {
             Item::Service(service) if name != INGRESS_SERVICE && !service.foreign => {
@@ -241,6 +258,10 @@ impl PortTracker {
             }
         }
         self.yielded = yielded;
+        // The condition withdraws the whole node from the Ingresses, which a conflict in IPv6 alone must not do.
+        if self.family != IpFamily::V4 {
+            return;
+        }
         let problems = &self.link.problems;
         // With an address of its own, the Ingress proxy does not depend on the node's ports.
         let service = self.view.service(INGRESS_SERVICE).filter(|service| service.balanced_ips.is_empty());
@@ -262,18 +283,24 @@ impl PortTracker {
 
     fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {
         let service = self.view.service(name).filter(|service| !service.foreign);
-        let Some((service, address)) = service.and_then(|one| Some((one, parse_valid(&one.cluster_ips).next()?)))
-        else {
+        let family = self.family;
+        let cluster_ip = |one: &pb::Service| one.cluster_ips.iter().find_map(|text| parse_in_family(text, family));
+        let Some((service, address)) = service.and_then(|one| Some((one, cluster_ip(one)?))) else {
             return Vec::new();
         };
         let health = u16::try_from(service.health_port).ok().filter(|number| *number != 0);
-        let mut all =
-            Vec::from_iter(health.map(|number| ServiceHostPort { protocol: Protocol::Tcp, number, target: None }));
+        let mut all = Vec::from_iter(health.map(|number| ServiceHostPort {
+            family,
+            protocol: Protocol::Tcp,
+            number,
+            target: None,
+        }));
         for port in &service.ports {
             let protocol = port.protocol();
             let leads_to = u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port));
             if protocol != Protocol::Sctp {
                 all.extend(node_ports(&self.view, service, port).map(|number| ServiceHostPort {
+                    family,
                     protocol,
                     number,
                     target: leads_to,
@@ -397,8 +424,8 @@ impl NodePortServers {
     }
 
     fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
-        let [everywhere, loopback] =
-            [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
+        let everywhere = SocketAddr::new(port.family.unspecified(), port.number);
+        let local = SocketAddr::new(loopback(port.family), port.number);
         let socket = port.bind(true)?;
         let draining = self.channels.connections.clone();
         let task = match port.target {
@@ -406,7 +433,7 @@ impl NodePortServers {
                 let _held = socket;
                 std::future::pending().await
             }),
-            Some(target) => self.serve(loopback, move |client| {
+            Some(target) => self.serve(local, move |client| {
                 draining.track_future(async move {
                     let attempts = Vec::from([target; MAX_RELAY_ATTEMPTS].map(TcpStream::connect));
                     match dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
@@ -427,7 +454,7 @@ impl NodePortServers {
                 let service = service.to_owned();
                 let handler = hyper::service::service_fn(move |_| {
                     let status = edge.borrow().clone();
-                    std::future::ready(health_check_response(&view.borrow(), &status, &node, &service))
+                    std::future::ready(health_check_response(&view.borrow(), &status, &node, &service, port.family))
                 });
                 let mut http = hyper::server::conn::http1::Builder::new();
                 // Without keep-alive, so that a replaced dataplane does not go on responding from its last view.
@@ -447,9 +474,10 @@ fn health_check_response(
     edge: &ingress::Status,
     node: &str,
     service: &str,
+    family: IpFamily,
 ) -> http::Result<Response<String>> {
-    let local =
-        view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
+    let endpoints = view.endpoints(service).filter(|endpoint| parse_in_family(&endpoint.address, family).is_some());
+    let local = endpoints.filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
     let local = match view.service(service).map_or(Builtin::None, |one| one.builtin()) {
         Builtin::None => local,
         Builtin::Ingress | Builtin::Gateway if matches!(edge, ingress::Status::Failing(_)) => 0,
@@ -471,7 +499,8 @@ fn a_failing_edge_fails_the_health_checks_of_its_services() {
     for (builtin, expected) in [(Builtin::Gateway, 503), (Builtin::Ingress, 503), (Builtin::Dns, 200)] {
         let mut view = NetworkState::default();
         view.set("service/a/b", Some(Item::Service(pb::Service { builtin: builtin.into(), ..Default::default() })));
-        let status = |edge: ingress::Status| health_check_response(&view, &edge, "here", "a/b").unwrap().status();
+        let status =
+            |edge: ingress::Status| health_check_response(&view, &edge, "here", "a/b", IpFamily::V4).unwrap().status();
         assert_eq!(status(ingress::Status::Starting).as_u16(), 200);
         assert_eq!(status(ingress::Status::Failing(String::new())).as_u16(), expected);
     }

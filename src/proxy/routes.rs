@@ -1,11 +1,15 @@
 //! Reconciles the routes and the tunnel after every change of the cluster's nodes or of the machine's network.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType, watch_loop};
+use base::health::Progress;
+use objects::ip::IpFamily;
+use rpc::link::ProxyLink;
+use rpc::node_problems::{NodeProblemType, watch_loop};
 use tokio::sync::watch;
 
-use crate::channels::publish;
+use crate::channels::{publish, publish_secondary_error};
 use crate::feed::network_state::NetworkState;
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::problems::ProxyProblemReporter;
@@ -23,19 +27,30 @@ pub struct Channels {
     pub view: watch::Receiver<NetworkState>,
     /// This machine's public WireGuard key, to be sent to a master; empty without WireGuard.
     pub wireguard_key: watch::Sender<String>,
-    /// The Node's problem conditions.
-    pub conditions: NodeProblemRegistry,
+    /// The channels to the kubelet.
+    pub link: Arc<ProxyLink>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
 }
 
-/// Keeps the routes current, forever. Failures are reported and retried.
+/// Keeps the routes of one family current, forever. Failures are reported and retried.
 pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
-    let rounds = watch_loop(&channels.conditions, "proxy-routes", STALL_LIMIT);
+    let family = mesh.family();
+    let conditions = channels.link.problems.about(family.name());
+    let rounds = match family {
+        IpFamily::V4 => watch_loop(&channels.link.problems, "proxy-routes", STALL_LIMIT),
+        // IPv6 never makes the node not Ready.
+        IpFamily::V6 => Progress::default(),
+    };
     loop {
         let pending = rounds.begin();
         let mut view = channels.view.borrow_and_update().clone();
-        let unreachable = match mesh.reconcile(&view).await {
+        let result = mesh.reconcile(&view).await;
+        match family {
+            IpFamily::V4 => publish(&channels.wireguard_key, mesh.wireguard_key.clone()),
+            IpFamily::V6 => publish_secondary_error(&channels.link, result.as_ref().err().cloned()),
+        }
+        let unreachable = match result {
             Ok((_, unreachable)) => unreachable,
             Err(error) => vec![error.to_string()],
         };
@@ -44,10 +59,9 @@ pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut chang
             channels.problems.report("", "PodNetworkIncomplete", why);
         }
         match &mesh.overlap {
-            Some(message) => channels.conditions.raise(NodeProblemType::NetworkOverlap, "RangeInUse", message.clone()),
-            None => channels.conditions.clear(NodeProblemType::NetworkOverlap),
+            Some(message) => conditions.raise(NodeProblemType::NetworkOverlap, "RangeInUse", message.clone()),
+            None => conditions.clear(NodeProblemType::NetworkOverlap),
         }
-        publish(&channels.wireguard_key, mesh.wireguard_key.clone());
         drop(pending);
 
         tokio::time::sleep(MIN_SYNC_INTERVAL).await;

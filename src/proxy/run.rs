@@ -1,12 +1,14 @@
 //! Builds the components of the node proxy, connects them and starts them.
 //!
-//! **Invariant:** each watch channel between the components has one writer, which gets its sender.
+//! **Invariant:** each watch channel between the components has one writer, which gets its sender. The node ports
+//! have one for each IP family.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::task::{Tasks, blocking};
 use futures::future::BoxFuture;
+use objects::ip::PerFamily;
 use rpc::link::ProxyLink;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
@@ -86,7 +88,7 @@ impl Components {
         let (floating_sender, floating) = watch::channel(state.floating);
         let (suspects_sender, suspects) = watch::channel(state.suspects);
         let (is_current_sender, feed_is_current) = watch::channel(false);
-        let (listening_sender, listening) = watch::channel(None);
+        let (listening_sender, listening) = watch::channel(PerFamily::default());
         let (wireguard_key_sender, wireguard_key) = watch::channel(String::new());
         let (traffic_sender, traffic) = watch::channel(None);
         let (bytes_are_read_sender, bytes_are_read) = watch::channel(false);
@@ -139,7 +141,7 @@ impl Components {
             routes: routes::Channels {
                 view: view.clone(),
                 wireguard_key: wireguard_key_sender,
-                conditions: link.problems.clone(),
+                link: link.clone(),
                 problems,
             },
             traffic: traffic::Channels {
@@ -162,6 +164,11 @@ impl Components {
         let view = feed.view.subscribe();
         tasks.restarting("proxy-feed", move || feed.clone().run());
         tasks.restarting("proxy-checkpoint", move || checkpoint.clone().run(view.clone()));
+
+        let config = host.config.clone();
+        let view = host.view.clone();
+        let problems = host.rules.problems.clone();
+        tasks.restarting("proxy-underlay", move || sync::underlay::run(config.clone(), view.clone(), problems.clone()));
 
         let stop = tasks.stop_token();
         tasks.restarting("proxy-host-network", move || host.clone().run(wait_for_feed, stop.clone()));

@@ -37,7 +37,11 @@ impl Drain {
 /// Returns a non-blocking socket bound to `address`, which need not exist yet. `shared` sets `SO_REUSEPORT`.
 pub fn bound(address: SocketAddr, kind: Type, shared: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+    // Linux applies this option to both families.
     socket.set_freebind_v4(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
     socket.set_reuse_address(address.port() != 0 && kind == Type::STREAM)?;
     socket.set_reuse_port(shared)?;
     socket.bind(&address.into())?;

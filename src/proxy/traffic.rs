@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use base::task::blocking;
 use edge::protocol::Responses;
+use objects::ip::IpFamily;
 use parking_lot::Mutex;
 use rpc::link::ProxyLink;
 use rpc::pb::{self, feed_item::Item};
@@ -18,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::channels::publish;
-use crate::feed::network_state::{NetworkState, ServiceIndexKey};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_subnet};
 use crate::ingress::responses::ResponseCounts;
 use crate::kernel::netfilter;
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
@@ -47,6 +48,9 @@ const METRICS: [(&str, f64); 6] = [
 
 /// A value for each of [`METRICS`].
 type Counts = [u64; METRICS.len()];
+
+/// The kernel's counters, by the index in [`COUNTERS`], the frontend and the backend.
+type CounterValues = BTreeMap<(usize, SocketAddr, IpAddr), u64>;
 
 /// A map keyed by Service name and pod name.
 type EndpointMap<T> = BTreeMap<(String, String), T>;
@@ -98,7 +102,7 @@ impl IngressTrafficCounters {
 #[derive(Default)]
 struct ServiceTrafficMeter {
     /// The kernel's counter values at the last reading.
-    last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
+    last_values: CounterValues,
     totals: EndpointMap<Counts>,
     responses: ResponseCounts,
 }
@@ -185,6 +189,17 @@ fn service_and_pod(view: &NetworkState, frontend: SocketAddr, backend: IpAddr) -
     Some((service.to_owned(), pod.unwrap_or_default()))
 }
 
+fn read_counters(family: IpFamily, table: &str) -> std::io::Result<CounterValues> {
+    let mut values = CounterValues::new();
+    for (count, set) in COUNTERS.into_iter().enumerate() {
+        for counter in netfilter::counters(family, table, set)? {
+            let value = if METRICS[count].0 == "connections" { counter.packets } else { counter.bytes };
+            values.insert((count, counter.frontend, counter.backend), value);
+        }
+    }
+    Ok(values)
+}
+
 impl ServiceTrafficMeter {
     fn read_kernel(
         &mut self,
@@ -192,11 +207,16 @@ impl ServiceTrafficMeter {
         view: &NetworkState,
         flows: &mut EndpointMap<Counts>,
     ) -> std::io::Result<()> {
-        let mut now = BTreeMap::new();
-        for (count, set) in COUNTERS.into_iter().enumerate() {
-            for counter in netfilter::counters(&table_name(&network.bridge), set)? {
-                let value = if METRICS[count].0 == "connections" { counter.packets } else { counter.bytes };
-                now.insert((count, counter.frontend, counter.backend), value);
+        let table = table_name(&network.bridge);
+        let mut now = read_counters(IpFamily::V4, &table)?;
+        if view.node(&network.node).is_some_and(|node| node_subnet(node, IpFamily::V6).is_some()) {
+            match read_counters(IpFamily::V6, &table) {
+                Ok(values) => now.extend(values),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to read IPv6 traffic counters");
+                    // Otherwise the next reading would count these values again.
+                    now.extend(self.last_values.iter().filter(|(key, _)| key.1.is_ipv6()));
+                }
             }
         }
         let before = std::mem::replace(&mut self.last_values, now);

@@ -41,6 +41,11 @@ pub struct ProxyLink {
     pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
     pub enforced: Sender<PolicyAck>,
+    /// Like `enforced`, for the pods' secondary addresses, or the reason why the IPv6 rules cannot be written. `None`
+    /// until the proxy has tried to write them.
+    pub secondary_enforced: Sender<Option<Result<PolicyAck, PodNetworkError>>>,
+    /// The reason why the machine cannot route its pods' IPv6 traffic, if there is one. Written by the proxy.
+    pub secondary_error: Sender<Option<PodNetworkError>>,
     /// The UIDs of the pods that the applied rules take for ready endpoints, not knowing of any termination. Written by
     /// the proxy.
     pub routed_pods: Sender<BTreeSet<String>>,
@@ -90,10 +95,19 @@ pub struct LocalPod {
     pub namespace: String,
     /// The pod's labels, which NetworkPolicies select.
     pub labels: BTreeMap<String, String>,
-    /// The pod's IP address.
+    /// The pod's IPv4 address.
     pub address: IpAddr,
+    /// The IPv6 address that the pod has, or gets as soon as the rules cover it.
+    pub secondary_address: Option<IpAddr>,
     /// The host ports that are forwarded to the pod.
     pub host_ports: Vec<HostPortMapping>,
+}
+
+impl LocalPod {
+    /// Returns the pod's addresses, the primary one first.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        std::iter::once(self.address).chain(self.secondary_address)
+    }
 }
 
 /// The host ports requested by each pod that has not finished, by pod UID.
@@ -113,7 +127,7 @@ pub struct HostPortClaim {
 pub struct HostPortMapping {
     /// The transport protocol in lower case: `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The host address (`hostIP`); `None` for all addresses of the machine.
+    /// The host address (`hostIP`); `None` for all addresses of the machine, in both families.
     pub address: Option<IpAddr>,
     /// Port number on the host.
     pub host: u16,

@@ -9,23 +9,29 @@ pub const MAX_SERVICE_ENTRIES: usize = 100_000;
 /// With session affinity an endpoint needs rules and a set, which take this many times longer to load than an entry.
 const AFFINITY_FACTOR: usize = 16;
 
-/// The estimated size of a Service's nftables rules, in entries.
+/// The estimated size of a Service's rules in the nftables table of one IP family, in entries.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceCost {
     per_endpoint: usize,
     source_ranges: usize,
 }
 
+/// Returns the number of addresses in the family that has more of them.
+fn per_family(addresses: &[String]) -> usize {
+    let ipv6 = addresses.iter().filter(|address| address.contains(':')).count();
+    ipv6.max(addresses.len() - ipv6)
+}
+
 impl ServiceCost {
     /// Estimates the cost. A Service without a cluster IP has no rules and costs nothing.
     pub fn estimate(service: &pb::Service) -> Self {
         let ports = if service.cluster_ips.is_empty() { &[][..] } else { &service.ports[..] };
-        let addresses = service.external_ips.len() + service.balanced_ips.len();
+        let addresses = per_family(&service.external_ips) + per_family(&service.balanced_ips);
         // External addresses and node ports have one frontend for the node and one for other machines.
         let frontends: usize = ports.iter().map(|port| 1 + 2 * (addresses + usize::from(port.node_port != 0))).sum();
         Self {
             per_endpoint: frontends * if service.affinity_s == 0 { 1 } else { AFFINITY_FACTOR },
-            source_ranges: ports.len() * service.balanced_ips.len() * service.source_ranges.len(),
+            source_ranges: ports.len() * per_family(&service.balanced_ips) * service.source_ranges.len(),
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::dial::ATTEMPT_DELAY;
+use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -70,9 +71,12 @@ impl ByteStreamTransport for TcpTransport {
     }
 }
 
-/// Like `TcpListener::bind`, whose backlog is only 128.
+/// Like `TcpListener::bind`, whose backlog is only 128. `[::]` serves both families, whatever `net.ipv6.bindv6only` is.
 fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if address.is_ipv6() {
+        setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
+    }
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)

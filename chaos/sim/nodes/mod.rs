@@ -277,7 +277,7 @@ impl SimCluster {
             node_uid: uid(id),
 
             masters: addresses.clone(),
-            node_ip: Some(std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()),
+            node_ips: vec![std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()],
             capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
             images: kubelet::ImageGcPolicy::default(),
             pressure: kubelet::EvictionThresholds {

@@ -1,6 +1,6 @@
 //! The limits on the console's sign-in requests, which anyone can send.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use crate::filters::limits::{InflightPermit, PermitPool};
 use crate::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
@@ -36,11 +36,7 @@ impl SignInLimiter {
     /// # Errors
     /// 429 if that address, or all addresses together, are at a limit.
     pub fn admit_request(&self, from: Option<&IpAddr>) -> Result<InflightPermit> {
-        let address = match from {
-            // One IPv6 host can use a whole /64.
-            Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).to_string(),
-            other => other.map(IpAddr::to_string).unwrap_or_default(),
-        };
+        let address = from.map(|from| objects::ip::client_key(*from).to_string()).unwrap_or_default();
         let permit = self.inflight.try_acquire(&address).map_err(|_| too_many_requests())?;
         charge(&self.addresses, address)?;
         Ok(permit)

@@ -108,8 +108,11 @@ impl CloudUpArgs {
         let cloud = self.cluster.settings_from_flags()?;
         let defaults = control::Settings::default();
         ensure!((16..=24).contains(&self.cidr.prefix_len()), "--cidr must be from /16 to /24");
-        for taken in [defaults.cluster_cidr, defaults.service_cidr, "172.17.0.0/16".parse()?] {
-            ensure!(!taken.contains(&self.cidr), "--cidr overlaps {taken}, which pods, Services or Docker use");
+        for taken in [defaults.cluster_cidr.primary, defaults.service_cidr.primary, "172.17.0.0/16".parse()?] {
+            ensure!(
+                !taken.contains(&ipnet::IpNet::V4(self.cidr)),
+                "--cidr overlaps {taken}, which pods, Services or Docker use"
+            );
         }
         let spec = self.spec(&cloud).await?;
         let ssh_from = if self.ssh_key.is_some() { spec.api_from.clone() } else { Vec::new() };

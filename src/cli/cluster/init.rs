@@ -140,7 +140,7 @@ pub async fn serve(
 }
 
 /// Waits until the first master is leader, then prints the kubeconfig's path and the join commands.
-async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddrV4>) -> Result<()> {
+async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddr>) -> Result<()> {
     let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
     let access = KubeconfigFlags::from_path(&kubeconfig).with_local_master();
     let mut progress = ProgressLine::start("waiting until this master is leader");
@@ -169,8 +169,8 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     }
     println!("\nThe tokens in these commands are secret and valid for 24 hours.");
     println!("On two more machines, to add them as masters (add --node to run pods there too):");
-    println!("  hactl cluster join {} --master --token {master}", info.api_address);
+    println!("  hactl cluster join {} --master --token {master}", advertise::shell_word(&info.api_address));
     println!("On every machine that should run pods:");
-    println!("  hactl cluster join {} --node --token {node}", info.api_address);
+    println!("  hactl cluster join {} --node --token {node}", advertise::shell_word(&info.api_address));
     init_secrets::create_recovery_key(&access).await
 }

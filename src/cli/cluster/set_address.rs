@@ -34,10 +34,21 @@ impl SetAddressArgs {
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
-            let settings = Installation::load(&data_dir)?.resolve_settings()?;
+            let installation = Installation::load(&data_dir)?;
+            let settings = installation.resolve_settings()?;
             let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
-            println!("This master advertises {api} now; no restart is needed.");
+
+            let serves_ipv6 = |advertised: &str| {
+                let listen = advertise::listen_addresses(&settings, advertised);
+                listen.api.is_ipv6() && listen.peer.is_ipv6()
+            };
+            if serves_ipv6(&api) && installation.master.is_some_and(|before| !serves_ipv6(&before.advertise_api)) {
+                println!("This master advertises {api} now. To make it listen on IPv6, run: systemctl restart hactl");
+            } else {
+                println!("This master advertises {api} now; no restart is needed.");
+            }
+            let api = advertise::shell_word(&api);
             println!("On nodes that cannot reach any master, run: hactl cluster set-address --master {api}");
         }
         if let Some(master) = &self.master {

@@ -142,7 +142,10 @@ impl UpArgs {
             let mut flags = self.master_settings(first);
             let settings = flags.resolve(&Default::default())?;
             if settings.is_default(setting!(cluster_cidr)) {
-                flags.set(setting!(cluster_cidr), prepare::free_range(settings.service_cluster_ip_range)?.to_string());
+                flags.set(
+                    setting!(cluster_cidr),
+                    prepare::free_range(settings.service_cluster_ip_range.primary)?.to_string(),
+                );
             }
             prepare::init(ClusterInitOptions {
                 data_dir: data_dir.clone(),

@@ -482,8 +482,8 @@ fn quotas_require_pods_to_specify_limited_resources() {
 fn cluster_ips_are_allocated_and_validated() {
     let mut world = ControllerTestHarness::new();
     let created = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
-    let ip: std::net::Ipv4Addr = meta::text(&created, &["spec", "clusterIP"]).parse().expect("an address");
-    assert!(world.settings.service_cidr.contains(&ip));
+    let ip: std::net::IpAddr = meta::text(&created, &["spec", "clusterIP"]).parse().expect("an address");
+    assert!(world.settings.service_cidr.contains(ip));
     assert_eq!(created["spec"]["clusterIPs"], json!([ip.to_string()]));
     assert_eq!(created["spec"]["ipFamilyPolicy"], json!("SingleStack"));
     assert_eq!(
@@ -497,7 +497,7 @@ fn cluster_ips_are_allocated_and_validated() {
     assert_ne!(again["spec"]["clusterIP"], json!(ip.to_string()));
     for (spec, expected) in [
         (json!({"clusterIP": ip.to_string(), "ports": [{"port": 80}]}), "provided IP is already allocated"),
-        (json!({"clusterIP": "192.0.2.1", "ports": [{"port": 80}]}), "is not in the valid range"),
+        (json!({"clusterIP": "192.0.2.1", "ports": [{"port": 80}]}), "does not match the current range"),
         (json!({"clusterIPs": ["192.0.2.1"], "ports": [{"port": 80}]}), "must be empty when `clusterIP` is not"),
         (json!({"ipFamilies": ["IPv6"], "ports": [{"port": 80}]}), "not configured on this cluster"),
         (json!({"ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]}), "not configured for dual-stack"),
@@ -513,6 +513,72 @@ fn cluster_ips_are_allocated_and_validated() {
     let headless = create(&world, ("", "services"), service("d", json!({"clusterIP": "None"}))).expect("admitted");
     assert_eq!(headless["spec"]["clusterIPs"], json!(["None"]));
     assert_eq!(headless["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "it needs no address of the cluster");
+}
+
+#[test]
+fn a_service_keeps_its_addresses_when_the_families_of_the_cluster_change() {
+    let single = ControllerTestHarness::new();
+    let mut dual = ControllerTestHarness::new();
+    dual.settings.service_cidr = "10.96.0.0/16,fd00::/64".parse().expect("ranges");
+    let spec = json!({"ipFamilyPolicy": "PreferDualStack", "ports": [{"port": 80}]});
+    for (before, after, count) in [(&single, &dual, 1), (&dual, &single, 2)] {
+        let old = create(before, ("", "services"), service("a", spec.clone())).expect("admitted");
+        assert_eq!(meta::list(&old, &["spec", "clusterIPs"]).len(), count);
+        let mut new = old.clone();
+        new["spec"]["ports"][0]["port"] = 81.into();
+        let updated = admit(after, &admin(), AdmissionOperation::Update, ("", "services"), new.clone(), Some(&old), 8);
+        assert_eq!(updated.expect("admitted"), new);
+    }
+}
+
+#[test]
+fn another_spelling_of_an_external_address_is_the_same_address() {
+    let mut world = ControllerTestHarness::new();
+    world.settings.network.external_ips = "2001:db8::/64".parse().expect("a range");
+    world.settings.network.virtual_ip = "2001:db8::b".parse().ok();
+    let external = |address: &str| service("a", json!({"externalIPs": [address], "ports": [{"port": 80}]}));
+    let mut first = external("2001:db8:0::a");
+    first["metadata"]["namespace"] = "kube-public".into();
+    world.create("", "services", first);
+    for (address, expected) in [("2001:DB8::A", "another namespace"), ("2001:db8::000b", "reserved")] {
+        let error = create(&world, ("", "services"), external(address)).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_node_is_restricted_to_its_own_addresses_in_both_families() {
+    use super::node_restriction::{check_internal_ips, may_assign_pod_ip};
+
+    let machine = |name: &str, addresses: [&str; 2]| {
+        let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
+        let mut node = crate::harness::node(name);
+        node["status"]["addresses"] = json!(addresses);
+        node["status"]["nodeInfo"] = json!({"bootID": name});
+        node
+    };
+    let mut world = ControllerTestHarness::new();
+    let mut node = machine("a", ["192.0.2.1", "2001:db8::1"]);
+    node["spec"] = json!({"podCIDRs": ["10.244.1.0/24", "FD00:1:0::/64"]});
+    let key = world.create("", "nodes", node);
+    assert_eq!(world.state.allocation_holder("podcidr/fd00:1::/64"), Some(&key));
+
+    for (host_network, own, foreign) in [(false, "fd00:1::5", "fd00:2::5"), (true, "2001:db8::1", "2001:db8::2")] {
+        assert!(may_assign_pod_ip(&world.state, "a", host_network, own), "{own}");
+        assert!(!may_assign_pod_ip(&world.state, "a", host_network, foreign), "{foreign}");
+    }
+
+    let report = |address: &str| check_internal_ips(&world.state, &json!({}), &machine("b", ["192.0.2.2", address]));
+    assert_eq!(report("2001:db8::2"), Ok(()));
+    for (address, expected) in [
+        ("2001:db8::1", "belongs to node"),
+        ("2001:DB8::1", "canonical"),
+        ("fd00:1::5", "pod CIDR"),
+        ("fe80::1", "routable"),
+        ("::ffff:192.0.2.1", "routable"),
+    ] {
+        assert!(report(address).is_err_and(|reason| reason.contains(expected)), "{address}");
+    }
 }
 
 #[test]

@@ -52,7 +52,8 @@ pub(super) fn find_service(state: &State, service: &ServiceReference) -> Option<
 }
 
 /// Returns the ready endpoints in the first EndpointSlice of a Service that has any, so that the cost does not grow
-/// with the Service. The result is never empty.
+/// with the Service. A slice of the Service's primary family is preferred, because some pods, or the master, may lack
+/// the other family. The result is never empty.
 ///
 /// # Errors
 /// Fails if the Service or its port does not exist, or no endpoint is ready.
@@ -67,9 +68,19 @@ pub fn resolve(state: &State, service: &ServiceReference) -> Result<Vec<BackendE
     let port = port.ok_or_else(|| BackendError::PortNotFound { name: name(), port: service.port })?;
     let label = (SERVICE_NAME, service.name.as_str());
     let slices = state.list_by_labels("discovery.k8s.io", "endpointslices", &service.namespace, &[label]);
-    let readable = slices.iter().filter_map(|(_, slice)| record::parse(slice).ok());
-    let mut ready = readable.map(|slice| ready_in(state, &service.namespace, &slice, port));
-    ready.find(|endpoints| !endpoints.is_empty()).ok_or_else(|| BackendError::NoEndpoints(name()))
+    let primary = meta::list(&object, &["spec", "ipFamilies"]).first();
+    let mut fallback = None;
+    for slice in slices.iter().filter_map(|(_, slice)| record::parse(slice).ok()) {
+        let endpoints = ready_in(state, &service.namespace, &slice, port);
+        if endpoints.is_empty() {
+            continue;
+        }
+        if primary.is_none_or(|family| slice["addressType"] == *family) {
+            return Ok(endpoints);
+        }
+        fallback.get_or_insert(endpoints);
+    }
+    fallback.ok_or_else(|| BackendError::NoEndpoints(name()))
 }
 
 fn ready_in(state: &State, namespace: &str, slice: &Value, port_name: &str) -> Vec<BackendEndpoint> {
@@ -85,4 +96,29 @@ fn ready_in(state: &State, namespace: &str, slice: &Value, port_name: &str) -> V
         Some(BackendEndpoint::Pod { uid: pod.header.uid.clone(), node: pod.header.node.clone(), key, port })
     });
     endpoints.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::ControllerTestHarness;
+
+    #[test]
+    fn endpoints_of_the_primary_family_are_preferred() {
+        let mut world = ControllerTestHarness::new();
+        let spec = json!({"clusterIP": "None", "ports": [{"port": 443}]});
+        world.create("", "services", json!({"metadata": {"namespace": "default", "name": "hook"}, "spec": spec}));
+        let service = ServiceReference { namespace: "default".into(), name: "hook".into(), port: 443 };
+        for (name, family, address) in [("a", "IPv6", "2001:db8::1"), ("b", "IPv4", "192.0.2.1")] {
+            let slice = json!({
+                "metadata": {"namespace": "default", "name": name, "labels": {SERVICE_NAME: "hook"}},
+                "addressType": family, "ports": [{"port": 8443}], "endpoints": [{"addresses": [address]}],
+            });
+            world.create("discovery.k8s.io", "endpointslices", slice);
+            let expected = BackendEndpoint::Host { host: address.into(), port: 8443 };
+            assert_eq!(resolve(&world.state, &service), Ok(vec![expected]));
+        }
+    }
 }

@@ -233,13 +233,23 @@ impl<'a> Backend<'a> {
             Some((pod_key, pod)) if ready.is_empty() => {
                 pods::cause(cluster, pod_key, pod).map(|cause| no_ready_pod(key, cause))
             }
-            Some(_) => None,
+            Some(_) => backend.check_family(ready.iter().map(|pod| PodHeader::new(pod))),
         };
 
         backend.pods = Link::new("Pods", format!("{} of {} Ready", ready.len(), selected.len()), cause);
-        backend.ready_addresses = ready.iter().map(|pod| PodHeader::new(pod).pod_ip()).collect();
+        backend.ready_addresses = ready.iter().flat_map(|pod| PodHeader::new(pod).addresses()).collect();
         backend.declared = declared_ports(budget, ports, key, &ready);
         backend
+    }
+
+    /// Returns a cause if all Ready pods have addresses only outside the Service's primary family.
+    fn check_family<'p>(&self, mut ready: impl Iterator<Item = PodHeader<'p>>) -> Option<Cause> {
+        let family = network::service_families(&self.service)[0];
+        if ready.any(|pod| pod.pod_ip().is_empty() || pod.address_in(family).is_some()) {
+            return None;
+        }
+        let message = format!("Service {} uses {family}, but no Ready pod has an {family} address", self.key.name);
+        Some(Failing.because("NoEndpoints", message))
     }
 
     /// Returns the links from one port of the Service on. `refusals` are Events about refused connections.
@@ -289,7 +299,7 @@ impl<'a> Backend<'a> {
 
         let suffix = format!(":{number}: Connection refused");
         let mut refused = refusals.iter().filter_map(|event| event.message.split_once(&suffix)?.0.rsplit(' ').next());
-        let is_refused = refused.any(|address| self.ready_addresses.contains(address));
+        let is_refused = refused.any(|address| self.ready_addresses.contains(address.trim_matches(['[', ']'])));
         if declared.is_none() && all().next().is_some() {
             // A program may listen on a port that its pod does not declare.
             if !is_refused && self.traffic.is_none() {

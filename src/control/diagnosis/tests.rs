@@ -416,3 +416,32 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
     assert_eq!(verdict(&world, &Key::new("apps", "deployments", "default", "web"), 0), "");
     assert_eq!(verdict(&world, &other, 0), "Failing HostConflict");
 }
+
+#[test]
+fn an_ipv6_service_needs_a_pod_with_an_ipv6_address() {
+    let (mut world, ingress) = create_site(site());
+    world.add_ipv6();
+    let service = Key::new("", "services", "default", "web");
+    world.remove(&service);
+    world.settle();
+    world.create("", "services", with(site()["services"].take(), "spec.ipFamilies", json!(["IPv6"])));
+    world.settle();
+    assert_eq!(verdict(&world, &ingress, 60), "Failing NoEndpoints");
+
+    world.change(&Key::new("apps", "deployments", "default", "web"), "spec.replicas", json!(2));
+    assert_eq!(verdict(&world, &ingress, 60), "");
+}
+
+#[test]
+fn a_missing_device_is_named() {
+    let mut world = World::with_nodes(1);
+    let mut train = deployment("train", 1);
+    let one = json!({"example.com/gpu": "1"});
+    train["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": one, "limits": one});
+    let key = world.create("apps", "deployments", train);
+    world.settle();
+
+    let cause = entry(&world, &key, &RequestRates::new(), 60).cause.expect("a cause");
+    assert_eq!(cause.reason, "Unschedulable");
+    assert!(cause.message.contains("Insufficient example.com/gpu"), "{}", cause.message);
+}

@@ -120,6 +120,14 @@ impl ControllerTestHarness {
         }
     }
 
+    /// Lets a master whose settings have IPv6 ranges take over, and settles.
+    pub fn add_ipv6(&mut self) {
+        self.settings.cluster_cidr.secondary = "fd00:244::/60".parse().ok();
+        self.settings.service_cidr.secondary = "fd00:96::/112".parse().ok();
+        self.become_leader();
+        self.settle();
+    }
+
     pub fn cx(&mut self) -> ReconcileContext {
         self.seed += 1;
         ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()))
@@ -367,6 +375,10 @@ impl ControllerTestHarness {
         let ip = self.next_ip;
         self.next_ip += 1;
         read::set(&mut pod, "status.podIP", format!("10.244.{}.{}", ip / 250, ip % 250 + 1).into());
+        if self.settings.cluster_cidr.secondary.is_some() {
+            let secondary = format!("fd00:244::1:{ip:x}");
+            pod["status"]["podIPs"] = serde_json::json!([{"ip": pod["status"]["podIP"]}, {"ip": secondary}]);
+        }
         let now = self.cx().now;
         for kind in ["ContainersReady", "Ready"] {
             conditions::set_on_pod(

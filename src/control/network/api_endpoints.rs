@@ -6,22 +6,22 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
+use objects::ip::DualCidr;
 use state::State;
 
 /// At these state versions, older masters may run, which would pass the ClusterIP on to nodes as a master's address.
 const LOOPBACK_STATE_VERSIONS: [u32; 2] = [8, 9];
 
 /// Returns the address that the endpoints list for a master at `address`.
-pub(crate) fn published_address(state: &State, service_cidr: Ipv4Net, address: IpAddr) -> IpAddr {
+pub(crate) fn published_address(state: &State, service_cidr: DualCidr, address: IpAddr) -> IpAddr {
     if address != Ipv4Addr::LOCALHOST || LOOPBACK_STATE_VERSIONS.contains(&state.version()) {
         return address;
     }
-    service_cidr.hosts().next().map_or(address, IpAddr::V4)
+    service_cidr.primary.hosts().next().unwrap_or(address)
 }
 
 /// Returns the address of the master that the endpoints list as `published`.
-pub fn master_address(service_cidr: Ipv4Net, published: IpAddr) -> IpAddr {
-    let is_cluster_ip = service_cidr.hosts().next().is_some_and(|cluster_ip| published == cluster_ip);
+pub fn master_address(service_cidr: DualCidr, published: IpAddr) -> IpAddr {
+    let is_cluster_ip = service_cidr.primary.hosts().next() == Some(published);
     if is_cluster_ip { Ipv4Addr::LOCALHOST.into() } else { published }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::ip::IpFamily;
 use objects::selector::LabelSelector;
 use objects::typed::{items, text};
 use serde::Deserialize;
@@ -23,8 +24,8 @@ const MAX_PORTS_TIMES_PODS: usize = 200_000;
 
 /// A pod that a Service selects, and that has an IP address and has not finished.
 pub struct ServiceEndpointPod<'a> {
-    /// The IP address of the backend pod.
-    pub address: &'a str,
+    /// The IP address of the backend pod, in canonical form.
+    pub address: String,
     /// Whether the backend pod's Ready condition is true.
     pub ready: bool,
     /// Whether the backend pod has a deletion timestamp.
@@ -128,39 +129,41 @@ pub fn max_backends(ports: usize) -> usize {
     if ports <= MAX_UNLIMITED_PORTS { usize::MAX } else { MAX_PORTS_TIMES_PODS / ports }
 }
 
-/// Returns the backend pods of a Service, up to [`max_backends`]. The cost is proportional to the number of selected
-/// pods.
+/// Returns the backend pods of a Service in its primary family, up to [`max_backends`]. The cost is proportional to the
+/// number of selected pods.
 pub fn list_for_service<'a>(
     state: &'a State,
     key: &'a Key,
     service: &Service,
     selector: &LabelSelector,
 ) -> Vec<ServiceEndpointPod<'a>> {
-    from_pods(key, service, query::selected(state, ("", "pods"), &key.namespace, selector))
+    let primary = super::service_families(service)[0];
+    from_pods(key, service, primary, query::selected(state, ("", "pods"), &key.namespace, selector))
 }
 
-/// Returns the backends among `pods`, which the Service at `key` selects, up to [`max_backends`].
+/// Returns the backends of one family among `pods`, which the Service at `key` selects, up to [`max_backends`].
 pub(crate) fn from_pods<'a>(
     key: &Key,
     service: &Service,
+    family: IpFamily,
     mut pods: Vec<(&'a Key, &'a Arc<Record>)>,
 ) -> Vec<ServiceEndpointPod<'a>> {
     let ports = ports_of(service);
     let has_named_target = ports.iter().any(|port| matches!(port.target_port, Some(IntOrString::String(_))));
     let subdomain_json = format!("\"subdomain\":\"{}\"", key.name);
-    pods.retain(|(_, pod)| may_be_backend(pod));
+    pods.retain(|(_, pod)| is_backend_in(pod, family));
     if pods.len() > max_backends(ports.len()) {
         pods.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.created));
         pods.truncate(max_backends(ports.len()));
     }
-    let backends = pods.into_iter().map(|(pod_key, pod)| {
+    let backends = pods.into_iter().filter_map(|(pod_key, pod)| {
         // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
         // and does not keep the other pods from being published.
         let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
         let PartialPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
         let by_name = ports_by_name(&spec);
-        ServiceEndpointPod {
-            address: PodHeader::new(pod).pod_ip(),
+        Some(ServiceEndpointPod {
+            address: PodHeader::new(pod).address_in(family)?.to_string(),
             ready: PodHeader::new(pod).is_ready(),
             terminating: pod.header.deletion_ms != 0,
             hostname: (spec.subdomain == key.name && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
@@ -168,15 +171,20 @@ pub(crate) fn from_pods<'a>(
             node: &pod.header.node,
             uid: &pod.header.uid,
             pod: pod_key,
-        }
+        })
     });
     // A `hostNetwork` pod on a machine without a network has a loopback address, which the API rejects as an endpoint.
-    backends.filter(|backend| objects::kinds::is_endpoint_address(backend.address)).collect()
+    backends.filter(|backend| objects::kinds::is_endpoint_address(&backend.address)).collect()
 }
 
 /// Returns whether a pod has an IP address and has not finished.
 pub(crate) fn may_be_backend(pod: &Record) -> bool {
     !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).pod_ip().is_empty()
+}
+
+/// Returns whether a pod has an IP address of the family and has not finished.
+pub(crate) fn is_backend_in(pod: &Record, family: IpFamily) -> bool {
+    may_be_backend(pod) && PodHeader::new(pod).address_in(family).is_some()
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
@@ -217,6 +225,7 @@ fn is_same_backend(old: &Record, new: &Record) -> bool {
     let after = PodHeader::new(new);
     (before.pod_ip(), before.phase(), before.is_ready()) == (after.pod_ip(), after.phase(), after.is_ready())
         && (old.header.deletion_ms == 0) == (new.header.deletion_ms == 0)
+        && before.pod_ips() == after.pod_ips()
         && old.header.node == new.header.node
         && old.header.labels == new.header.labels
 }

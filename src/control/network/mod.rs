@@ -15,9 +15,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
-use ipnet::{IpNet, Ipv4AddrRange, Ipv4Net};
+use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use objects::ip::{self, DualCidr, IpFamily};
 use objects::typed::{self, items, text};
 use serde_json::Value;
 use state::{Key, State};
@@ -43,11 +44,11 @@ pub struct ClusterNetworkSettings {
     /// How pod traffic travels between machines: `auto`, `routes`, `vxlan`, `wireguard`, `cloud` or `none`.
     pub mode: String,
     /// The addresses that are allocated to Services of type LoadBalancer.
-    pub load_balancer_pool: Ipv4Ranges,
+    pub load_balancer_pool: IpRanges,
     /// The addresses that Services may use in `spec.externalIPs`.
-    pub external_ips: Ipv4Ranges,
+    pub external_ips: IpRanges,
     /// The floating IP address of the API server, if one is configured.
-    pub virtual_ip: Option<Ipv4Addr>,
+    pub virtual_ip: Option<IpAddr>,
     /// The upstream name servers to which cluster DNS forwards queries, by domain.
     pub dns_forwarders: DnsUpstreams,
     /// The load balancers in front of the Ingress proxy, which may state a client's address.
@@ -62,8 +63,8 @@ impl Default for ClusterNetworkSettings {
     fn default() -> Self {
         Self {
             mode: "auto".into(),
-            load_balancer_pool: Ipv4Ranges::default(),
-            external_ips: Ipv4Ranges::default(),
+            load_balancer_pool: IpRanges::default(),
+            external_ips: IpRanges::default(),
             virtual_ip: None,
             dns_forwarders: DnsUpstreams::default(),
             trusted_proxies: Cidrs::default(),
@@ -76,8 +77,8 @@ impl Default for ClusterNetworkSettings {
 /// The item of a network setting that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkSettingError {
-    /// An item of [`Ipv4Ranges`] is malformed.
-    #[error("{0:?} is not an IPv4 address or an ascending range")]
+    /// An item of [`IpRanges`] is malformed.
+    #[error("{0:?} is not an IP address or an ascending range")]
     Range(String),
     /// An item of [`Cidrs`] is malformed.
     #[error("{0:?} is not an address or a CIDR range")]
@@ -90,54 +91,80 @@ pub enum NetworkSettingError {
     NameServer(String),
 }
 
-/// A set of IPv4 address ranges, parsed from a comma-separated list of items such as `192.0.2.7`, `192.0.2.10-20`,
-/// `192.0.2.10-192.0.3.20` or `192.0.2.16/28`.
+/// A set of address ranges of both families, parsed from a comma-separated list of items such as `192.0.2.7`,
+/// `192.0.2.10-20`, `192.0.2.16/28`, `2001:db8::10-2001:db8::1f` or `2001:db8::/112`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ipv4Ranges(Vec<(Ipv4Addr, Ipv4Addr)>);
+pub struct IpRanges(Vec<(IpAddr, IpAddr)>);
 
-impl Ipv4Ranges {
+impl IpRanges {
     /// Returns whether the set has no address ranges.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Returns whether the set has an address of the family.
+    pub fn has_family(&self, family: IpFamily) -> bool {
+        self.addresses(family).next().is_some()
+    }
+
     /// Returns whether any range overlaps the given network.
-    pub fn overlaps(&self, network: Ipv4Net) -> bool {
+    pub fn overlaps(&self, network: IpNet) -> bool {
+        // Every IPv4 address sorts before every IPv6 address.
         self.0.iter().any(|(first, last)| *first <= network.broadcast() && network.network() <= *last)
     }
 
-    /// Returns whether `address` is an IPv4 address within one of the ranges.
+    /// Returns whether `address` is an IP address within one of the ranges.
     pub fn contains(&self, address: &str) -> bool {
-        address.parse::<Ipv4Addr>().is_ok_and(|address| self.overlaps(address.into()))
+        address.parse::<IpAddr>().is_ok_and(|address| self.overlaps(address.into()))
     }
 
-    /// Iterates over all addresses of all ranges, in the configured order.
-    pub fn iter(&self) -> impl Iterator<Item = Ipv4Addr> {
-        self.0.iter().flat_map(|(first, last)| Ipv4AddrRange::new(*first, *last))
+    /// Iterates over the family's addresses in the configured order. IPv6 ranges are too long to iterate to the end.
+    pub fn addresses(&self, family: IpFamily) -> impl Iterator<Item = IpAddr> {
+        let ranges = self.0.iter().filter(move |(first, _)| IpFamily::of(*first) == family);
+        ranges.filter_map(|(first, last)| address_range(*first, *last)).flatten()
     }
 }
 
-impl FromStr for Ipv4Ranges {
+/// Returns the addresses from `first` to `last`, or `None` if their families differ.
+fn address_range(first: IpAddr, last: IpAddr) -> Option<IpAddrRange> {
+    match (first, last) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4AddrRange::new(first, last).into()),
+        (IpAddr::V6(first), IpAddr::V6(last)) => Some(Ipv6AddrRange::new(first, last).into()),
+        _ => None,
+    }
+}
+
+/// Parses an item of [`IpRanges`] into its first and last address.
+fn parse_range(text: &str) -> Option<(IpAddr, IpAddr)> {
+    if let Ok(network) = text.parse::<IpNet>() {
+        // The first of more than two addresses names the network or, in IPv6, its routers (RFC 4291, section 2.6.1).
+        let skips_first = network.max_prefix_len() - network.prefix_len() > 1;
+        return Some((ip::nth(network, skips_first.into())?, network.hosts().next_back()?));
+    }
+
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first: IpAddr = first.parse().ok()?;
+    let last: IpAddr = match (first, last.parse::<u8>()) {
+        (IpAddr::V4(first), Ok(octet)) => {
+            let [a, b, c, _] = first.octets();
+            Ipv4Addr::new(a, b, c, octet).into()
+        }
+        _ => last.parse().ok()?,
+    };
+    (first <= last && IpFamily::of(first) == IpFamily::of(last)).then_some((first, last))
+}
+
+impl FromStr for IpRanges {
     type Err = NetworkSettingError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let range = |text: &str| {
-            if let Ok(network) = text.parse::<Ipv4Net>() {
-                return Some((network.hosts().next()?, network.hosts().next_back()?));
-            }
-            let (first, last) = text.split_once('-').unwrap_or((text, text));
-            let first: Ipv4Addr = first.parse().ok()?;
-            let [a, b, c, _] = first.octets();
-            let last = last.parse().ok().or_else(|| Some(Ipv4Addr::new(a, b, c, last.parse().ok()?)))?;
-            (first <= last).then_some((first, last))
-        };
         let parts = text.split_terminator(',').map(str::trim);
-        let ranges = parts.map(|part| range(part).ok_or_else(|| NetworkSettingError::Range(part.to_owned())));
+        let ranges = parts.map(|part| parse_range(part).ok_or_else(|| NetworkSettingError::Range(part.to_owned())));
         ranges.collect::<Result<_, _>>().map(Self)
     }
 }
 
-impl std::fmt::Display for Ipv4Ranges {
+impl std::fmt::Display for IpRanges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&Vec::from_iter(self.0.iter().map(|(first, last)| format!("{first}-{last}"))).join(","))
     }
@@ -260,10 +287,35 @@ pub(crate) fn clear_load_balancer_status(service: &mut Service, condition: &str)
     conditions::remove(&mut status.conditions, condition);
 }
 
-/// Returns the InternalIP address of a Node in JSON form, as admission has it, or an empty string if it has none.
+/// Returns the InternalIP addresses of a Node in JSON form, as admission has it. The first is the primary one.
+pub fn internal_ips(node: &Value) -> impl Iterator<Item = &str> {
+    let internal = json::items(node, "status.addresses").iter().filter(|one| one["type"] == "InternalIP");
+    internal.map(|one| json::text(one, "address"))
+}
+
+/// Returns the first of a Node's [`internal_ips`], or an empty string if it has none.
 pub fn internal_ip(node: &Value) -> &str {
-    let internal = json::items(node, "status.addresses").iter().find(|one| one["type"] == "InternalIP");
-    internal.map_or("", |one| json::text(one, "address"))
+    internal_ips(node).next().unwrap_or_default()
+}
+
+/// Returns the family of an address, or `None` if the text is not an IP address.
+pub fn address_family(address: &str) -> Option<IpFamily> {
+    address.parse().ok().map(IpFamily::of)
+}
+
+/// Returns a Service's `spec.ipFamilies`, the primary one first, or IPv4 if it names none.
+pub(crate) fn service_families(service: &Service) -> Vec<IpFamily> {
+    let names = service.spec.iter().flat_map(|spec| items(&spec.ip_families));
+    let families = Vec::from_iter(names.filter_map(|name| IpFamily::from_name(name)));
+    if families.is_empty() { vec![IpFamily::V4] } else { families }
+}
+
+/// Makes a Service that the nodes serve themselves ask for both families, if the cluster has them.
+pub(crate) fn prefer_dual_stack(service: &mut Service, service_cidr: DualCidr) {
+    let spec = service.spec.get_or_insert_default();
+    if service_cidr.secondary.is_some() && matches!(text(&spec.ip_family_policy), "" | "SingleStack") {
+        spec.ip_family_policy = Some("PreferDualStack".into());
+    }
 }
 
 #[cfg(test)]
@@ -272,15 +324,27 @@ mod tests {
 
     #[test]
     fn settings_round_trip_through_text() {
-        let ranges: Ipv4Ranges = "192.0.2.7, 192.0.2.10-11,192.0.2.16/30".parse().expect("ranges");
-        assert_eq!(Vec::from_iter(ranges.iter().map(|address| address.octets()[3])), [7, 10, 11, 17, 18]);
+        let ranges: IpRanges = "192.0.2.7, 192.0.2.10-11,192.0.2.16/30".parse().expect("ranges");
+        let last_octets = ranges.addresses(IpFamily::V4).map(|address| ip::to_bits(address) % 256);
+        assert_eq!(Vec::from_iter(last_octets), [7, 10, 11, 17, 18]);
         assert_eq!(ranges.to_string().parse(), Ok(ranges));
-        for wrong in ["192.0.2.20-10", "192.0.2.1-300", "pool", "::1"] {
-            assert!(wrong.parse::<Ipv4Ranges>().is_err_and(|why| why.to_string().contains(wrong)));
+        for wrong in ["192.0.2.20-10", "192.0.2.1-300", "pool", "192.0.2.1-::1", "fd00::2-fd00::1", "fd00::1-9"] {
+            assert!(wrong.parse::<IpRanges>().is_err_and(|why| why.to_string().contains(wrong)));
         }
         let servers: DnsUpstreams = "consul=127.0.0.1:8600,9.9.9.9".parse().expect("servers");
         assert_eq!(servers.to_string(), ".=9.9.9.9:53,consul.=127.0.0.1:8600");
         assert_eq!(servers.to_string().parse(), Ok(servers));
         assert!("a b=1.1.1.1".parse::<DnsUpstreams>().is_err() && "a=b".parse::<DnsUpstreams>().is_err());
+    }
+
+    #[test]
+    fn ranges_keep_their_families_apart() {
+        let ranges: IpRanges = "2001:DB8::/32,192.0.2.7".parse().expect("ranges");
+        assert_eq!(ranges.addresses(IpFamily::V4).next(), "192.0.2.7".parse().ok());
+        assert_eq!(ranges.addresses(IpFamily::V6).next(), "2001:db8::1".parse().ok());
+        assert!(ranges.contains("2001:db8:0::7"));
+        assert!(!ranges.contains("::ffff:192.0.2.7"));
+        assert!(!ranges.overlaps("::/8".parse().expect("a range")));
+        assert_eq!(ranges.to_string().parse(), Ok(ranges));
     }
 }

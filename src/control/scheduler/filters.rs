@@ -121,8 +121,10 @@ fn host_ports<'a>(
     // Two host ports conflict if they have the same address, or if either binds all addresses.
     let taken = &cluster.nodes[node].requested.ports;
     let clashes = |port: &&String| match split_host_port(port) {
-        (prefix, "") => taken.range(prefix.clone()..).next().is_some_and(|(other, _)| other.starts_with(&prefix)),
-        (prefix, address) => taken.contains_key(&prefix) || taken.contains_key(&(prefix + address)),
+        (prefix, address) if address.is_empty() => {
+            taken.range(prefix.clone()..).next().is_some_and(|(other, _)| other.starts_with(&prefix))
+        }
+        (prefix, address) => taken.contains_key(&prefix) || taken.contains_key(&(prefix + address.as_str())),
     };
     pod.info.request.ports.iter().find(clashes).map(|port| SchedulerFilterFailure::Port(port))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::Hash as _;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus, Taint};
@@ -89,10 +90,16 @@ pub struct PodResourceRequests {
 }
 
 /// Splits a host port such as `TCP/0.0.0.0/80` into `TCP/80/` and the host address, which is empty for all addresses.
-pub fn split_host_port(port: &str) -> (String, &str) {
+pub fn split_host_port(port: &str) -> (String, String) {
     let mut parts = port.split('/');
     let [protocol, address, number] = [(); 3].map(|()| parts.next().unwrap_or(""));
-    (format!("{protocol}/{number}/"), if address == "0.0.0.0" { "" } else { address })
+    let address = match address.parse::<IpAddr>() {
+        // Both `0.0.0.0` and `::` take the port in both families.
+        Ok(ip) if ip.is_unspecified() => String::new(),
+        Ok(ip) => ip.to_canonical().to_string(),
+        Err(_) => address.to_owned(),
+    };
+    (format!("{protocol}/{number}/"), address)
 }
 
 impl PodResourceRequests {
@@ -243,7 +250,7 @@ impl RequestTotals {
         self.pods += sign;
         pod.request.other.iter().for_each(|(resource, amount)| adjust_count(&mut self.other, resource, sign * amount));
         for (prefix, address) in pod.request.ports.iter().map(|port| split_host_port(port)) {
-            adjust_count(&mut self.ports, &(prefix + address), sign);
+            adjust_count(&mut self.ports, &(prefix + address.as_str()), sign);
         }
         pod.owner.iter().filter(|_| !pod.terminating).for_each(|owner| adjust_count(&mut self.owners, owner, sign));
     }

@@ -12,7 +12,10 @@ use crate::object::record;
 
 /// The fields of an EndpointSlice that are needed here. Decoding all of them would cost several times as much.
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct PartialEndpointSlice {
+    #[serde(default)]
+    address_type: String,
     endpoints: Option<Vec<PartialEndpoint>>,
 }
 
@@ -37,7 +40,8 @@ struct PartialObjectReference {
 /// What happens to the ready endpoints of one Service.
 #[derive(Default)]
 struct EndpointTally {
-    lost: usize,
+    /// The number of lost endpoints by address type. A dual-stack pod is listed under both.
+    lost: BTreeMap<String, usize>,
     has_survivor: bool,
     has_replacement: bool,
 }
@@ -58,7 +62,8 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
             continue;
         }
         // A damaged slice gives the proxies no endpoints either.
-        let endpoints = record::typed::<PartialEndpointSlice>(slice).and_then(|slice| slice.endpoints);
+        let Some(PartialEndpointSlice { address_type, endpoints }) = record::typed(slice) else { continue };
+        let lost = tally.lost.entry(address_type).or_default();
         for PartialEndpoint { conditions, node_name, target_ref } in endpoints.into_iter().flatten() {
             if conditions.is_some_and(|conditions| conditions.ready == Some(false)) {
                 continue;
@@ -66,7 +71,7 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
             let pod = target_ref.and_then(|pod| pod.name).unwrap_or_default();
             let replaced = is_replaced.get(&(key.namespace.as_str(), pod.as_str())).copied();
             if replaced.is_some() || node_name.is_some_and(|node| failed.contains(node.as_str())) {
-                tally.lost += 1;
+                *lost += 1;
                 tally.has_replacement |= replaced == Some(true);
             } else {
                 tally.has_survivor = true;
@@ -76,10 +81,11 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
     let mut services = Vec::new();
     for recovers in [false, true] {
         for (&(namespace, name), tally) in &tallies {
-            if tally.lost > 0 && !tally.has_survivor && tally.has_replacement == recovers {
+            let endpoints = tally.lost.values().copied().max().unwrap_or(0);
+            if endpoints > 0 && !tally.has_survivor && tally.has_replacement == recovers {
                 let namespace = namespace.to_owned();
                 let name = name.to_owned();
-                services.push(ServicePrediction { namespace, name, endpoints: tally.lost, recovers });
+                services.push(ServicePrediction { namespace, name, endpoints, recovers });
             }
         }
     }

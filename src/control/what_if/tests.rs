@@ -357,3 +357,40 @@ fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
         assert_eq!(without_pods.recovers(), expected.is_empty());
     }
 }
+
+#[test]
+fn a_dual_stack_pod_counts_as_one_endpoint() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.add_ipv6();
+    world.create("apps", "deployments", deployment("web", 2));
+    let spec = json!({"ipFamilyPolicy": "RequireDualStack", "selector": {"app": "web"}, "ports": [{"port": 80}]});
+    world.create("", "services", named("web", spec));
+    world.settle();
+
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    assert_eq!(Vec::from_iter(report.services.iter().map(|service| service.endpoints)), [2]);
+}
+
+#[test]
+fn a_pod_moves_only_to_a_node_with_a_free_device() {
+    let with_devices = |name: &str, count: &str| {
+        let mut node = node(name);
+        node["status"]["allocatable"]["example.com/gpu"] = json!(count);
+        node
+    };
+    let mut spec = requesting("0");
+    let one = json!({"example.com/gpu": "1"});
+    spec["containers"][0]["resources"] = json!({"requests": one, "limits": one});
+
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create("", "nodes", with_devices("large", "2"));
+    world.create("apps", "deployments", workload("train", 2, spec));
+    world.settle();
+    world.create("", "nodes", with_devices("small", "1"));
+    world.settle();
+
+    let report = predict(&world, FailureTarget::Node("large".into()));
+    assert_eq!(report.counts, [(DoesNotFit, 1), (Moves, 1)].into(), "{:#?}", report.pods);
+    assert_eq!(Vec::from_iter(report.pods.iter().filter_map(|pod| pod.to.as_deref())), ["small"]);
+    assert_comes_true(&mut world, &report);
+}

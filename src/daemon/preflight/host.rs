@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::command::Command;
+use kubelet::node::interfaces::InterfaceAddresses;
 use kubelet::runtime::docker::{DockerPreflightReport, DockerRuntime};
+use objects::ip::IpFamily;
 use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::http_proxy::HttpProxyRules;
 
@@ -23,6 +25,8 @@ const SAMPLE_RULES: &str = "add table ip hactl-preflight; \
     add chain ip hactl-preflight sample { type nat hook postrouting priority 100; }; \
     add rule ip hactl-preflight sample ct mark 1 masquerade";
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
+const IPV6_DISABLED: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
+const IPV6_FORWARDING: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 const BRIDGE_NETFILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// Returns the port of a listen address, if other machines connect to it.
@@ -94,6 +98,42 @@ pub(super) async fn kernel_parameters(findings: &mut PreflightFindings) {
     sysctl(IP_FORWARD, findings);
 }
 
+/// Checks what a node of a dual-stack cluster needs in addition.
+pub(super) async fn ipv6(findings: &mut PreflightFindings) {
+    if let Some(remedy) = ipv6_remedy(std::fs::read_to_string(IPV6_DISABLED).ok().as_deref()) {
+        let message = format!("the cluster is dual-stack, but IPv6 is disabled on this machine: {remedy}");
+        return findings.error(PreflightCheck::Kernel, message);
+    }
+    // The check of the ranges reports addresses that cannot be read.
+    if InterfaceAddresses::read().is_ok_and(|interfaces| interfaces.first_external(IpFamily::V6).is_none()) {
+        let message = "this machine has no routable IPv6 address, so its pods can use IPv6 only within the cluster";
+        findings.warning(PreflightCheck::Network, message);
+    }
+    if !may_configure_network() {
+        return;
+    }
+
+    sysctl(IPV6_FORWARDING, findings);
+    let rules = SAMPLE_RULES.replace(" ip ", " ip6 ");
+    // `nftables` reports a missing program.
+    if let Ok(output) = Command::new("nft", TIMEOUT).args(["--check", rules.as_str()]).output().await
+        && !output.status.success()
+    {
+        let cause = output.stderr.lines().next().unwrap_or("no message");
+        let message = format!("nft rejects an IPv6 NAT rule ({cause}): the kernel needs CONFIG_NF_TABLES_IPV6");
+        findings.error(PreflightCheck::Nftables, message);
+    }
+}
+
+/// Returns how to turn IPv6 on if it is off. `disabled` is the content of [`IPV6_DISABLED`], if that exists.
+fn ipv6_remedy(disabled: Option<&str>) -> Option<&'static str> {
+    match disabled.map(str::trim) {
+        Some("0") => None,
+        Some(_) => Some("run `sysctl -w net.ipv6.conf.all.disable_ipv6=0`, and correct it in /etc/sysctl.d"),
+        None => Some("boot a kernel that has IPv6, without ipv6.disable=1"),
+    }
+}
+
 /// Returns whether this process has `CAP_NET_ADMIN`, or might have it.
 pub(super) fn may_configure_network() -> bool {
     // The kernel's files in /proc do not block.
@@ -144,9 +184,9 @@ pub(super) async fn nftables(findings: &mut PreflightFindings) {
     findings.error(PreflightCheck::Nftables, message);
 }
 
-/// Checks that a kernel parameter is 1, or that the node will be able to set it.
+/// Checks that a kernel parameter is on, or that the node will be able to set it.
 fn sysctl(path: &str, findings: &mut PreflightFindings) {
-    if std::fs::read(path).is_ok_and(|value| value.starts_with(b"1")) {
+    if std::fs::read(path).is_ok_and(|value| !value.starts_with(b"0")) {
         return;
     }
     if let Err(error) = std::fs::OpenOptions::new().write(true).open(path) {
@@ -195,8 +235,8 @@ pub(super) fn tunnel_port(pod_network: &str, findings: &mut PreflightFindings) {
 }
 
 /// Names the commands that open those of `ports` that the rules of the host firewall do not accept. Needs root.
-pub(super) async fn firewall(ports: Vec<PortAndProtocol>, findings: &mut PreflightFindings) {
-    match proxy::firewall::closed_ports(ports).await {
+pub(super) async fn firewall(family: IpFamily, ports: Vec<PortAndProtocol>, findings: &mut PreflightFindings) {
+    match proxy::firewall::closed_ports(family, ports).await {
         Some((firewall, closed)) => firewall_advice(&firewall, &closed, findings),
         None => findings.passed(PreflightCheck::Firewall, "no firewall on this machine filters incoming connections"),
     }

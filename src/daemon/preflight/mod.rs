@@ -15,7 +15,7 @@ use futures::future::LocalBoxFuture;
 
 use crate::error::Result;
 use crate::prepare::{ClusterInitOptions, MachineJoinOptions};
-use crate::systemd;
+use crate::{advertise, systemd};
 pub use findings::{FindingStatus, PreflightCheck, PreflightFinding, PreflightFindings};
 
 /// Checks the first master of a new cluster. The errors of `ignored` checks become warnings.
@@ -36,10 +36,13 @@ pub fn check_init(
         let mut ports = host::master_ports(&settings);
         if options.node.is_some() {
             host::node(&settings, &mut findings).await;
+            if settings.cluster_cidr.secondary.is_some() {
+                host::ipv6(&mut findings).await;
+            }
             host::tunnel(&settings.pod_network, &mut findings).await;
             ports.extend(proxy::tunnel_port(&settings.pod_network).map(|port| (port, "udp")));
         }
-        host::firewall(ports, &mut findings).await;
+        host::firewall(advertise::family_of(&options.advertise_api), ports, &mut findings).await;
         Ok(findings)
     })
 }

@@ -1,21 +1,23 @@
 //! The preflight checks of `join` that need a master: token, clock, the cluster's ranges, and ports in both directions.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
+use kubelet::node::interfaces::InterfaceAddresses;
+use objects::ip::{DualCidr, IpFamily};
 use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::pb;
-use tokio::net::{TcpListener, UdpSocket};
+use rpc::transport::{ByteStreamTransport, TcpTransport};
+use tokio::net::UdpSocket;
 
 use super::findings::{PreflightCheck, PreflightFindings};
 use super::host::{self, master_ports, public_port};
 use crate::error::{ErrorContextExt, Result};
 use crate::routes::{self, HostRoute};
-use crate::settings::ResolvedSettings;
-use crate::{prepare, setting};
+use crate::settings::{ResolvedSettings, SettingDefinition};
+use crate::{advertise, prepare, setting};
 
 /// Clock offset from the master above which the preflight check warns.
 const CLOCK_WARNING: Duration = Duration::from_secs(5);
@@ -36,6 +38,7 @@ const SET_CLOCK: &str = "synchronize the clocks of both (`timedatectl set-ntp tr
 struct JoinPreflightContext<'a> {
     request: master::ClusterJoinOptions,
     settings: &'a ResolvedSettings,
+    listen: advertise::ListenAddresses,
     firewall: Option<HostFirewall>,
     /// The ports that must be open on this machine and that no probe has tested yet.
     untested: Vec<PortAndProtocol>,
@@ -55,8 +58,10 @@ pub(super) async fn check(
 ) -> Result<()> {
     let untested = if options.master.is_some() { master_ports(settings) } else { Vec::new() };
     let request = options.request(String::new());
-    let firewall = proxy::firewall::detect().await;
-    let mut preflight = JoinPreflightContext { request, settings, firewall, untested, findings };
+    let family = advertise::family_of(options.master.as_ref().map_or(&options.address, |(api, _)| api));
+    let firewall = proxy::firewall::detect(family).await;
+    let listen = advertise::listen_addresses(settings, options.master.as_ref().map_or("", |(api, _)| api.as_str()));
+    let mut preflight = JoinPreflightContext { request, settings, listen, firewall, untested, findings };
     let Some(cluster) = preflight.describe_cluster(ports_are_free).await else { return Ok(()) };
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
     let is_compatible = settings.check_immutable(&fixed).context(prepare::INCOMPATIBLE_SETTINGS);
@@ -66,6 +71,9 @@ pub(super) async fn check(
     }
     if options.node.is_some() {
         preflight.other_masters(&cluster.reachable_members).await;
+        if fixed_ranges(&fixed, setting!(cluster_cidr)).is_some_and(|ranges| ranges.secondary.is_some()) {
+            host::ipv6(preflight.findings).await;
+        }
         // A master of an earlier version does not send its settings.
         if let Some(pod_network) = fixed.get(setting!(pod_network).stored_name) {
             let routes = routes::read()?;
@@ -78,7 +86,7 @@ pub(super) async fn check(
         }
     }
     if preflight.firewall.is_some() {
-        host::firewall(preflight.untested, preflight.findings).await;
+        host::firewall(family, preflight.untested, preflight.findings).await;
     }
     Ok(())
 }
@@ -86,10 +94,10 @@ pub(super) async fn check(
 impl JoinPreflightContext<'_> {
     /// Asks the master about the cluster, which also checks the token, the clock and a new master's API port.
     async fn describe_cluster(&mut self, ports_are_free: bool) -> Option<pb::CheckPeerPortResponse> {
-        let port = public_port(self.settings.listen_api).filter(|_| ports_are_free);
+        let port = public_port(self.listen.api).filter(|_| ports_are_free);
         // A port that has been taken since it was checked is reported when the master starts.
         let listener = match port {
-            Some(_) => TcpListener::bind(self.settings.listen_api).await.ok(),
+            Some(_) => TcpTransport.listen(&self.listen.api.to_string()).await.ok(),
             None => None,
         };
         let advertised =
@@ -133,9 +141,9 @@ impl JoinPreflightContext<'_> {
     }
 
     async fn peer_ports(&mut self) {
-        let port = public_port(self.settings.listen_peer).map(|port| (port, "tcp"));
+        let port = public_port(self.listen.peer).map(|port| (port, "tcp"));
         self.untested.retain(|untested| Some(*untested) != port);
-        match master::closed_peer_ports(&self.request, &self.settings.listen_peer.to_string()).await {
+        match master::closed_peer_ports(&self.request, &self.listen.peer.to_string()).await {
             Ok(master::UnreachablePeerPorts { incoming, outgoing }) => {
                 let command = port.map(|port| self.open_command(port)).unwrap_or_default();
                 for message in incoming.map(|message| message + &command).into_iter().chain(outgoing) {
@@ -166,16 +174,22 @@ impl JoinPreflightContext<'_> {
     async fn tunnel(&mut self, pod_network: &str, cluster: &pb::CheckPeerPortResponse, routes: &[HostRoute]) {
         let Some(port) = proxy::tunnel_port(pod_network) else { return };
         self.untested.push((port, "udp"));
-        let peer: Option<Ipv4Addr> = cluster.node_address.parse().ok();
-        let Some(own) = self.own_address(&cluster.reachable_members, routes).await else { return };
+        let Ok(peer) = cluster.node_address.parse::<IpAddr>() else { return };
+        let family = IpFamily::of(peer);
+        let Some(own) = self.own_address(family, &cluster.reachable_members, routes).await else { return };
         // Another program's port has been reported already.
-        let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await else { return };
+        let Ok(socket) = UdpSocket::bind((family.unspecified(), port)).await else { return };
         // Nodes need to accept the tunnel only from other nodes, and `auto` uses none within one link.
-        let is_same_link = |peer: Ipv4Addr| {
-            routes.iter().any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own))
-        };
-        let Some(peer) = peer.filter(|peer| pod_network != "auto" || !is_same_link(*peer)) else { return };
-        let result = match self.exchange_probes(&socket, SocketAddr::from((own, port)), peer).await {
+        let is_same_link = routes
+            .iter()
+            .any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own));
+        if pod_network == "auto" && is_same_link {
+            return;
+        }
+
+        let local = SocketAddr::new(own, port);
+        let remote = SocketAddr::new(peer, port);
+        let result = match self.exchange_probes(&socket, local, peer).await {
             Ok(result) => result,
             Err(error) => {
                 return self
@@ -186,7 +200,7 @@ impl JoinPreflightContext<'_> {
         self.untested.pop();
         if !result.incoming {
             let message = format!(
-                "UDP packets from the node at {peer} do not arrive at {own}:{port}, so their pods could not reach \
+                "UDP packets from the node at {peer} do not arrive at {local}, so their pods could not reach \
                  each other: allow UDP port {port} between all nodes, also in security groups, or correct --node-ip{}",
                 self.open_command((port, "udp"))
             );
@@ -194,7 +208,7 @@ impl JoinPreflightContext<'_> {
         }
         if !result.outgoing {
             let message = format!(
-                "UDP packets from this machine do not arrive at the node at {peer}:{port}, so their pods could not \
+                "UDP packets from this machine do not arrive at the node at {remote}, so their pods could not \
                  reach each other: allow UDP port {port} in that machine's firewall (with ufw: `ufw allow \
                  {port}/udp`) and in security groups"
             );
@@ -202,21 +216,17 @@ impl JoinPreflightContext<'_> {
         }
     }
 
-    /// Returns the address that this node will announce, unless that is only known once it runs.
-    async fn own_address(&self, members: &[pb::MemberInfo], routes: &[HostRoute]) -> Option<Ipv4Addr> {
-        let address = match self.settings.node_ip {
-            Some(address) => IpAddr::V4(address),
-            None => {
-                // Connecting a UDP socket sends nothing, but selects the source address.
-                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
-                socket.connect(master_on_link(members, routes).unwrap_or(self.request.address.as_str())).await.ok()?;
-                socket.local_addr().ok()?.ip()
-            }
+    /// Returns the address of this family that the node will announce, unless that is only known once it runs.
+    async fn own_address(&self, family: IpFamily, members: &[pb::MemberInfo], routes: &[HostRoute]) -> Option<IpAddr> {
+        let is_of_family = |address: &IpAddr| IpFamily::of(*address) == family;
+        let address = if self.settings.node_ip.is_empty() {
+            let master = master_on_link(members, routes).unwrap_or(self.request.address.as_str());
+            let master = tokio::net::lookup_host(master).await.ok()?.map(|master| master.ip()).find(is_of_family)?;
+            InterfaceAddresses::read().ok()?.stable_source_towards(master)
+        } else {
+            self.settings.node_ip.iter().copied().find(is_of_family)
         };
-        match address {
-            IpAddr::V4(address) if !address.is_loopback() => Some(address),
-            _ => None,
-        }
+        address.filter(|address| !address.is_loopback())
     }
 
     /// Exchanges probes with the master's node at `peer`. `socket` listens on `own`.
@@ -224,10 +234,10 @@ impl JoinPreflightContext<'_> {
         &self,
         socket: &UdpSocket,
         own: SocketAddr,
-        peer: Ipv4Addr,
+        peer: IpAddr,
     ) -> Result<TunnelProbeResult, TunnelProbeError> {
         // The tunnel too sends from other ports, so a stateful firewall never takes its packets for responses.
-        let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+        let sender = UdpSocket::bind((IpFamily::of(peer).unspecified(), 0)).await?;
         let mut result = TunnelProbeResult::default();
         for _ in 0..PROBE_ATTEMPTS {
             let probes = pb::JoinRequest { tunnel_probe_address: own.to_string(), ..Default::default() };
@@ -267,11 +277,10 @@ impl JoinPreflightContext<'_> {
 /// Returns the API address of a master on a link of this machine. The node will announce its address on that link, even
 /// if it joins through a public address or a load balancer.
 fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[HostRoute]) -> Option<&'a str> {
-    let is_on_link = |master: std::net::SocketAddrV4| {
-        routes.iter().any(|route| route.is_on_link && route.network.contains(master.ip()))
-    };
+    let is_on_link =
+        |master: SocketAddr| routes.iter().any(|route| route.is_on_link && route.network.contains(&master.ip()));
     let mut addresses = members.iter().map(|member| member.api_address.as_str());
-    addresses.find(|address| address.parse::<std::net::SocketAddrV4>().is_ok_and(is_on_link))
+    addresses.find(|address| address.parse::<SocketAddr>().is_ok_and(is_on_link))
 }
 
 /// The directions in which tunnel probes have arrived.
@@ -342,18 +351,26 @@ pub(super) fn clock(master_ms: i64, request_ms: Range<i64>, is_master: bool, fin
     }
 }
 
-/// Compares the cluster's ranges with the routes of a new node. The names of the cluster's own interfaces start with
+fn fixed_ranges(fixed: &BTreeMap<String, String>, setting: &SettingDefinition) -> Option<DualCidr> {
+    fixed.get(setting.stored_name)?.parse().ok()
+}
+
+/// Compares the cluster's ranges with the routes of a machine. The names of the cluster's own interfaces start with
 /// `prefix`.
-fn ranges(fixed: &BTreeMap<String, String>, routes: &[HostRoute], prefix: &str, findings: &mut PreflightFindings) {
+pub(super) fn ranges(
+    fixed: &BTreeMap<String, String>,
+    routes: &[HostRoute],
+    prefix: &str,
+    findings: &mut PreflightFindings,
+) {
     let is_own = |route: &HostRoute| route.interface.starts_with(prefix);
     // Routes to pods through a gateway are normal where another node of the cluster runs, or where the operator routes.
     let expects_routes = routes.iter().any(is_own)
         || fixed.get(setting!(pod_network).stored_name).is_some_and(|mode| mode == "none" || mode == "cloud");
-    for setting in [setting!(cluster_cidr), setting!(service_cluster_ip_range)] {
-        let name = setting.name;
-        let Some(range) = fixed.get(setting.stored_name).and_then(|range| range.parse::<Ipv4Net>().ok()) else {
-            continue;
-        };
+    let all = [setting!(cluster_cidr), setting!(service_cluster_ip_range)].into_iter().flat_map(|setting| {
+        fixed_ranges(fixed, setting).into_iter().flat_map(DualCidr::iter).map(move |range| (setting.name, range))
+    });
+    for (name, range) in all {
         let overlapping = routes.iter().filter(|route| !is_own(route) && routes::overlap(range, route.network));
         let Some(HostRoute { interface, network, is_on_link }) = overlapping.max_by_key(|route| route.is_on_link)
         else {
@@ -402,7 +419,7 @@ mod tests {
 
     #[test]
     fn only_a_foreign_attached_network_in_the_range_is_an_error() {
-        let fixed = BTreeMap::from([("cluster-cidr".to_owned(), "10.244.0.0/16".to_owned())]);
+        let fixed = BTreeMap::from([("cluster-cidr".to_owned(), "10.244.0.0/16,fd00:1::/56".to_owned())]);
         let route = |interface: &str, network: &str, is_on_link| HostRoute {
             interface: interface.into(),
             network: network.parse().expect(network),
@@ -411,6 +428,7 @@ mod tests {
         for (routes, expected) in [
             (vec![route("eth0", "10.0.0.0/24", true)], (0, 0)),
             (vec![route("cni0", "10.244.0.0/24", true), route("tun0", "10.0.0.0/8", false)], (1, 0)),
+            (vec![route("eth0", "fd00:1:0:5::/64", true)], (1, 0)),
             (vec![route("tun0", "10.0.0.0/8", false)], (0, 1)),
             (vec![route("hownn1", "10.244.0.0/24", true), route("eth0", "10.244.1.0/24", false)], (0, 0)),
         ] {

@@ -6,12 +6,12 @@
 //! - `alias` keeps an earlier name working. The first alias is the name under which the setting is stored.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use control::network::{Cidrs, DnsUpstreams, Ipv4Ranges};
-use ipnet::Ipv4Net;
+use control::network::{Cidrs, DnsUpstreams, IpRanges};
+use objects::ip::DualCidr;
 
 use super::units;
 
@@ -37,14 +37,16 @@ pub struct Settings {
     #[arg(long, default_value = "true", value_parser = units::boolean, action = clap::ArgAction::Set)]
     pub remote_upgrade: bool,
 
-    /// CIDR range for pod IPs; each node gets a /24 of it. Fixed by `init`.
-    #[arg(long, default_value = "10.244.0.0/14", value_parser = units::cidr)]
+    /// CIDR range for pod IPs; each node gets a /24 of it. For dual stack, append a comma and an IPv6 range. Fixed by
+    /// `init`, except that IPv6 can be added.
+    #[arg(long, default_value = "10.244.0.0/14", value_parser = units::pod_cidr)]
     #[arg(value_name = "CIDR", groups = [COMMON, IMMUTABLE], help_heading = "The cluster")]
-    pub cluster_cidr: Ipv4Net,
-    /// CIDR range for Service cluster IPs. Fixed by `init`.
-    #[arg(long, alias = "service-cidr", default_value = "10.96.0.0/16", value_parser = units::cidr)]
+    pub cluster_cidr: DualCidr,
+    /// CIDR range for Service cluster IPs. For dual stack, append a comma and an IPv6 range. Fixed by `init`, except
+    /// that IPv6 can be added.
+    #[arg(long, alias = "service-cidr", default_value = "10.96.0.0/16", value_parser = units::service_cidr)]
     #[arg(value_name = "CIDR", groups = [COMMON, IMMUTABLE])]
-    pub service_cluster_ip_range: Ipv4Net,
+    pub service_cluster_ip_range: DualCidr,
     /// How pod traffic crosses nodes: `routes` (nodes share a link), `vxlan`, `auto` (either, as needed), `wireguard`
     /// (encrypted), `cloud` (provider routes) or `none` (you set up routing). Fixed by `init`.
     #[arg(long, default_value = "auto", value_parser = units::pod_network)]
@@ -53,13 +55,13 @@ pub struct Settings {
     /// Unused addresses on the nodes' link for Services of type LoadBalancer, such as `192.0.2.10-20`; each is assigned
     /// to one healthy node.
     #[arg(long, value_parser = units::ranges, value_name = "RANGES", groups = [COMMON, INHERITED])]
-    pub load_balancer_pool: Option<Ipv4Ranges>,
+    pub load_balancer_pool: Option<IpRanges>,
     /// An unused address on the masters' link; a healthy master serves the API on its port 6443.
     #[arg(long, value_parser = units::ip, value_name = "IP", groups = [COMMON, INHERITED])]
-    pub virtual_ip: Option<Ipv4Addr>,
+    pub virtual_ip: Option<IpAddr>,
     /// Addresses that Services may use in `externalIPs`; by default none are allowed.
     #[arg(long, value_parser = units::ranges, group = INHERITED)]
-    pub external_ips: Option<Ipv4Ranges>,
+    pub external_ips: Option<IpRanges>,
     /// Upstream DNS servers for names outside the cluster; prefix a server with `domain=` for a stub domain. Defaults
     /// to each node's own resolvers.
     #[arg(long, value_parser = units::forwarders, group = INHERITED)]
@@ -117,7 +119,8 @@ pub struct Settings {
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = INHERITED)]
     pub auto_rebalance: String,
 
-    /// Listen address for the API and for connections from nodes.
+    /// Listen address for the API and for connections from nodes. `0.0.0.0` includes IPv6 if the master uses IPv6
+    /// (docs/reference/dual-stack.md); `[::]` always serves both families.
     #[arg(long, default_value = "0.0.0.0:6443", value_parser = units::socket_address, help_heading = "Masters")]
     pub listen_api: SocketAddr,
     /// Listen address for other masters.
@@ -293,9 +296,10 @@ pub struct Settings {
     #[arg(long, default_value = "unix:///var/run/docker.sock", value_parser = units::text)]
     #[arg(value_name = "TEXT", group = COMMON, help_heading = "Nodes")]
     pub docker_host: String,
-    /// IP address at which other nodes reach this node; defaults to the source address towards the masters.
-    #[arg(long, value_parser = units::ip)]
-    pub node_ip: Option<Ipv4Addr>,
+    /// IP address at which other nodes reach this node; defaults to the source address towards the masters. An
+    /// address of the other family may follow after a comma.
+    #[arg(long, value_parser = units::ip, value_delimiter = ',')]
+    pub node_ip: Vec<IpAddr>,
     /// TCP port for the node's metrics; 0 turns it off. If it is taken, the node uses a free one and reports that.
     #[arg(long, default_value = "10250", value_parser = units::count::<u16>)]
     pub kubelet_port: u16,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use objects::ip::DualCidr;
 
 use super::catalog::{self, SettingDefinition, definitions, find};
 use super::error::SettingsError;
@@ -109,13 +110,20 @@ impl SettingFlags {
     }
 
     /// Adds the settings that a snapshot has `saved`, except those that are given. Skips settings of a newer version.
+    /// IPv6 ranges that were added after the snapshot stay, whether they are given or `recorded` in the data directory.
     ///
     /// # Errors
     /// Fails if a given value differs from that of an immutable setting in the snapshot.
-    pub fn add_from_snapshot(&mut self, saved: &BTreeMap<String, String>) -> Result<(), SettingsError> {
+    pub fn add_from_snapshot(
+        &mut self,
+        saved: &BTreeMap<String, String>,
+        recorded: &BTreeMap<String, String>,
+    ) -> Result<(), SettingsError> {
         for (setting, fixed) in saved.iter().filter_map(|(name, value)| Some((find(name)?, value))) {
+            let own = recorded.get(setting.stored_name);
+            let fixed = own.filter(|own| setting.is_immutable && may_replace(own, fixed)).unwrap_or(fixed);
             match self.given.get(setting.name) {
-                Some(given) if setting.is_immutable && given.text != *fixed => {
+                Some(given) if setting.is_immutable && !may_replace(&given.text, fixed) => {
                     let value = given.text.clone();
                     let fixed = fixed.clone();
                     return Err(SettingsError::ImmutableInSnapshot { name: setting.name, value, fixed });
@@ -149,10 +157,22 @@ impl SettingFlags {
         explicit.extend(file::read(self.config.as_deref())?);
         explicit.extend(self.given.clone());
         let settings = ResolvedSettings { values: parse(&explicit)?, explicit };
+        settings.compare_immutable(recorded, may_replace)?;
         settings.check_constraints()?;
-        settings.check_immutable(recorded)?;
+        settings.check_families()?;
         Ok(settings)
     }
+}
+
+/// Returns whether two values of an immutable setting are equal. An IPv6 range has many spellings.
+fn is_same(value: &str, fixed: &str) -> bool {
+    value == fixed || value.parse::<DualCidr>().is_ok_and(|ranges| fixed.parse::<DualCidr>() == Ok(ranges))
+}
+
+/// Returns whether `value` equals `fixed`, or only adds an IPv6 range to it. The master compares an added range with
+/// the cluster's.
+fn may_replace(value: &str, fixed: &str) -> bool {
+    is_same(value, fixed) || value.split_once(',').is_some_and(|(primary, _)| is_same(primary, fixed))
 }
 
 /// Parses all values. Each is first parsed alone, so that an error can name its origin.
@@ -218,6 +238,34 @@ impl ResolvedSettings {
         )
     }
 
+    fn check_families(&self) -> Result<(), SettingsError> {
+        let ipv4_count = self.node_ip.iter().filter(|address| address.is_ipv4()).count();
+        let ipv6_count = self.node_ip.len() - ipv4_count;
+        self.require(
+            ipv4_count <= 1 && ipv6_count <= 1,
+            setting!(node_ip),
+            "takes at most one address of each family",
+        )?;
+
+        match (self.cluster_cidr.secondary, self.service_cluster_ip_range.secondary) {
+            (None, None) => Ok(()),
+            (Some(_), None) => {
+                let rule = "has an IPv6 range, so service-cluster-ip-range needs one too, such as fd00:10:96::/112";
+                self.require(false, setting!(cluster_cidr), rule)
+            }
+            (None, Some(_)) => {
+                let rule = "has an IPv6 range, so cluster-cidr needs one too, such as fd00:10:244::/56";
+                self.require(false, setting!(service_cluster_ip_range), rule)
+            }
+            (Some(pods), Some(services)) => {
+                let rule = format!("{pods} and service-cluster-ip-range {services} overlap");
+                self.require(!pods.contains(&services) && !services.contains(&pods), setting!(cluster_cidr), &rule)?;
+                let rule = "cannot have an IPv6 range with pod-network cloud";
+                self.require(self.pod_network != "cloud", setting!(cluster_cidr), rule)
+            }
+        }
+    }
+
     /// Checks a constraint on a setting. `rule` continues a sentence that starts with the setting's name.
     ///
     /// # Errors
@@ -236,10 +284,18 @@ impl ResolvedSettings {
     /// # Errors
     /// Fails with the origin of the conflicting value.
     pub fn check_immutable(&self, fixed: &BTreeMap<String, String>) -> Result<(), SettingsError> {
+        self.compare_immutable(fixed, is_same)
+    }
+
+    fn compare_immutable(
+        &self,
+        fixed: &BTreeMap<String, String>,
+        is_allowed: fn(&str, &str) -> bool,
+    ) -> Result<(), SettingsError> {
         for (name, fixed) in fixed {
             if let Some(setting) = find(name).filter(|setting| setting.is_immutable)
                 && let Some(UnparsedSettingValue { text, origin }) = self.explicit.get(setting.name)
-                && text != fixed
+                && !is_allowed(text, fixed)
             {
                 let origin = origin.clone();
                 let value = text.clone();

@@ -150,19 +150,70 @@ fn immutable_settings_cannot_be_overridden() {
 #[test]
 fn the_default_pod_range_fits_500_nodes_and_an_existing_cluster_keeps_its_range() {
     let default = resolve("").expect("defaults").cluster_cidr;
-    assert!(default.subnets(24).expect("wider than a node's range").count() >= 500);
+    assert!(default.primary.subnets(24).expect("wider than a node's range").count() >= 500);
     assert_eq!(default, control::Settings::default().cluster_cidr);
     let existing = resolve_all("", &[], &[("cluster-cidr", "10.244.0.0/16")]).expect("recorded");
     assert_eq!(existing.cluster_cidr.to_string(), "10.244.0.0/16");
+}
+
+const IPV4_RANGES: [(&str, &str); 2] = [("cluster-cidr", "10.244.0.0/16"), ("service-cidr", "10.96.0.0/16")];
+const DUAL_RANGES: [(&str, &str); 2] =
+    [("cluster-cidr", "10.244.0.0/16,fd00:1::/56"), ("service-cidr", "10.96.0.0/16,fd00:2::/112")];
+const DUAL_FILE: &str = "cluster-cidr: 10.244.0.0/16, FD00:1:0::/56\nservice-cidr: 10.96.0.0/16,fd00:2::/112\n";
+
+#[test]
+fn ipv6_settings_are_validated() {
+    for (flag, expected) in [
+        ("--cluster-cidr=10.244.0.0/16", "cluster-cidr needs one too"),
+        ("--service-cidr=10.96.0.0/16", "service-cluster-ip-range needs one too"),
+        ("--cluster-cidr=fd00:1::/56", "IPv6 cannot be the only"),
+        ("--cluster-cidr=10.244.0.0/16,fd00:1::/116", "between /32 and /112"),
+        ("--cluster-cidr=10.244.0.0/16,fd00:1:0:1::/56", "bits set beyond /56"),
+        ("--cluster-cidr=10.244.0.0/16,fe80::/56", "unique local"),
+        ("--service-cidr=10.96.0.0/16,fd00:2::/56", "between /64 and /124"),
+        ("--service-cidr=10.96.0.0/16,fd00:1::/112", "overlap"),
+        ("--pod-network=cloud", "pod-network cloud"),
+        ("--node-ip=fd00::1,fd00::2", "one address of each family"),
+        ("--virtual-ip=::ffff:192.0.2.1", "unique local"),
+    ] {
+        let error = resolve_all(DUAL_FILE, &[flag], &[]).expect_err(flag).to_string();
+        assert!(error.contains(expected), "{flag}: {error}");
+    }
+    let settings = resolve("node-ip: fd00::1, 192.0.2.1").expect("one of each family");
+    assert!(settings.node_ip[0].is_ipv6() && settings.node_ip[1].is_ipv4());
+}
+
+#[test]
+fn ipv6_can_be_added_but_not_changed_or_removed() {
+    let added = resolve_all(DUAL_FILE, &[], &IPV4_RANGES).expect("added");
+    added.check_immutable(&map(&DUAL_RANGES)).expect("another spelling");
+    added.check_immutable(&map(&IPV4_RANGES)).expect_err("a joining machine cannot add IPv6");
+    for (flag, recorded) in [
+        ("--cluster-cidr=10.245.0.0/16,fd00:1::/56", IPV4_RANGES),
+        ("--cluster-cidr=10.244.0.0/16,fd00:3::/56", DUAL_RANGES),
+        ("--cluster-cidr=10.244.0.0/16", DUAL_RANGES),
+    ] {
+        let error = resolve_all(DUAL_FILE, &[flag], &recorded).expect_err(flag).to_string();
+        assert!(error.contains("fixed it at"), "{flag}: {error}");
+    }
+}
+
+#[test]
+fn a_restore_keeps_the_ipv6_ranges_of_the_snapshot_or_of_the_machine() {
+    for (saved, recorded) in [(IPV4_RANGES, DUAL_RANGES), (DUAL_RANGES, IPV4_RANGES)] {
+        let mut given = flags(&[]);
+        given.add_from_snapshot(&map(&saved), &map(&recorded)).expect("no conflict");
+        assert_eq!(given.given(), map(&DUAL_RANGES));
+    }
 }
 
 #[test]
 fn a_snapshot_provides_the_settings_that_are_not_given() {
     let saved = map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1"), ("of-a-newer-version", "1")]);
     let mut given = flags(&["--virtual-ip=192.0.2.2"]);
-    given.add_from_snapshot(&saved).expect("no conflict");
+    given.add_from_snapshot(&saved, &map(&[])).expect("no conflict");
     assert_eq!(given.given(), map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.2")]));
-    assert!(flags(&["--service-cluster-ip-range=10.56.0.0/16"]).add_from_snapshot(&saved).is_err());
+    assert!(flags(&["--service-cluster-ip-range=10.56.0.0/16"]).add_from_snapshot(&saved, &map(&[])).is_err());
 }
 
 #[test]

@@ -3,14 +3,18 @@
 //! Each parser fails with an [`InvalidSettingValue`] if the text does not have the form that its comment describes.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use control::network::{Cidrs, DnsUpstreams, Ipv4Ranges};
-use ipnet::Ipv4Net;
+use control::network::{Cidrs, DnsUpstreams, IpRanges};
+use ipnet::IpNet;
+use objects::ip::DualCidr;
 use objects::names;
+
+const NOT_ROUTABLE: &str = "IPv6 addresses must be global (2000::/3) or unique local (fc00::/7)";
 
 /// The error for a text that is not a valid value of a setting or flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,14 +115,25 @@ pub(super) fn socket_address(text: &str) -> Result<SocketAddr, InvalidSettingVal
     text.parse().map_err(|_| invalid("it must be an address and a port", "0.0.0.0:6443"))
 }
 
-/// Parses an IPv4 address.
-pub(super) fn ip(text: &str) -> Result<Ipv4Addr, InvalidSettingValue> {
-    text.parse().map_err(|_| invalid("it must be an IPv4 address", "192.0.2.5"))
+/// Parses an IPv4 address, or a routable IPv6 address.
+pub(super) fn ip(text: &str) -> Result<IpAddr, InvalidSettingValue> {
+    const EXAMPLE: &str = "192.0.2.5";
+    let address: IpAddr = text.trim().parse().map_err(|_| invalid("it must be an IP address", EXAMPLE))?;
+    if is_special_ipv6(address) && !address.is_loopback() {
+        return Err(invalid(NOT_ROUTABLE, EXAMPLE));
+    }
+    Ok(address)
 }
 
-/// Parses IPv4 address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
-pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidSettingValue> {
-    text.parse::<Ipv4Ranges>().map_err(|reason| invalid(reason, "192.0.2.10-20"))
+/// Returns whether this is an IPv6 address that is neither global nor unique local, such as a link-local or an
+/// IPv4-mapped one.
+pub(crate) fn is_special_ipv6(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if !matches!(address.octets()[0], 0x20..=0x3f | 0xfc | 0xfd))
+}
+
+/// Parses address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
+pub(super) fn ranges(text: &str) -> Result<IpRanges, InvalidSettingValue> {
+    text.parse::<IpRanges>().map_err(|reason| invalid(reason, "192.0.2.10-20"))
 }
 
 /// Parses a list of CIDR ranges and addresses.
@@ -253,20 +268,38 @@ pub(super) fn cpu(text: &str) -> Result<u64, InvalidSettingValue> {
     Ok(millis as u64)
 }
 
-/// Parses an IPv4 CIDR range from /8 to /28.
-pub(super) fn cidr(text: &str) -> Result<Ipv4Net, InvalidSettingValue> {
-    const EXAMPLE: &str = "10.244.0.0/16";
-    let malformed = || invalid("it must be an IPv4 range such as 10.244.0.0/16", EXAMPLE);
-    let (address, length) = text.split_once('/').ok_or_else(malformed)?;
-    let address: Ipv4Addr = address.parse().map_err(|_| malformed())?;
-    let length: u8 = length.parse().map_err(|_| malformed())?;
-    if !(8..=28).contains(&length) {
-        return Err(invalid("its length must be between /8 and /28", EXAMPLE));
+/// Parses the ranges of pods.
+pub(super) fn pod_cidr(text: &str) -> Result<DualCidr, InvalidSettingValue> {
+    dual_cidr(text, 32..=112, "10.244.0.0/16 or 10.244.0.0/16,fd00:10:244::/56")
+}
+
+/// Parses the ranges of Services.
+pub(super) fn service_cidr(text: &str) -> Result<DualCidr, InvalidSettingValue> {
+    dual_cidr(text, 64..=124, "10.96.0.0/16 or 10.96.0.0/16,fd00:10:96::/112")
+}
+
+/// Parses an IPv4 range from /8 to /28, and optionally an IPv6 range with one of `ipv6_lengths`.
+fn dual_cidr(
+    text: &str,
+    ipv6_lengths: RangeInclusive<u8>,
+    example: &'static str,
+) -> Result<DualCidr, InvalidSettingValue> {
+    let ranges = text.parse::<DualCidr>().map_err(|reason| invalid(reason, example))?;
+    for (part, lengths) in text.split(',').zip([8..=28, ipv6_lengths]) {
+        // A `DualCidr` has lost the host bits, which are a sign of a mistake.
+        let range = part.trim().parse::<IpNet>().map_err(|reason| invalid(reason, example))?;
+        if !lengths.contains(&range.prefix_len()) {
+            let reason = format!("the length of {range} must be between /{} and /{}", lengths.start(), lengths.end());
+            return Err(invalid(reason, example));
+        }
+        if range != range.trunc() {
+            return Err(invalid(format!("{} has bits set beyond /{}", range.addr(), range.prefix_len()), example));
+        }
+        if is_special_ipv6(range.addr()) {
+            return Err(invalid(NOT_ROUTABLE, example));
+        }
     }
-    if u32::from(address) << length != 0 {
-        return Err(invalid(format!("{address} has bits set beyond /{length}"), EXAMPLE));
-    }
-    Ipv4Net::new(address, length).map_err(|_| malformed())
+    Ok(ranges)
 }
 
 #[cfg(test)]
@@ -287,7 +320,7 @@ mod tests {
     fn invalid_values_are_rejected() {
         assert!(["5", "0s", "5 parsecs"].into_iter().all(|text| duration(text).is_err()));
         assert!(["64", "-1MiB"].into_iter().all(|text| size(text).is_err()));
-        assert!(["10.244.0.1/16", "10.244.0.0"].into_iter().all(|text| cidr(text).is_err()));
+        assert!(["10.244.0.1/16", "10.244.0.0"].into_iter().all(|text| pod_cidr(text).is_err()));
         assert!(cpu("0").is_err() && socket_address("6443").is_err() && count::<u64>("1.5").is_err());
     }
 }

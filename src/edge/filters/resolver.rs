@@ -53,11 +53,11 @@ impl Resolver {
 
         let mut addresses = match host.parse() {
             Ok(address) => vec![address],
-            Err(_) => tokio::time::timeout(QUERY_TIMEOUT, self.query(host)).await??,
+            Err(_) => tokio::time::timeout(QUERY_TIMEOUT, self.lookup(host, table.settings.has_ipv6)).await??,
         };
         let is_gateway = addresses.iter().any(|address| table.gateways.has_address(*address));
         let is_cluster = addresses.iter().any(|address| table.is_cluster_address(*address));
-        addresses.retain(|address| is_public(*address));
+        addresses.retain(|address| is_public(*address, table));
 
         let location = if is_gateway {
             Location::Gateway
@@ -70,10 +70,18 @@ impl Resolver {
         Ok(location)
     }
 
-    async fn query(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+    /// Returns the IPv4 addresses of `host`, or else its IPv6 addresses if the cluster `has_ipv6`.
+    async fn lookup(&self, host: &str, has_ipv6: bool) -> io::Result<Vec<IpAddr>> {
+        match self.query(host, RecordType::A).await {
+            Err(_) if has_ipv6 => self.query(host, RecordType::AAAA).await,
+            result => result,
+        }
+    }
+
+    async fn query(&self, host: &str, kind: RecordType) -> io::Result<Vec<IpAddr>> {
         let mut query = Message::query();
         query.metadata.recursion_desired = true;
-        query.add_query(Query::query(Name::from_ascii(format!("{host}.")).map_err(io::Error::other)?, RecordType::A));
+        query.add_query(Query::query(Name::from_ascii(format!("{host}.")).map_err(io::Error::other)?, kind));
 
         let socket = UdpSocket::bind((self.server.ip(), 0)).await?;
         socket.connect(self.server).await?;
@@ -82,10 +90,11 @@ impl Resolver {
         socket.recv_buf(&mut bytes).await?;
 
         let response = Message::from_vec(&bytes).map_err(io::Error::other)?;
-        if response.metadata.id != query.metadata.id || response.answers.is_empty() {
+        let addresses = Vec::from_iter(response.answers.iter().filter_map(|record| record.data.ip_addr()));
+        if response.metadata.id != query.metadata.id || addresses.is_empty() {
             return Err(io::Error::other(format!("it has no address ({})", response.metadata.response_code)));
         }
-        Ok(response.answers.iter().filter_map(|record| record.data.ip_addr()).collect())
+        Ok(addresses)
     }
 
     /// Forgets old results.
@@ -94,11 +103,48 @@ impl Resolver {
     }
 }
 
-fn is_public(address: IpAddr) -> bool {
-    // Pods have no IPv6.
-    let IpAddr::V4(address) = address else { return false };
-    let is_special = matches!(address.octets(), [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | AZURE_PLATFORM);
-    !(is_special || address.is_private() || address.is_loopback() || address.is_link_local())
+fn is_public(address: IpAddr, table: &Table) -> bool {
+    match address {
+        IpAddr::V4(address) => {
+            let is_special =
+                matches!(address.octets(), [0 | 224.., ..] | [100, 64..128, ..] | [192, 0, 0, _] | AZURE_PLATFORM);
+            !(is_special || address.is_private() || address.is_loopback() || address.is_link_local())
+        }
+        IpAddr::V6(address) => {
+            // Mapped and NAT64 addresses are outside 2000::/3. Teredo, 6to4 and ISATAP embed IPv4 addresses within it.
+            let segments = address.segments();
+            let is_global = matches!(segments, [0x2000..0x4000, ..]);
+            let is_special = matches!(segments, [0x2001, 0..0x200, ..] | [0x2002, ..] | [.., 0 | 0x200, 0x5efe, _, _]);
+            table.settings.has_ipv6 && is_global && !is_special && !table.is_on_node_link(address)
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_ipv6_address_is_public_only_outside_the_cluster_and_without_an_embedded_ipv4_address() {
+    use prost::Message as _;
+    use rpc::pb::{self, feed_item::Item};
+
+    let cluster = pb::ClusterNetwork { secondary_pods: "2001:db8:1::/56".into(), ..Default::default() };
+    let node = pb::NodeNetwork { secondary_address: "2001:db8:2::1".into(), ..Default::default() };
+    let encode = |item: Item| bytes::Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec());
+    let items =
+        [("cluster".to_owned(), encode(Item::Cluster(cluster))), ("node/a".to_owned(), encode(Item::Node(node)))];
+    let table = crate::table::Builder::new(Default::default(), None).apply(items.into()).unwrap();
+
+    let resolver = Resolver::new("127.0.0.1:1".parse().unwrap());
+    for address in ["2001:db8:1::7", "2001:db8:2::1"] {
+        assert_eq!(resolver.resolve(address, &table).await.unwrap(), Location::Cluster, "{address}");
+    }
+    let local = ["::", "::1", "fe80::1", "fd00:ec2::254", "ff02::1", "2001:db8:2::2"];
+    let embedding = ["::ffff:127.0.0.1", "64:ff9b::a9fe:a9fe", "2002:a00:1::1", "2001::1", "2001:db8::5efe:a00:1"];
+    for address in local.into_iter().chain(embedding) {
+        assert_eq!(resolver.resolve(address, &table).await.unwrap(), Location::Outside(Vec::new()), "{address}");
+    }
+
+    let outside = "2001:db8:3::1".parse().unwrap();
+    assert!(is_public(outside, &table));
+    assert!(!is_public(outside, &Table::default()), "pods without IPv6 cannot reach it");
 }
 
 #[tokio::test]

@@ -146,14 +146,17 @@ impl Builder {
         let namespace = name.split('/').next().unwrap_or_default();
         match item {
             Item::Cluster(cluster) => {
-                self.set_addresses(key, &[cluster.pods, cluster.services]);
+                let has_ipv6 = !cluster.secondary_pods.is_empty();
+                let ranges = [cluster.pods, cluster.services, cluster.secondary_pods, cluster.secondary_services];
+                self.set_addresses(key, &ranges);
                 self.table.settings = Settings {
                     trusted_proxies: parse_ranges(&cluster.trusted_proxies),
                     proxy_protocol: cluster.proxy_protocol,
                     access_log: cluster.access_log,
+                    has_ipv6,
                 };
             }
-            Item::Node(node) => self.set_addresses(key, &[node.address]),
+            Item::Node(node) => self.set_addresses(key, &[node.address, node.secondary_address]),
             Item::Service(mut service) if service.external_name.is_empty() => {
                 self.gateways.insert_service(name, &service);
                 self.set_addresses(key, &[service.external_ips, service.balanced_ips].concat());

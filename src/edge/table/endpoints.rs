@@ -125,15 +125,20 @@ impl Endpoints {
     }
 
     /// Returns the endpoints that are ready, or terminating but still serving.
+    ///
+    /// A dual-stack Service lists its pods twice. Every pod and node has IPv4, so IPv6 is used only without it.
     pub fn all(&self) -> &[Arc<Endpoint>] {
         self.all.get_or_init(|| {
-            let mut all = Vec::new();
+            let mut all: Vec<Arc<Endpoint>> = Vec::new();
             for slice in self.slices.iter() {
                 let port =
                     slice.ports.iter().find(|one| one.name == self.port.name && one.protocol == self.port.protocol);
                 let Some(Ok(port @ 1..)) = port.map(|port| u16::try_from(port.port)) else { continue };
                 let serving = slice.endpoints.iter().filter(|endpoint| endpoint.ready || endpoint.draining);
                 all.extend(serving.filter_map(|endpoint| Endpoint::new(port, endpoint)).map(Arc::new));
+            }
+            if all.iter().any(|endpoint| endpoint.address.is_ipv4()) {
+                all.retain(|endpoint| endpoint.address.is_ipv4());
             }
             all
         })

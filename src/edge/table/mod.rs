@@ -13,7 +13,7 @@ mod policies;
 mod secret;
 mod weights;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use http::StatusCode;
@@ -42,6 +42,8 @@ pub struct Settings {
     proxy_protocol: bool,
     /// Whether requests are logged, unless their route says otherwise.
     pub access_log: bool,
+    /// Whether the cluster's pods have IPv6.
+    pub has_ipv6: bool,
 }
 
 impl Settings {
@@ -170,6 +172,13 @@ impl Table {
     pub fn challenge(&self, host: &str, path: &str) -> Option<&Arc<str>> {
         let token = path.strip_prefix(ACME_CHALLENGES)?;
         self.challenges.get(&format!("{host}/{token}"))
+    }
+
+    /// Returns whether `address` is in the /64 of a node, like the node's other IPv6 addresses and its neighbours.
+    pub fn is_on_node_link(&self, address: Ipv6Addr) -> bool {
+        let link = IpNet::new_assert(address.into(), 64);
+        let nodes = self.addresses.iter().filter(|(key, _)| key.starts_with("node/"));
+        nodes.flat_map(|(_, ranges)| ranges).any(|range| link.contains(range))
     }
 
     /// Returns whether `address` belongs to a pod, a Service or a node.

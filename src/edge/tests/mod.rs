@@ -1,6 +1,7 @@
 //! Tests of the edge over loopback sockets. The test plays the clients and the pods, and counts the seconds itself.
 
 mod auth;
+mod dual_stack;
 mod filters;
 mod gateway;
 mod isolation;
@@ -155,7 +156,9 @@ struct Fixture {
 impl Fixture {
     /// Starts one pod for each of `nodes`. Those on `dead` drop all packets, and those on `closed` do not listen.
     fn with_pods(nodes: &[&'static str]) -> Self {
-        let shared = Arc::new(Shared::new(32 << 20, "127.0.0.1:1".parse().unwrap(), Handle::current()).unwrap());
+        let gateways = vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
+        let dns = "127.0.0.1:1".parse().unwrap();
+        let shared = Arc::new(Shared::new(32 << 20, dns, gateways, Handle::current()).unwrap());
         let worker = Arc::new(Worker::new(shared.clone(), Handle::current(), 1));
         let [http, https, gateway] = [Socket::Http, Socket::Https, Socket::Gateway].map(|socket| {
             let worker = worker.clone();

@@ -202,7 +202,7 @@ async fn a_draining_edge_finishes_its_requests_and_leaves_new_connections_to_the
 
     let socket = listen().into_std().unwrap();
     edge.http = socket.local_addr().unwrap();
-    let listeners = [TcpListener::from_std(socket.try_clone().unwrap()).unwrap(), listen(), listen()];
+    let listeners = vec![(TcpListener::from_std(socket.try_clone().unwrap()).unwrap(), Socket::Http)];
     let (mut dataplane, theirs) = UnixStream::pair().unwrap();
     let server =
         tokio::spawn(crate::process::serve(edge.worker.shared.clone(), vec![edge.worker.clone()], listeners, theirs));

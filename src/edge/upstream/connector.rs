@@ -23,7 +23,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to pods from the node's gateway address, by which NetworkPolicies recognize the edge.
 pub struct Connector {
-    gateway: IpAddr,
+    gateways: Vec<IpAddr>,
     /// TLS to pods for HTTP/1.1 and for HTTP/2. As in ingress-nginx, their certificates are not verified.
     pods: [TlsConnector; 2],
     /// The machine's root certificates and TLS to servers outside the cluster, or why it has none.
@@ -32,10 +32,10 @@ pub struct Connector {
 
 impl Connector {
     /// Blocks to read the machine's root certificates.
-    pub fn new(gateway: IpAddr) -> io::Result<Self> {
+    pub fn new(gateways: Vec<IpAddr>) -> io::Result<Self> {
         let pods = connectors(Arc::unwrap_or_clone(rpc::tls::pod_client().map_err(io::Error::other)?));
         let public = CaBundle::system().and_then(|roots| Ok((roots.clone(), Arc::new(roots.client(&[])?).into())));
-        Ok(Self { gateway, pods, public })
+        Ok(Self { gateways, pods, public })
     }
 
     /// Returns the machine's root certificates.
@@ -49,7 +49,9 @@ impl Connector {
         if !is_public {
             // Choose the source port at connect time. Otherwise all pods together would share one range of ports.
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-            socket.bind(SocketAddr::new(self.gateway, 0))?;
+            let gateway = self.gateways.iter().find(|gateway| gateway.is_ipv4() == address.is_ipv4());
+            let gateway = gateway.ok_or_else(|| io::Error::other("this node has no pod network in its IP family"))?;
+            socket.bind(SocketAddr::new(*gateway, 0))?;
         }
         let stream = timeout(limit, socket.connect(address)).await??;
         if is_public && stream.local_addr()?.ip() == address.ip() {

@@ -123,9 +123,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client that connects to pods from the address `gateway`. Blocks.
-    pub fn new(gateway: IpAddr, telemetry: Arc<Telemetry>) -> io::Result<Self> {
-        Ok(Self { connector: Connector::new(gateway)?, suspects: watch::Sender::default(), telemetry })
+    /// Creates a client that connects to pods from the node's `gateways`, one for each family. Blocks.
+    pub fn new(gateways: Vec<IpAddr>, telemetry: Arc<Telemetry>) -> io::Result<Self> {
+        Ok(Self { connector: Connector::new(gateways)?, suspects: watch::Sender::default(), telemetry })
     }
 
     /// Returns the machine's root certificates, which cannot be read in the sandbox.

@@ -9,12 +9,13 @@ pub(crate) mod proxy;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
+use objects::ip;
 use rpc::link::interface_prefix;
 
-use crate::runtime::PodBridgeConfig;
+use crate::runtime::{PodBridgeConfig, SecondaryNetwork};
 
 /// Pod subnet for benchmarks, from the range that RFC 2544 reserves for them.
 pub const BENCHMARK_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 24);
@@ -150,6 +151,21 @@ pub fn check_overlap(cluster_id: &str, subnet: Ipv4Net) -> Result<(), SubnetOver
         Some((interface, network)) => Err(SubnetOverlap { subnet, network, interface }),
         None => Ok(()),
     }
+}
+
+/// Returns the IPv6 configuration of the pod that has `primary` in `subnet`. Its addresses have the same offset in
+/// both of the node's ranges, so IPv6 needs no allocator. Returns `None` if the offset is outside either range.
+pub fn secondary_network(primary: Ipv4Addr, subnet: Ipv4Net, secondary_subnet: Ipv6Net) -> Option<SecondaryNetwork> {
+    let nth = |offset| match ip::nth(secondary_subnet.into(), offset)? {
+        IpAddr::V6(address) => Some(address),
+        IpAddr::V4(_) => None,
+    };
+    let offset = ip::offset(subnet.into(), primary.into())?;
+    // The link is as large as in IPv4, because a scan of a /64 would fill the neighbour table that all pods share.
+    let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
+    let prefix_len = secondary_subnet.prefix_len().max(secondary_subnet.max_prefix_len() - host_bits);
+    let address = Ipv6Net::new(nth(offset)?, prefix_len).ok()?;
+    Some(SecondaryNetwork { primary, address, subnet: secondary_subnet, gateway: nth(1)? })
 }
 
 #[cfg(test)]

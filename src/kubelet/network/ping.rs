@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::pb;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
@@ -17,8 +19,25 @@ use tokio::net::UdpSocket;
 /// links.
 const ATTEMPTS: u32 = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
-const ECHO_REQUEST: u8 = 8;
-const ECHO_REPLY: u8 = 0;
+
+/// The numbers in which ICMP (RFC 792) and ICMPv6 (RFC 4443) differ.
+struct Icmp {
+    domain: Domain,
+    protocol: Protocol,
+    echo_request: u8,
+    echo_reply: u8,
+}
+
+impl Icmp {
+    fn of(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self { domain: Domain::IPV4, protocol: Protocol::ICMPV4, echo_request: 8, echo_reply: 0 },
+            IpFamily::V6 => {
+                Self { domain: Domain::IPV6, protocol: Protocol::ICMPV6, echo_request: 128, echo_reply: 129 }
+            }
+        }
+    }
+}
 
 /// Reports for each target whether any of its addresses responds. Takes at most 900 ms.
 ///
@@ -28,17 +47,41 @@ const ECHO_REPLY: u8 = 0;
 /// If the routing table cannot be read or a raw socket cannot be used, which needs `CAP_NET_RAW`.
 pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>> {
     let routes = Routes::read().await?;
-    let mut addresses: Vec<(Ipv4Addr, &str)> = Vec::new();
+    let primary = ping_family(IpFamily::V4, targets, &routes);
+    let secondary = ping_family(IpFamily::V6, targets, &routes);
+    let (primary, secondary) = tokio::join!(primary, secondary);
+    let mut reachable = primary?;
+    // The kernel may lack IPv6.
+    let secondary = secondary.inspect_err(|error| tracing::warn!(%error, "failed to send ICMPv6 echo requests"));
+    for (node, has_responded) in secondary.unwrap_or_default() {
+        *reachable.entry(node).or_default() |= has_responded;
+    }
+    let results = reachable.into_iter();
+    Ok(results.map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None }).collect())
+}
+
+/// Pings the targets' addresses of one family. Returns, by node name, whether one has responded.
+async fn ping_family<'a>(
+    family: IpFamily,
+    targets: &'a [pb::PingTarget],
+    routes: &Routes,
+) -> io::Result<BTreeMap<&'a str, bool>> {
+    let mut addresses: Vec<(IpAddr, &str)> = Vec::new();
     for target in targets {
-        let is_routed = |address: &Ipv4Addr| routes.lead_to(target, *address);
+        let is_routed = |address: &IpAddr| IpFamily::of(*address) == family && routes.lead_to(target, *address);
         let parsed = target.addresses.iter().filter_map(|address| address.parse().ok());
         addresses.extend(parsed.filter(is_routed).map(|address| (address, target.node.as_str())));
     }
-    let socket = Socket::new(Domain::IPV4, Type::RAW.nonblocking(), Some(Protocol::ICMPV4))?;
+    if addresses.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+
+    let icmp = Icmp::of(family);
+    let socket = Socket::new(icmp.domain, Type::RAW.nonblocking(), Some(icmp.protocol))?;
     // Tokio has no raw socket type, but this one issues the same system calls.
     let socket = UdpSocket::from_std(socket.into())?;
     socket.writable().await?;
-    let request = echo_request(rand::random());
+    let request = echo_request(family, rand::random());
     let mut reachable: BTreeMap<&str, bool> = BTreeMap::new();
     for _ in 0..ATTEMPTS {
         for (address, node) in &addresses {
@@ -53,21 +96,18 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
             && let Ok(received) = tokio::time::timeout_at(deadline, socket.recv_from(&mut packet)).await
         {
             let (length, sender) = received?;
-            if is_reply(&packet[..length], &request) {
-                let responders = addresses.iter().filter(|(address, _)| IpAddr::V4(*address) == sender.ip());
+            if is_reply(family, &packet[..length], &request) {
+                let responders = addresses.iter().filter(|(address, _)| *address == sender.ip());
                 reachable.extend(responders.map(|(_, node)| (*node, true)));
                 addresses.retain(|(_, node)| reachable.get(node) != Some(&true));
             }
         }
     }
-    Ok(reachable
-        .into_iter()
-        .map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None })
-        .collect())
+    Ok(reachable)
 }
 
-/// The networks and masks to which this machine has a route other than the default one.
-pub struct Routes(Vec<(Ipv4Addr, Ipv4Addr)>);
+/// The networks to which this machine has a route other than the default one.
+pub struct Routes(Vec<IpNet>);
 
 impl Routes {
     /// Reads the kernel's routing table.
@@ -75,30 +115,40 @@ impl Routes {
     /// # Errors
     /// If `/proc` cannot be read.
     pub async fn read() -> io::Result<Self> {
-        let table = tokio::fs::read_to_string("/proc/thread-self/net/route").await?;
-        Ok(Self(specific_routes(&table)))
+        let ipv4 = tokio::fs::read_to_string("/proc/thread-self/net/route").await?;
+        let ipv6 = match tokio::fs::read_to_string("/proc/thread-self/net/ipv6_route").await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            table => table?,
+        };
+        let networks = ipv4.lines().filter_map(parse_ipv4_route).chain(ipv6.lines().filter_map(parse_ipv6_route));
+        Ok(Self(networks.filter(|network| network.prefix_len() > 0).collect()))
     }
 
     /// Returns whether a packet for this address of the target can be expected to arrive there.
-    pub fn lead_to(&self, target: &pb::PingTarget, address: Ipv4Addr) -> bool {
-        target.allow_default_route || self.0.iter().any(|(network, mask)| address & *mask == *network)
+    pub fn lead_to(&self, target: &pb::PingTarget, address: IpAddr) -> bool {
+        target.allow_default_route || self.0.iter().any(|network| network.contains(&address))
     }
 }
 
-/// Parses `/proc/net/route` into networks and masks, without the default route.
-fn specific_routes(table: &str) -> Vec<(Ipv4Addr, Ipv4Addr)> {
-    let route = |line: &str| {
-        let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
-        let network = column(1)?;
-        let mask = column(7).filter(|mask| *mask != 0)?;
-        Some((network.to_ne_bytes().into(), mask.to_ne_bytes().into()))
-    };
-    table.lines().filter_map(route).collect()
+/// Returns the destination of a line of `/proc/net/route`.
+fn parse_ipv4_route(line: &str) -> Option<IpNet> {
+    let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
+    let network = Ipv4Addr::from(column(1)?.to_ne_bytes());
+    let mask = Ipv4Addr::from(column(7)?.to_ne_bytes());
+    IpNet::with_netmask(network.into(), mask.into()).ok()
 }
 
-/// Builds an echo request without payload (RFC 792). `token` fills the identifier and sequence number.
-fn echo_request(token: [u8; 4]) -> [u8; 8] {
-    let mut packet = [ECHO_REQUEST, 0, 0, 0, token[0], token[1], token[2], token[3]];
+/// Returns the destination of a line of `/proc/net/ipv6_route`.
+fn parse_ipv6_route(line: &str) -> Option<IpNet> {
+    let mut columns = line.split_whitespace();
+    let network = Ipv6Addr::from_bits(u128::from_str_radix(columns.next()?, 16).ok()?);
+    IpNet::new(network.into(), u8::from_str_radix(columns.next()?, 16).ok()?).ok()
+}
+
+/// Builds an echo request without payload. `token` fills the identifier and sequence number. For ICMPv6, the kernel
+/// replaces the checksum.
+fn echo_request(family: IpFamily, token: [u8; 4]) -> [u8; 8] {
+    let mut packet = [Icmp::of(family).echo_request, 0, 0, 0, token[0], token[1], token[2], token[3]];
     let sum: u32 = packet.chunks_exact(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     let checksum = !((folded + (folded >> 16)) as u16);
@@ -106,10 +156,15 @@ fn echo_request(token: [u8; 4]) -> [u8; 8] {
     packet
 }
 
-/// Whether an IPv4 packet is the reply to `request`. A raw socket receives all of the machine's ICMP traffic.
-fn is_reply(packet: &[u8], request: &[u8; 8]) -> bool {
-    let header_length = packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4);
-    packet.get(header_length..header_length + 8).is_some_and(|icmp| icmp[0] == ECHO_REPLY && icmp[4..] == request[4..])
+/// Whether a packet is the reply to `request`. A raw socket receives all of the machine's ICMP traffic.
+fn is_reply(family: IpFamily, packet: &[u8], request: &[u8; 8]) -> bool {
+    let header_length = match family {
+        IpFamily::V4 => packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4),
+        // The socket omits the IPv6 header.
+        IpFamily::V6 => 0,
+    };
+    let reply = Icmp::of(family).echo_reply;
+    packet.get(header_length..header_length + 8).is_some_and(|icmp| icmp[0] == reply && icmp[4..] == request[4..])
 }
 
 #[cfg(test)]
@@ -122,6 +177,7 @@ mod tests {
             // A network namespace of this thread, with one link on which nobody responds.
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
             let script = "ip link set lo up; ip link add eth0 up type veth peer name eth1; ip link set eth1 up
+                          ip address add 2001:db8::1/64 dev eth0 nodad
                           ip address add 192.0.2.1/24 dev eth0; ip route add default via 192.0.2.254";
             assert!(std::process::Command::new("sh").args(["-ec", script]).status().expect("sh").success());
             let target = |node: &str, addresses: &[&str], allow_default_route| pb::PingTarget {
@@ -132,15 +188,19 @@ mod tests {
             };
             let targets = [
                 target("alive", &["192.0.2.7", "not an address", "192.0.2.1"], false),
+                target("alive in IPv6", &["192.0.2.9", "2001:db8::1"], false),
                 target("dead", &["192.0.2.8"], false),
                 target("dead behind the gateway", &["198.51.100.1"], true),
-                target("no route", &["198.51.100.2"], false),
+                target("no route", &["198.51.100.2", "2001:db8:1::1"], false),
             ];
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(ping(&targets)).expect("a raw socket")
         };
         let results = std::thread::spawn(test).join().expect("no panic");
         let results = Vec::from_iter(results.iter().map(|result| (result.node.as_str(), result.reachable)));
-        assert_eq!(results, [("alive", true), ("dead", false), ("dead behind the gateway", false)]);
+        assert_eq!(
+            results,
+            [("alive", true), ("alive in IPv6", true), ("dead", false), ("dead behind the gateway", false)]
+        );
     }
 }

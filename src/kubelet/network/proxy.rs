@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use rpc::link::{HostPortClaim, HostPortMapping, LocalPod, PodNetworkSettings, PolicyAck, ProxyLink};
+use rpc::link::{HostPortClaim, HostPortMapping, LocalPod, PodNetworkError, PodNetworkSettings, PolicyAck, ProxyLink};
 use tokio::sync::watch;
 
 use crate::pod::checkpoint::PodCheckpoint;
@@ -17,6 +17,8 @@ use crate::spec::podspec;
 use crate::store::Store;
 
 const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new pod waits while IPv6 fails. It covers one retry of the proxy, because the pod's addresses are final.
+const SECONDARY_ERROR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The error for a pod whose NetworkPolicies the proxy does not enforce in time.
 #[derive(Debug, thiserror::Error)]
@@ -29,9 +31,7 @@ pub struct ProxyClient(pub Option<Arc<ProxyLink>>);
 
 impl ProxyClient {
     /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
-    pub fn watch_network_settings(
-        &self,
-    ) -> watch::Receiver<Option<Result<PodNetworkSettings, rpc::link::PodNetworkError>>> {
+    pub fn watch_network_settings(&self) -> watch::Receiver<Option<Result<PodNetworkSettings, PodNetworkError>>> {
         self.0.as_ref().map_or_else(
             || watch::channel(Some(Ok(PodNetworkSettings::default()))).1,
             |link| link.pod_network.subscribe(),
@@ -77,7 +77,9 @@ impl ProxyClient {
             claims.insert(podspec::uid(pod).into(), claim.clone()) != Some(claim)
         });
         let address = record.address?.into();
-        let reported = Arc::new(LocalPod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
+        let secondary_address = record.secondary_address.map(IpAddr::V6);
+        let namespace = podspec::namespace(pod).into();
+        let reported = Arc::new(LocalPod { namespace, labels, address, secondary_address, host_ports });
         link.pods.send_if_modified(|pods| {
             pods.insert(podspec::uid(pod).into(), reported.clone()).as_ref() != Some(&reported)
         });
@@ -92,7 +94,13 @@ impl ProxyClient {
         };
         let namespace = identity.namespace.clone();
         let labels = identity.labels.clone();
-        let pod = Arc::new(LocalPod { namespace, labels, address: address.into(), host_ports: Vec::new() });
+        let pod = Arc::new(LocalPod {
+            namespace,
+            labels,
+            address: address.into(),
+            secondary_address: record.secondary_address.map(IpAddr::V6),
+            host_ports: Vec::new(),
+        });
         link.pods.send_modify(|pods| {
             pods.entry(uid.into()).or_insert(pod);
         });
@@ -149,9 +157,9 @@ impl ProxyClient {
 
     /// Tells the proxy the node's address if it changed. While another machine has the Node, the proxy gets none and
     /// pauses: it would compete for that node's floating addresses and tunnels.
-    pub fn publish_site(&self, host_ip: &str, is_blocked: bool, masters: Option<rpc::client::FailoverClient>) {
+    pub fn publish_site(&self, host_ip: IpAddr, is_blocked: bool, masters: Option<rpc::client::FailoverClient>) {
         let (Some(link), Some(masters)) = (&self.0, masters) else { return };
-        let address: Option<IpAddr> = host_ip.parse().ok().filter(|_| !is_blocked);
+        let address = (!is_blocked).then_some(host_ip);
         link.registration.send_if_modified(|site| {
             let is_changed = site.as_ref().map(|site| site.address) != address;
             *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
@@ -194,21 +202,64 @@ impl ProxyClient {
     /// # Errors
     /// Fails if the policies are not enforced within the timeout.
     pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), PoliciesNotEnforced> {
-        let Some((link, reported)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
-        let revision = pod
-            .metadata
-            .resource_version
-            .as_ref()
-            .filter(|_| !record.policies_enforced)
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(0);
-        link.required_revision.send_modify(|desired| *desired = revision.max(*desired));
-        let holds = |enforced: &PolicyAck| {
-            enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&reported)
+        let Some((link, request)) = self.0.as_ref().zip(self.request_policies(pod, record)) else { return Ok(()) };
+        let mut acks = link.enforced.subscribe();
+        let confirmed = acks.wait_for(|ack| request.is_met_by(ack));
+        tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, confirmed).await.map(drop).map_err(|_| PoliciesNotEnforced)
+    }
+
+    /// Like [`Self::wait_for_policies`], for the pod's secondary address.
+    ///
+    /// # Errors
+    /// Fails at the timeout, or sooner if the proxy keeps reporting that IPv6 does not work on this node.
+    pub async fn wait_for_secondary_policies(
+        &self,
+        pod: &core::Pod,
+        record: &PodCheckpoint,
+    ) -> Result<(), PodNetworkError> {
+        let Some((link, request)) = self.0.as_ref().zip(self.request_policies(pod, record)) else { return Ok(()) };
+        let mut acks = link.secondary_enforced.subscribe();
+        let mut errors = link.secondary_error.subscribe();
+        let started = tokio::time::Instant::now();
+        loop {
+            let mut failure = errors.borrow_and_update().clone();
+            match &*acks.borrow_and_update() {
+                Some(Ok(ack)) if failure.is_none() && request.is_met_by(ack) => return Ok(()),
+                Some(Err(error)) => failure = Some(error.clone()),
+                _ => {}
+            }
+            let timeout = if failure.is_some() { SECONDARY_ERROR_TIMEOUT } else { POLICY_ENFORCEMENT_TIMEOUT };
+            let error = failure.unwrap_or_else(|| Arc::new(PoliciesNotEnforced) as PodNetworkError);
+            tokio::select! {
+                Ok(()) = acks.changed() => {}
+                Ok(()) = errors.changed() => {}
+                () = tokio::time::sleep_until(started + timeout) => return Err(error),
+            }
+        }
+    }
+
+    /// Announces the pod, and asks the proxy for the policies that are older than it.
+    fn request_policies<'a>(&self, pod: &'a core::Pod, record: &PodCheckpoint) -> Option<PolicyRequest<'a>> {
+        let reported = self.announce(pod, record)?;
+        let revision = match &pod.metadata.resource_version {
+            Some(text) if !record.policies_enforced => text.parse::<u64>().unwrap_or(0),
+            _ => 0,
         };
-        let waited =
-            tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, link.enforced.subscribe().wait_for(holds)).await.map(drop);
-        waited.map_err(|_| PoliciesNotEnforced)
+        self.0.as_ref()?.required_revision.send_modify(|required| *required = revision.max(*required));
+        Some(PolicyRequest { uid: podspec::uid(pod), reported, revision })
+    }
+}
+
+/// The pod and the revision that the proxy must confirm before a container starts.
+struct PolicyRequest<'a> {
+    uid: &'a str,
+    reported: Arc<LocalPod>,
+    revision: u64,
+}
+
+impl PolicyRequest<'_> {
+    fn is_met_by(&self, ack: &PolicyAck) -> bool {
+        ack.revision >= self.revision && ack.pods.get(self.uid) == Some(&self.reported)
     }
 }
 

@@ -2,7 +2,8 @@
 //! change.
 //!
 //! The order is: the setting `node-ip`, the address on a link with a master, the source of the route to a master, the
-//! source of the default route, any other external address. Among equals the current address stays.
+//! source of the default route, any other external address. Among equals the current address stays. A node that needs
+//! both IP families also announces a secondary address, preferably of the same interface.
 //!
 //! **Invariant:** a change of address restarts no container.
 
@@ -11,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use objects::ip::IpFamily;
 use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -19,8 +21,12 @@ use crate::client::events::EventRecorder;
 use crate::client::uplink::MasterConnector;
 use crate::network::proxy::ProxyClient;
 use crate::node::host::Host;
-use crate::node::interfaces::{InterfaceAddresses, source_towards};
+use crate::node::interfaces::InterfaceAddresses;
 use crate::node::ownership::NodeOwnership;
+use crate::store::Store;
+use crate::util::address::join_ips;
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Interval between two reads of the machine's network interfaces.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,7 +45,7 @@ struct NodeAddressDebouncer {
     /// The interface that has, or last had, the current address.
     interface: Option<String>,
     /// The candidate address and the time at which it became the best one.
-    candidate: Option<(Ipv4Addr, Instant)>,
+    candidate: Option<(IpAddr, Instant)>,
 }
 
 impl NodeAddressDebouncer {
@@ -47,10 +53,10 @@ impl NodeAddressDebouncer {
     fn select(
         &mut self,
         interfaces: &InterfaceAddresses,
-        current: Option<Ipv4Addr>,
-        detected: Option<Ipv4Addr>,
+        current: Option<IpAddr>,
+        detected: Option<IpAddr>,
         now: Instant,
-    ) -> Option<Ipv4Addr> {
+    ) -> Option<IpAddr> {
         let candidate = self.candidate.take();
         if let Some(address) = current.filter(|address| interfaces.is_usable(*address)) {
             self.interface = interfaces.name_of(address).map(str::to_owned);
@@ -72,16 +78,16 @@ impl NodeAddressDebouncer {
 struct HostNetworkSnapshot {
     interfaces: InterfaceAddresses,
     /// The address of each master that has a route, with the source address of that route.
-    routes: Vec<(Ipv4Addr, Ipv4Addr)>,
-    default_address: Option<Ipv4Addr>,
+    routes: Vec<(IpAddr, IpAddr)>,
+    default_address: Option<IpAddr>,
     /// Whether all masters are given as loopback addresses, as in a cluster on one machine.
     is_local_cluster: bool,
 }
 
 /// Returns the machine's best address, or `None` if it has no usable one.
-fn detect(facts: &HostNetworkSnapshot, current: Option<Ipv4Addr>) -> Option<Ipv4Addr> {
+fn detect(facts: &HostNetworkSnapshot, current: Option<IpAddr>) -> Option<IpAddr> {
     if facts.is_local_cluster {
-        return Some(Ipv4Addr::LOCALHOST);
+        return Some(LOOPBACK);
     }
     let interfaces = &facts.interfaces;
     let candidates = facts.routes.iter().map(|(master, source)| {
@@ -96,11 +102,32 @@ fn detect(facts: &HostNetworkSnapshot, current: Option<Ipv4Addr>) -> Option<Ipv4
     best.map(|(address, _)| address).or(kept).or(facts.default_address)
 }
 
+/// Returns the family of the primary address: one that the machine shares with a master. The current family stays even
+/// while the machine has no address in it, as between two DHCP leases.
+fn primary_family(interfaces: &InterfaceAddresses, masters: &[IpAddr], current: Option<IpAddr>) -> IpFamily {
+    let remote = Vec::from_iter(masters.iter().filter(|master| !master.is_loopback()).copied().map(IpFamily::of));
+    let has_master = |family: &IpFamily| remote.is_empty() || remote.contains(family);
+    let current = current.filter(|address| !address.is_loopback()).map(IpFamily::of);
+    let available = IpFamily::ALL.into_iter().filter(|family| interfaces.first_external(*family).is_some());
+    current.into_iter().chain(available).find(has_master).or(current).unwrap_or(IpFamily::V4)
+}
+
+/// Returns the machine's best address of the family that `primary` is not. It needs no DNS, so that a restarted node
+/// reports it at once.
+fn detect_secondary(interfaces: &InterfaceAddresses, primary: IpAddr, current: Option<IpAddr>) -> Option<IpAddr> {
+    let family = if primary.is_ipv4() { IpFamily::V6 } else { IpFamily::V4 };
+    let interface = interfaces.name_of(primary);
+    let kept = current.filter(|address| interfaces.is_usable(*address));
+    let kept_beside = kept.filter(|address| interfaces.name_of(*address) == interface);
+    let beside = interface.and_then(|name| interfaces.primary(name, family));
+    kept_beside.or(beside).or(kept).or_else(|| interfaces.default_address(family))
+}
+
 /// Returns the reason and message of the Node's `AddressProblem`, if it has one.
 fn address_problem(
     interfaces: &InterfaceAddresses,
-    configured: Option<Ipv4Addr>,
-    detected: Option<Ipv4Addr>,
+    configured: Option<IpAddr>,
+    detected: Option<IpAddr>,
 ) -> Option<(&'static str, String)> {
     match (configured, detected) {
         (Some(address), _) if address.is_loopback() || interfaces.name_of(address).is_some() => None,
@@ -114,8 +141,7 @@ fn address_problem(
         )),
         (None, None) => Some((
             "NoAddress",
-            "the machine has no IPv4 address that other nodes can reach, and the pod network needs one: add one"
-                .to_owned(),
+            "the machine has no address that other nodes can reach, and the pod network needs one: add one".to_owned(),
         )),
         (None, Some(_)) => None,
     }
@@ -123,8 +149,10 @@ fn address_problem(
 
 /// The parts of the kubelet that follow the node's address.
 pub struct NodeAddressSubscribers {
-    /// Publishes the address that the node announces.
-    pub host_ip: watch::Sender<String>,
+    /// Publishes the addresses that the node announces, the primary one first.
+    pub host_ips: watch::Sender<Vec<IpAddr>>,
+    /// Tells whether the node has an IPv6 pod CIDR.
+    pub store: Arc<Store>,
     /// This machine's claim to own the Node, which includes its local address.
     pub claim: Arc<NodeOwnership>,
     /// The node proxy, which registers with the address.
@@ -139,10 +167,13 @@ pub struct NodeAddressSubscribers {
 pub struct NodeAddressTracker {
     host: Arc<dyn Host>,
     uplink: Arc<dyn MasterConnector>,
-    configured: Option<Ipv4Addr>,
+    configured: Option<IpAddr>,
+    configured_secondary: Option<IpAddr>,
+    /// The detected address of the other family, and the time at which it was last seen.
+    secondary: Option<(IpAddr, Instant)>,
     /// The address on this machine. It differs from the announced one only if `node-ip` is not on the machine.
-    local: Option<Ipv4Addr>,
-    resolved: BTreeMap<String, Vec<Ipv4Addr>>,
+    local: Option<IpAddr>,
+    resolved: BTreeMap<String, Vec<IpAddr>>,
     resolved_at: Option<Instant>,
     debounce: NodeAddressDebouncer,
 }
@@ -150,59 +181,68 @@ pub struct NodeAddressTracker {
 impl NodeAddressTracker {
     /// Creates a tracker. `configured` is the setting `node-ip`, and `saved` is the local address of the node's last
     /// session.
-    pub fn new(
-        host: Arc<dyn Host>,
-        uplink: Arc<dyn MasterConnector>,
-        configured: Option<IpAddr>,
-        checkpoint: &str,
-    ) -> Self {
-        let configured = match configured {
-            Some(IpAddr::V4(address)) => Some(address),
-            _ => None,
-        };
-        let local = checkpoint.parse().ok();
-        let debounce = NodeAddressDebouncer::default();
-        Self { host, uplink, configured, local, resolved: BTreeMap::new(), resolved_at: None, debounce }
+    pub fn new(host: Arc<dyn Host>, uplink: Arc<dyn MasterConnector>, configured: &[IpAddr], checkpoint: &str) -> Self {
+        Self {
+            host,
+            uplink,
+            configured: configured.first().copied(),
+            configured_secondary: configured.get(1).copied(),
+            secondary: None,
+            local: checkpoint.parse().ok(),
+            resolved: BTreeMap::new(),
+            resolved_at: None,
+            debounce: NodeAddressDebouncer::default(),
+        }
     }
 
-    /// Returns the address to announce. It is the loopback address if the machine has never had another.
-    pub fn announced(&self) -> String {
-        self.configured.or(self.local).unwrap_or(Ipv4Addr::LOCALHOST).to_string()
+    /// Returns the primary address to announce. It is the loopback address if the machine has never had another.
+    pub fn primary(&self) -> IpAddr {
+        self.configured.or(self.local).unwrap_or(LOOPBACK)
+    }
+
+    /// Returns the addresses to announce, the primary one first.
+    pub fn announced(&self) -> Vec<IpAddr> {
+        let secondary = self.configured_secondary.or(self.secondary.map(|(address, _)| address));
+        std::iter::once(self.primary()).chain(secondary).collect()
     }
 
     /// Returns the node's address on this machine.
     pub fn local(&self) -> String {
-        self.local.unwrap_or(Ipv4Addr::LOCALHOST).to_string()
+        self.local.unwrap_or(LOOPBACK).to_string()
     }
 
     /// Selects the first address. A restart with an unchanged address does not wait for DNS.
-    pub async fn start(&mut self) {
+    pub async fn start(&mut self, is_dual_stack: bool) {
         let Some(interfaces) = self.read_interfaces().await else { return };
         let is_unchanged =
             self.configured.is_none() && self.local.is_some_and(|checkpoint| interfaces.is_usable(checkpoint));
         if !is_unchanged {
-            self.update(interfaces).await;
+            self.update(interfaces.clone()).await;
         }
+        self.update_secondary(&interfaces, is_dual_stack);
     }
 
     /// Tracks the node's address until the future is dropped. Does nothing on a machine without real interfaces.
     pub async fn run(mut self, listeners: NodeAddressSubscribers, node_uid: String) {
-        let NodeAddressSubscribers { host_ip, claim, proxy, problems, recorder } = listeners;
+        let NodeAddressSubscribers { host_ips, store, claim, proxy, problems, recorder } = listeners;
         while let Some(interfaces) = self.read_interfaces().await {
-            match self.update(interfaces).await {
+            let problem = self.update(interfaces.clone()).await;
+            self.update_secondary(&interfaces, store.read_checkpoint(|checkpoint| checkpoint.is_dual_stack()));
+            match problem.or_else(|| address_problem(&interfaces, Some(self.configured_secondary?), None)) {
                 Some((reason, message)) => problems.raise(NodeProblemType::Address, reason, message),
                 None => problems.clear(NodeProblemType::Address),
             }
-            let previous = host_ip.borrow().clone();
+            let previous = host_ips.borrow().clone();
             let announced = self.announced();
             if previous != announced {
-                let message = format!("The node's address changed from {previous} to {announced}");
+                let message =
+                    format!("The node's address changed from {} to {}", join_ips(&previous), join_ips(&announced));
                 tracing::info!("{message}");
                 recorder.record_node_event(&node_uid, "Normal", "AddressChanged", &message);
-                host_ip.send_replace(announced);
+                host_ips.send_replace(announced);
             }
             claim.set_address(&self.local());
-            proxy.publish_site(&self.announced(), claim.is_blocked(), self.uplink.client());
+            proxy.publish_site(self.primary(), claim.is_blocked(), self.uplink.client());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         std::future::pending().await
@@ -228,19 +268,40 @@ impl NodeAddressTracker {
         }
         let masters = self.uplink.addresses();
         self.resolve(&masters).await;
-        let addresses = masters.iter().filter_map(|master| self.resolved.get(master)).flatten();
+        let mut addresses =
+            Vec::from_iter(masters.iter().filter_map(|master| self.resolved.get(master)).flatten().copied());
+        let family = self.configured.map_or_else(|| primary_family(&interfaces, &addresses, self.local), IpFamily::of);
+        addresses.retain(|master| IpFamily::of(*master) == family);
+        let route = |master: IpAddr| Some((master, interfaces.stable_source_towards(master)?));
         let is_loopback = |master: &String| {
             master.starts_with("localhost:") || master.parse::<SocketAddr>().is_ok_and(|one| one.ip().is_loopback())
         };
         let facts = HostNetworkSnapshot {
-            routes: addresses.filter_map(|master| Some((*master, source_towards(*master)?))).collect(),
-            default_address: interfaces.default_address(),
+            routes: addresses.into_iter().filter_map(route).collect(),
+            default_address: interfaces.default_address(family),
             is_local_cluster: masters.iter().all(is_loopback),
             interfaces,
         };
         let detected = detect(&facts, self.local);
         self.local = self.debounce.select(&facts.interfaces, self.local, detected, Instant::now());
         address_problem(&facts.interfaces, self.configured, detected)
+    }
+
+    /// Selects the secondary address if pods or machines use IPv6. One that is gone stays for `SWITCH_DELAY`.
+    fn update_secondary(&mut self, interfaces: &InterfaceAddresses, is_dual_stack: bool) {
+        let primary = self.primary();
+        let is_ipv6 = |master: &String| master.parse::<SocketAddr>().is_ok_and(|master| master.is_ipv6());
+        let is_needed = is_dual_stack || primary.is_ipv6() || self.uplink.addresses().iter().any(is_ipv6);
+        if !is_needed || primary.is_loopback() {
+            self.secondary = None;
+            return;
+        }
+
+        let current = self.secondary.filter(|(address, _)| IpFamily::of(*address) != IpFamily::of(primary));
+        self.secondary = match detect_secondary(interfaces, primary, current.map(|(address, _)| address)) {
+            Some(address) => Some((address, Instant::now())),
+            None => current.filter(|(_, seen)| seen.elapsed() < SWITCH_DELAY),
+        };
     }
 
     async fn resolve(&mut self, masters: &[String]) {
@@ -261,20 +322,16 @@ impl NodeAddressTracker {
     }
 }
 
-async fn lookup(master: String) -> (String, Option<Vec<Ipv4Addr>>) {
+async fn lookup(master: String) -> (String, Option<Vec<IpAddr>>) {
     let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(master.clone())).await;
-    let ipv4 = |address: SocketAddr| match address.ip() {
-        IpAddr::V4(address) => Some(address),
-        IpAddr::V6(_) => None,
-    };
-    (master, found.ok().and_then(Result::ok).map(|found| found.filter_map(ipv4).collect()))
+    (master, found.ok().and_then(Result::ok).map(|found| found.map(|address| address.ip()).collect()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ip(text: &str) -> Ipv4Addr {
+    fn ip(text: &str) -> IpAddr {
         text.parse().expect("an address")
     }
 
@@ -287,6 +344,11 @@ mod tests {
             ("eth0", "10.0.2.15/24"),
             ("eth1", "192.168.56.5/24"),
             ("eth1", "192.168.56.100/24"),
+            ("h0a1b2cn0123456", "fd00:244::1/64"),
+            ("eth0", "fd00:2::15/64"),
+            ("eth1", "fd00:56::100/128"),
+            ("eth1", "fd00:56::5/64"),
+            ("eth1", "fd00:56::6/64"),
         ];
         InterfaceAddresses(all.map(|(name, network)| (name.to_owned(), network.parse().expect("a network"))).to_vec())
     }
@@ -308,13 +370,37 @@ mod tests {
         ] {
             let facts = HostNetworkSnapshot {
                 routes: routes.iter().map(|(master, source)| (ip(master), ip(source))).collect(),
-                default_address: machine().first_external(),
+                default_address: machine().first_external(IpFamily::V4),
                 interfaces: machine(),
                 is_local_cluster: false,
             };
             assert_eq!(detect(&facts, current.map(ip)), Some(ip(expected)), "{case}");
         }
         assert_eq!(detect(&HostNetworkSnapshot::default(), Some(ip("10.0.2.15"))), None);
+    }
+
+    #[test]
+    fn the_primary_family_is_shared_with_a_master() {
+        let both = [ip("fd00:56::2"), ip("192.168.56.2")];
+        assert_eq!(primary_family(&machine(), &both, None), IpFamily::V4);
+        assert_eq!(primary_family(&machine(), &[LOOPBACK, both[0]], Some(LOOPBACK)), IpFamily::V6);
+
+        let mut without_ipv4 = machine();
+        without_ipv4.0.retain(|(name, network)| network.addr().is_ipv6() || !name.starts_with("eth"));
+        assert_eq!(primary_family(&without_ipv4, &both, None), IpFamily::V6);
+        assert_eq!(primary_family(&without_ipv4, &both, Some(ip("10.0.2.15"))), IpFamily::V4, "a lease has lapsed");
+    }
+
+    #[test]
+    fn the_secondary_address_is_on_the_interface_of_the_primary_one() {
+        for (primary, current, expected) in [
+            ("192.168.56.5", None, "fd00:56::5"),
+            ("192.168.56.5", Some("fd00:56::6"), "fd00:56::6"),
+            ("192.168.56.5", Some("fd00:2::15"), "fd00:56::5"),
+            ("fd00:56::5", None, "192.168.56.5"),
+        ] {
+            assert_eq!(detect_secondary(&machine(), ip(primary), current.map(ip)), Some(ip(expected)));
+        }
     }
 
     #[test]

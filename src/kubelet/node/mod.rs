@@ -15,6 +15,7 @@ pub(crate) mod shutdown;
 pub(crate) mod status;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use base::health::Conditions;
 use jiff::Timestamp;
@@ -117,7 +118,7 @@ pub fn build_node(
     config: &Config,
     machine: &MachineInfo,
     info: &ContainerRuntimeInfo,
-    host_ip: &str,
+    host_ips: &[IpAddr],
     health: &NodeHealth,
     certificate: &NodeCertificateReport,
     since: &mut BTreeMap<String, (String, String)>,
@@ -172,16 +173,15 @@ pub fn build_node(
         labels.insert(format!("{prefix}/arch"), ARCHITECTURE.to_owned());
     }
     labels.insert("kubernetes.io/hostname".to_owned(), config.node_name.clone());
+    let mut addresses = Vec::from_iter(host_ips.iter().map(|ip| json!({ "type": "InternalIP", "address": ip })));
+    addresses.push(json!({ "type": "Hostname", "address": config.node_name }));
     json!({
         "apiVersion": "v1",
         "kind": "Node",
         "metadata": { "name": config.node_name, "uid": config.node_uid, "labels": labels,
             "annotations": { CERTIFICATE_ANNOTATION: json!(certificate).to_string() } },
         "status": {
-            "addresses": [
-                { "type": "InternalIP", "address": host_ip },
-                { "type": "Hostname", "address": config.node_name },
-            ],
+            "addresses": addresses,
             "capacity": machine.resources(machine.capacity),
             "allocatable": machine.resources(machine.allocatable),
             "conditions": conditions,
@@ -222,7 +222,7 @@ mod tests {
                 &config,
                 &machine,
                 &ContainerRuntimeInfo::default(),
-                "192.0.2.1",
+                &["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse::<IpAddr>().expect("an address")),
                 health,
                 &NodeCertificateReport::default(),
                 since,
@@ -233,6 +233,7 @@ mod tests {
         };
         let (node, fine) = ready(&NodeHealth::default(), &mut since);
         assert_eq!(fine["status"], "True");
+        assert_eq!(node["status"]["addresses"][1], json!({"type": "InternalIP", "address": "2001:db8::1"}));
         assert_eq!(node["status"]["allocatable"]["cpu"], "1500m");
         assert_eq!(node["status"]["allocatable"]["memory"], "1048576Ki");
         assert_eq!(node["status"]["capacity"]["cpu"], "2");

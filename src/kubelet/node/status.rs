@@ -1,6 +1,7 @@
 //! Watches the sources of the Node's status, and reports the Node object when it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,8 +49,8 @@ pub struct NodeStatusInputs {
     pub problems: NodeProblemRegistry,
     /// The pod bridge.
     pub bridge: PodBridge,
-    /// The address that the node announces.
-    pub host_ip: watch::Receiver<String>,
+    /// The addresses that the node announces, the primary one first.
+    pub host_ips: watch::Receiver<Vec<IpAddr>>,
     /// The node's current pressure conditions.
     pub pressures: watch::Receiver<BTreeSet<NodePressure>>,
     /// Whether a graceful node shutdown is in progress.
@@ -69,7 +70,7 @@ pub struct NodeStatusInputs {
 struct Snapshot {
     health: NodeHealth,
     runtime: ContainerRuntimeInfo,
-    host_ip: String,
+    host_ips: Vec<IpAddr>,
     certificate: NodeCertificateReport,
     devices: BTreeMap<String, DeviceCount>,
 }
@@ -142,7 +143,7 @@ impl Reporter {
                 _ = ticker.tick() => {}
                 Ok(()) = self.inputs.runtime_health.changed() => {}
                 Ok(()) = self.bridge.changed() => {}
-                Ok(()) = self.inputs.host_ip.changed() => {}
+                Ok(()) = self.inputs.host_ips.changed() => {}
                 Ok(()) = self.inputs.certificate.changed() => {}
                 Ok(()) = self.inputs.pressures.changed() => {}
                 Ok(()) = self.inputs.shutting_down.changed() => {}
@@ -173,10 +174,10 @@ impl Reporter {
             pid_pressure: pressures.contains(&NodePressure::Processes),
             shutting_down: *self.inputs.shutting_down.borrow_and_update(),
         };
-        let host_ip = self.inputs.host_ip.borrow().clone();
+        let host_ips = self.inputs.host_ips.borrow().clone();
         let certificate = self.inputs.certificate.borrow_and_update().clone();
         let devices = devices::counts(&self.inputs.devices.borrow_and_update());
-        let snapshot = Snapshot { health, runtime: self.runtime_info.clone(), host_ip, certificate, devices };
+        let snapshot = Snapshot { health, runtime: self.runtime_info.clone(), host_ips, certificate, devices };
 
         if self.last_report.as_ref() != Some(&snapshot) || self.report_due <= Instant::now() {
             self.report(snapshot);
@@ -231,10 +232,11 @@ impl Reporter {
     }
 
     fn report(&mut self, snapshot: Snapshot) {
-        let Snapshot { health, runtime, host_ip, certificate, devices } = &snapshot;
+        let Snapshot { health, runtime, host_ips, certificate, devices } = &snapshot;
         let pod_cidr = self.inputs.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
         let machine = self.machine.limited_to(pod_cidr);
-        let mut node = build_node(&self.config, &machine, runtime, host_ip, health, certificate, &mut self.transitions);
+        let mut node =
+            build_node(&self.config, &machine, runtime, host_ips, health, certificate, &mut self.transitions);
 
         node["status"]["images"] = json!(self.images);
         for (resource, count) in devices {

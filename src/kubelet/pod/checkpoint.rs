@@ -6,6 +6,7 @@
 //! runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus, ResourceRequirements};
@@ -100,8 +101,11 @@ pub struct PolicyIdentity {
 /// The state of one pod that the kubelet keeps across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PodCheckpoint {
-    /// IP address allocated to the pod.
-    pub address: Option<std::net::Ipv4Addr>,
+    /// IPv4 address allocated to the pod.
+    pub address: Option<Ipv4Addr>,
+    /// IPv6 address that the pod's sandbox has, or gets before its first container. Ignored without `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secondary_address: Option<Ipv6Addr>,
     /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
     #[serde(default, rename = "policed")]
     pub policies_enforced: bool,
@@ -144,6 +148,12 @@ pub struct PodCheckpoint {
 }
 
 impl PodCheckpoint {
+    /// Returns the pod's own addresses, the primary one first. A pod on the host network has none.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let Some(primary) = self.address else { return Vec::new() };
+        std::iter::once(IpAddr::V4(primary)).chain(self.secondary_address.map(IpAddr::V6)).collect()
+    }
+
     /// Returns whether the pod's last computed phase is `Succeeded` or `Failed`.
     pub fn has_terminal_status(&self) -> bool {
         matches!(self.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
@@ -175,6 +185,9 @@ pub struct KubeletCheckpoint {
     pub revision: u64,
     /// The node's pod CIDR, or empty if none is assigned yet.
     pub pod_cidr: String,
+    /// The node's IPv6 pod CIDR, or empty if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub secondary_pod_cidr: String,
     /// The machine's boot ID when the kubelet last started, used to detect a reboot.
     pub boot_id: String,
     /// API addresses that the masters advertise.
@@ -200,6 +213,11 @@ const UNTHROTTLED_BYTES: usize = 4 << 20;
 const WRITE_BYTES_PER_SECOND: u32 = 16 << 20;
 
 impl KubeletCheckpoint {
+    /// Returns whether the node has a pod CIDR of each family.
+    pub fn is_dual_stack(&self) -> bool {
+        !self.secondary_pod_cidr.is_empty()
+    }
+
     /// Updates a loaded checkpoint for the configured epoch and this boot. Returns whether the machine has rebooted
     /// since it was written.
     pub fn resume(&mut self, epoch: u64, boot_id: &str) -> bool {

@@ -44,9 +44,8 @@ impl ObjectSource for ExtremeObjects {
 fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
     let node = NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
     let facts = DownwardApiValues { node, ..DownwardApiValues::default() };
-    let address = Some([10, 1, 0, 5].into());
     drop((security::admit(pod, true), PodResourceAllocation::from_pod(pod)));
-    drop((dns::hosts_file(pod, address, true, ""), dns::resolv_conf(pod, "", None, "")));
+    drop((dns::hosts_file(pod, &[[10, 1, 0, 5].into()], true, ""), dns::resolv_conf(pod, "", None, "")));
     let container = |desired: &core::Container| {
         let place = container::ContainerCreateContext {
             hash: "abcd",
@@ -60,7 +59,7 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
         };
         container::container_config(pod, desired, place, &env::build(pod, desired, &facts, scene).ok()?, scene).ok()
     };
-    let network = address.map(|address| crate::runtime::SandboxNetwork { bridge: "bridge".into(), address });
+    let network = Some(crate::runtime::SandboxNetwork { bridge: "bridge".into(), address: [10, 1, 0, 5].into() });
     let sandbox = container::sandbox_config("abcd", pod, network, 0, scene);
     let sandbox =
         sandbox.map(|sandbox| ContainerConfig { name: sandbox.name, labels: sandbox.labels, ..Default::default() });
@@ -109,8 +108,8 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
             messages: empty,
             digests: empty,
             previous,
-            pod_ip: None,
-            host_ip: String::new(),
+            pod_ips: Vec::new(),
+            host_ips: Vec::new(),
             now: NOW,
         });
     }

@@ -84,6 +84,14 @@ pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
     assert_eq!(runtime.list_containers(Some("pod-b")).await.expect("a list"), [], "a failed sandbox is removed");
     assert!(!network.free_address(&bridge.name, address).await.expect("a response"), "its holder runs");
 
+    let range = "fd00:9::/64".parse().expect("a range");
+    let secondary = crate::network::secondary_network(address, bridge.subnet, range).expect("an address");
+    assert!(!runtime.has_ipv6_address(&id, secondary.address.addr()).await.expect("a response"));
+    for _ in 0..2 {
+        network.add_secondary_address(&id, secondary).await.expect("added");
+        assert!(runtime.has_ipv6_address(&id, secondary.address.addr()).await.expect("a response"));
+    }
+
     let app = ContainerConfig {
         name: format!("{hash}_app"),
         image,

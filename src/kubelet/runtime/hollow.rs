@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use super::{
     ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection, ExportRequest,
     ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig, ProcessOutputChunk,
     PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState,
-    RuntimeImage, RuntimeService, SandboxNetwork, SandboxStartHook, TerminalResizeTarget, VolumeService, label,
+    RuntimeImage, RuntimeService, SandboxNetwork, SandboxStartHook, SecondaryNetwork, TerminalResizeTarget,
+    VolumeService, label,
 };
 
 /// The hollow runtime's names and conventions.
@@ -47,6 +49,7 @@ struct HollowContainer {
     pod_uid: String,
     /// The network of a sandbox that has its own.
     network: Option<SandboxNetwork>,
+    secondary_address: Option<Ipv6Addr>,
     sandbox_id: Option<String>,
     command: Vec<String>,
 }
@@ -235,7 +238,8 @@ impl HollowRuntime {
         let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
         let pod_uid = container.label(label::POD_UID).to_owned();
         let sandbox_id = spec.sandbox_id.clone();
-        state.containers.insert(id.clone(), HollowContainer { container, pod_uid, network, sandbox_id, command });
+        let entry = HollowContainer { container, pod_uid, network, secondary_address: None, sandbox_id, command };
+        state.containers.insert(id.clone(), entry);
         Ok(id)
     }
 
@@ -336,8 +340,8 @@ impl RuntimeService for HollowRuntime {
         Ok(id)
     }
 
-    async fn has_ipv6_loopback(&self, _sandbox_id: &str) -> Result<bool> {
-        Ok(false)
+    async fn has_ipv6_address(&self, sandbox_id: &str, address: Ipv6Addr) -> Result<bool> {
+        Ok(self.lock().containers.get(sandbox_id).is_some_and(|entry| entry.secondary_address == Some(address)))
     }
 
     async fn stop_pod_sandbox(&self, id: &str) -> Result<()> {
@@ -605,6 +609,14 @@ impl ImageService for HollowRuntime {
 impl PodNetwork for HollowRuntime {
     async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()> {
         self.lock().bridges.insert(bridge.name.clone(), bridge.clone());
+        Ok(())
+    }
+
+    async fn add_secondary_address(&self, sandbox_id: &str, network: SecondaryNetwork) -> Result<()> {
+        self.running(sandbox_id)?;
+        if let Some(entry) = self.lock().containers.get_mut(sandbox_id) {
+            entry.secondary_address = Some(network.address.addr());
+        }
         Ok(())
     }
 

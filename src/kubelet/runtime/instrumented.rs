@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ forward! {
     run_test_container() -> Result<()>;
     run_pod_sandbox(config: &PodSandboxConfig, hook: Option<SandboxStartHook<'_>>)
         -> std::result::Result<String, RunSandboxError> => "run_podsandbox";
-    has_ipv6_loopback(sandbox_id: &str) -> Result<bool>;
+    has_ipv6_address(sandbox_id: &str, address: Ipv6Addr) -> Result<bool>;
     stop_pod_sandbox(id: &str) -> Result<()> => "stop_podsandbox";
     remove_pod_sandbox(id: &str) -> Result<()> => "remove_podsandbox";
     list_containers(pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> => "list_containers";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,8 +126,8 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn attach(&self, id: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams>;
     /// Sets the size of a terminal, in columns and rows.
     async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()>;
-    /// Returns whether a running sandbox is known to have the address `::1`.
-    async fn has_ipv6_loopback(&self, sandbox_id: &str) -> Result<bool>;
+    /// Returns whether a running sandbox is known to have this address, such as `::1`.
+    async fn has_ipv6_address(&self, sandbox_id: &str, address: Ipv6Addr) -> Result<bool>;
     /// Connects to a port of a running pod, at `address` or, if that is `None`, on the pod's own loopback interface.
     async fn port_forward(
         &self,
@@ -196,6 +196,9 @@ pub trait PodNetwork: Send + Sync + 'static {
     /// Creates the pod bridge unless it exists as described. An existing bridge of this node that differs is replaced
     /// once nothing uses it.
     async fn ensure_bridge(&self, bridge: &PodBridgeConfig) -> Result<()>;
+    /// Adds an IPv6 address and default route to a running sandbox. It can be repeated. After a failure, the sandbox
+    /// has only IPv4.
+    async fn add_secondary_address(&self, sandbox_id: &str, network: SecondaryNetwork) -> Result<()>;
     /// Frees an address that the bridge still considers used although no running container has it. Returns whether it
     /// freed one.
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool>;

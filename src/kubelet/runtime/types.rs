@@ -1,7 +1,7 @@
 //! The requests, results and errors that the kubelet exchanges with a container runtime.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
@@ -252,6 +252,19 @@ pub struct SandboxNetwork {
     pub bridge: String,
     /// The pod's IP address.
     pub address: Ipv4Addr,
+}
+
+/// The IPv6 configuration that is added to a running sandbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SecondaryNetwork {
+    /// The sandbox's IPv4 address, which identifies its interface.
+    pub primary: Ipv4Addr,
+    /// The sandbox's IPv6 address, with the prefix length of its link.
+    pub address: ipnet::Ipv6Net,
+    /// The node's IPv6 pod CIDR, whose other addresses the sandbox must not send from.
+    pub subnet: ipnet::Ipv6Net,
+    /// The next hop of the default route.
+    pub gateway: Ipv6Addr,
 }
 
 /// The configuration of a pod's sandbox, which owns the namespaces that its containers share. The upstream counterpart

@@ -3,7 +3,7 @@
 //! The DNS policy `Default` uses the node's name servers. A pod with its own network namespace cannot reach those with
 //! a loopback or an IPv6 address, so a resolver of the runtime replaces them.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use k8s_openapi::api::core::v1 as core;
 
@@ -64,24 +64,20 @@ pub fn hostname(pod: &core::Pod) -> Result<String, HostnameTooLong> {
 
 /// Generates the pod's `/etc/hosts`. A host network pod gets the node's file plus its `hostAliases`, or `None` if it
 /// has no aliases. `localhost` names `::1` only if the pod has it, because a server fails to bind it otherwise.
-pub fn hosts_file(
-    pod: &core::Pod,
-    address: Option<Ipv4Addr>,
-    has_ipv6_loopback: bool,
-    node_hosts: &str,
-) -> Option<String> {
+pub fn hosts_file(pod: &core::Pod, addresses: &[IpAddr], has_ipv6_loopback: bool, node_hosts: &str) -> Option<String> {
     let aliases = pod.spec.as_ref().and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
-    let mut text = match address {
-        Some(address) => {
+    let mut text = match addresses {
+        [_, ..] => {
             let (host, domain) = hostname_and_domain(pod);
             let names = if domain.is_empty() { host } else { format!("{host}.{domain}\t{host}") };
+            let own = String::from_iter(addresses.iter().map(|address| format!("{address}\t{names}\n")));
             let ipv6 = if has_ipv6_loopback { "::1\tlocalhost ip6-localhost ip6-loopback\n" } else { "" };
             format!(
-                "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n{ipv6}fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{address}\t{names}\n"
+                "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n{ipv6}fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{own}"
             )
         }
-        None if aliases.is_empty() => return None,
-        None => format!("# Kubernetes-managed hosts file (host network).\n{node_hosts}"),
+        [] if aliases.is_empty() => return None,
+        [] => format!("# Kubernetes-managed hosts file (host network).\n{node_hosts}"),
     };
     if !aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");
@@ -266,7 +262,7 @@ mod tests {
                     assert!(hostname(&pod).is_err_and(|reported| reported.to_string().contains(reason)), "{spec}")
                 }
             }
-            let hosts = hosts_file(&pod, Some(Ipv4Addr::new(10, 1, 0, 5)), true, "").expect("a file");
+            let hosts = hosts_file(&pod, &[[10, 1, 0, 5].into()], true, "").expect("a file");
             assert!(hosts.contains(line), "{hosts}");
         }
     }
@@ -274,20 +270,27 @@ mod tests {
     #[test]
     fn localhost_names_only_addresses_that_the_pod_has() {
         for has_ipv6 in [true, false] {
-            let hosts = hosts_file(&pod(json!({})), Some(Ipv4Addr::new(10, 1, 0, 5)), has_ipv6, "").expect("a file");
+            let hosts = hosts_file(&pod(json!({})), &[[10, 1, 0, 5].into()], has_ipv6, "").expect("a file");
             assert!(hosts.contains("\n127.0.0.1\tlocalhost\n"));
             assert_eq!(hosts.contains("\n::1\tlocalhost"), has_ipv6);
         }
     }
 
     #[test]
+    fn the_hostname_has_an_entry_for_each_family() {
+        let addresses: [IpAddr; 2] = ["10.1.0.5", "fd00::5"].map(|ip| ip.parse().expect("an address"));
+        let hosts = hosts_file(&pod(json!({"hostname": "db"})), &addresses, true, "").expect("a file");
+        assert!(hosts.ends_with("\n10.1.0.5\tdb\nfd00::5\tdb\n"), "{hosts}");
+    }
+
+    #[test]
     fn host_aliases_are_appended_to_the_hosts_file() {
         let aliases = pod(json!({"hostAliases": [{"ip": "192.0.2.1", "hostnames": ["a", "b.example"]}]}));
         let added = "\n# Entries added by HostAliases.\n192.0.2.1\ta\tb.example\n";
-        assert!(hosts_file(&aliases, Some(Ipv4Addr::LOCALHOST), true, "").expect("a file").ends_with(added));
-        let on_host = hosts_file(&aliases, None, true, "10.0.0.1 node\n").expect("a file");
+        assert!(hosts_file(&aliases, &[Ipv4Addr::LOCALHOST.into()], true, "").expect("a file").ends_with(added));
+        let on_host = hosts_file(&aliases, &[], true, "10.0.0.1 node\n").expect("a file");
         assert_eq!(on_host, format!("# Kubernetes-managed hosts file (host network).\n10.0.0.1 node\n{added}"));
-        assert_eq!(hosts_file(&pod(json!({})), None, true, "10.0.0.1 node\n"), None);
+        assert_eq!(hosts_file(&pod(json!({})), &[], true, "10.0.0.1 node\n"), None);
     }
 
     #[test]

@@ -5,11 +5,13 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::quantity::{Quantity, QuantityError};
 
 use crate::spec::podspec;
+use crate::util::address::{join_host_port, join_ips, primary_ip};
 use crate::util::redact::Redactor;
 use crate::volumes::tokens::ProjectedTokenSpec;
 
@@ -113,10 +115,10 @@ pub struct NodeResourceAmounts {
 /// Downward API values of a pod that are known only on its node.
 #[derive(Debug, Clone, Default)]
 pub struct DownwardApiValues {
-    /// Value of `status.podIP`.
-    pub pod_ip: String,
-    /// Value of `status.hostIP`.
-    pub host_ip: String,
+    /// Value of `status.podIPs`.
+    pub pod_ips: Vec<IpAddr>,
+    /// Value of `status.hostIPs`.
+    pub host_ips: Vec<IpAddr>,
     /// The node's allocatable resources, used in place of missing container limits.
     pub node: NodeResourceAmounts,
 }
@@ -450,8 +452,10 @@ pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues)
         "metadata.uid" => pod.metadata.uid.clone().unwrap_or_default(),
         "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
         "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
-        "status.podIP" | "status.podIPs" => facts.pod_ip.clone(),
-        "status.hostIP" | "status.hostIPs" => facts.host_ip.clone(),
+        "status.podIP" => primary_ip(&facts.pod_ips),
+        "status.podIPs" => join_ips(&facts.pod_ips),
+        "status.hostIP" => primary_ip(&facts.host_ips),
+        "status.hostIPs" => join_ips(&facts.host_ips),
         other => return Err(ContainerEnvError::UnsupportedFieldPath(other.to_owned())),
     })
 }
@@ -522,7 +526,7 @@ fn service_variables(service: &core::Service) -> Vec<(String, String)> {
     }
     for (at, port) in ports.iter().enumerate() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        let url = format!("{}://{ip}:{}", protocol.to_lowercase(), port.port);
+        let url = format!("{}://{}", protocol.to_lowercase(), join_host_port(ip, port.port));
         if at == 0 {
             out.push((format!("{name}_PORT"), url.clone()));
         }
@@ -538,6 +542,20 @@ fn service_variables(service: &core::Service) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ipv6_addresses_are_listed_and_bracketed_as_in_kubernetes() {
+        let pod_ips = vec![[10, 1, 0, 5].into(), "fd00::5".parse().expect("an address")];
+        let facts = DownwardApiValues { pod_ips, ..Default::default() };
+        let listed = resolve_field_ref(&core::Pod::default(), "status.podIPs", &facts).expect("a field");
+        assert_eq!(listed, "10.1.0.5,fd00::5");
+
+        let spec = serde_json::json!({"clusterIP": "fd00::a", "ports": [{"port": 80}]});
+        let service = serde_json::json!({"metadata": {"name": "web"}, "spec": spec});
+        let variables = BTreeMap::from_iter(service_variables(&serde_json::from_value(service).expect("a Service")));
+        assert_eq!(variables["WEB_SERVICE_HOST"], "fd00::a");
+        assert_eq!(variables["WEB_PORT"], "tcp://[fd00::a]:80");
+    }
 
     #[test]
     fn variable_references_are_expanded() {
@@ -590,8 +608,8 @@ mod tests {
         }))
         .expect("a pod");
         let facts = DownwardApiValues {
-            pod_ip: "10.1.0.5".to_owned(),
-            host_ip: "192.0.2.1".to_owned(),
+            pod_ips: vec![[10, 1, 0, 5].into(), "fd00::5".parse().expect("an address")],
+            host_ips: vec![[192, 0, 2, 1].into()],
             node: NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];

@@ -1,5 +1,7 @@
 //! Reads the fields of a pod, and derives its names, resources and QoS class from them. Does no IO.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1 as core;
 use objects::quantity;
 
@@ -107,11 +109,13 @@ pub fn target_container<'a>(pod: &'a core::Pod, name: &str) -> Option<&'a str> {
 /// Returns the host ports of the pod's main and sidecar containers.
 pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = ContainerHostPort> {
     roles::long_running_containers(pod).flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
+        let host_ip = port.host_ip.as_deref().unwrap_or_default();
         Some(ContainerHostPort {
             container: u16::try_from(port.container_port).ok()?,
             host: port.host_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?,
             protocol: port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
-            host_ip: port.host_ip.clone().unwrap_or_default(),
+            // An IPv6 address has many spellings.
+            host_ip: host_ip.parse::<IpAddr>().map_or_else(|_| host_ip.to_owned(), |address| address.to_string()),
         })
     })
 }

@@ -6,6 +6,7 @@
 pub(crate) mod limiter;
 mod sessions;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,8 +36,8 @@ pub struct StreamingServer {
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods' last statuses and their removed containers.
     pub store: Arc<Store>,
-    /// The address that the node announces, at which host network pods are reached.
-    pub host_ip: watch::Receiver<String>,
+    /// The addresses that the node announces, at which host network pods are reached.
+    pub host_ips: watch::Receiver<Vec<IpAddr>>,
     /// Provides the report of the network probe.
     pub proxy: ProxyClient,
     /// Limits concurrent exec, attach, log and port-forward streams.

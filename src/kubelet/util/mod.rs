@@ -1,5 +1,6 @@
 //! Helpers shared by the kubelet's tasks: blocking calls, messages, concurrency limits and safe directory walks.
 
+pub(crate) mod address;
 pub(crate) mod blocking;
 pub(crate) mod go_json;
 pub(crate) mod json_text;

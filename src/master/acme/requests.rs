@@ -120,12 +120,18 @@ impl Source {
 
         let field = if is_gateway { "status.addresses" } else { "status.loadBalancer.ingress" };
         let addresses = items(object, field).iter().flat_map(|one| ["value", "ip", "hostname"].map(|at| text(one, at)));
-        // This admits IPv4 addresses and names, but no port or path.
-        let addresses = addresses.filter(|address| objects::names::subdomain(address).is_empty());
-        self.addresses = addresses.take(MAX_TARGETS).map(str::to_owned).collect();
+        self.addresses = addresses.filter_map(url_host).take(MAX_TARGETS).collect();
         if self.addresses.is_empty() {
             self.warn(format!("{field} has no address at which the challenges could be served"));
         }
+    }
+}
+
+/// Returns an IP address or a name as the host of a URL, or `None` if it has anything else, such as a port or a path.
+fn url_host(address: &str) -> Option<String> {
+    match address.parse::<IpAddr>() {
+        Ok(IpAddr::V6(address)) => Some(format!("[{address}]")),
+        _ => objects::names::subdomain(address).is_empty().then(|| address.to_owned()),
     }
 }
 
@@ -181,5 +187,12 @@ impl Requests {
             }
         }
         is_complete
+    }
+}
+
+#[test]
+fn only_addresses_and_names_are_probed() {
+    for (address, expected) in [("192.0.2.1", Some("192.0.2.1")), ("FD00::1", Some("[fd00::1]")), ("[::1]:22", None)] {
+        assert_eq!(url_host(address).as_deref(), expected);
     }
 }

@@ -24,7 +24,7 @@ use super::join_receipts::{self, JoinId};
 use super::{invalid_argument, join_checks, linearizable_read};
 use crate::config::{Config, api_hosts, shared_ips};
 use crate::membership::members::Members;
-use crate::membership::{bootstrap, port_probe};
+use crate::membership::{bootstrap, port_probe, ranges};
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 use crate::sessions::{self, SessionManager};
@@ -59,6 +59,7 @@ impl Registrar {
             return Err(Status::failed_precondition(bootstrap::stale_epoch_message(config.epoch, request.epoch)));
         }
         let bundles = self.trust.bundles();
+        let settings = ranges::adopt(&config.settings, &state);
         let mut response = pb::JoinResponse {
             cluster_id: config.cluster_id.clone(),
             epoch: config.epoch,
@@ -66,8 +67,8 @@ impl Registrar {
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
             api_addresses: self.members.current().into_iter().map(|member| member.api_address).collect(),
-            cluster_cidr: config.settings.cluster_cidr.to_string(),
-            settings: shared_settings(&config.settings),
+            cluster_cidr: settings.cluster_cidr.to_string(),
+            settings: shared_settings(&settings),
             ..Default::default()
         };
         join_receipts::prune(&self.replica, self.now()).await?;
@@ -136,7 +137,7 @@ impl Registrar {
         let state = linearizable_read(&self.replica).await?;
         self.check_token(&state, request)?;
         if !request.tunnel_probe_address.is_empty() {
-            let address: std::net::SocketAddrV4 = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
+            let address: std::net::SocketAddr = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
             if !request.node || !crate::membership::tunnel_probe::is_tunnel_address(address) {
                 return Err(Status::permission_denied(format!(
                     "{address} is not the tunnel address of a joining node"
@@ -144,7 +145,7 @@ impl Registrar {
             }
             let tunnel_error =
                 crate::membership::tunnel_probe::send(address).await.err().map(|error| error.to_string());
-            let arrived = crate::membership::tunnel_probe::arrives(address.port()).await.unwrap_or_else(|error| {
+            let arrived = crate::membership::tunnel_probe::arrives(address).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to listen for the tunnel probes of a joining node; skipping that check");
                 true
             });
@@ -178,7 +179,7 @@ impl Registrar {
             tunnel_probe_missed: false,
             unix_ms: self.now().as_millisecond(),
             cluster_id: config.cluster_id.clone(),
-            settings: shared_settings(&config.settings),
+            settings: shared_settings(&ranges::adopt(&config.settings, &state)),
             node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
         })
     }

@@ -11,6 +11,7 @@ use rpc::pki::{
     NodeSubject, PeerSubject, PkiDir, files, kubeconfig, signing_request, unix_now,
 };
 use rpc::token::JoinToken;
+use rpc::transport::{ByteStreamTransport, TcpTransport};
 
 use crate::Error;
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
@@ -357,7 +358,7 @@ pub fn closed_peer_ports<'a>(
         let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
             return Ok(UnreachablePeerPorts::default());
         };
-        let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
+        let _listener = TcpTransport.listen(listen_peer).await.map_err(|source| Error::Port {
             what: "peer",
             setting: "listen-peer",
             address: listen_peer.to_owned(),

@@ -12,6 +12,7 @@ pub(crate) mod heartbeat_relay;
 pub(crate) mod maintenance;
 pub(crate) mod members;
 pub(crate) mod port_probe;
+pub(crate) mod ranges;
 pub(crate) mod tunnel_probe;
 pub mod versions;
 pub(crate) mod voter;

@@ -5,9 +5,10 @@
 //! used: it gets a copy of each packet that the firewall has let in.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use objects::ip::IpFamily;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::net::UdpSocket;
 
@@ -21,10 +22,13 @@ const TUNNEL_PORTS: [u16; 2] = [8472, 51871];
 
 /// Returns whether `address` can be the tunnel endpoint of another machine. A join token must not let its holder reach
 /// other services through a master.
-pub fn is_tunnel_address(address: SocketAddrV4) -> bool {
+pub fn is_tunnel_address(address: SocketAddr) -> bool {
     let ip = address.ip();
-    let is_special =
-        ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast();
+    let is_unroutable = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    let is_special = is_unroutable || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast();
     !is_special && TUNNEL_PORTS.contains(&address.port())
 }
 
@@ -32,18 +36,19 @@ pub fn is_tunnel_address(address: SocketAddrV4) -> bool {
 ///
 /// # Errors
 /// Fails if this machine has no route there, or its own firewall rejects the datagram.
-pub async fn send(address: SocketAddrV4) -> io::Result<()> {
-    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?.send_to(TUNNEL_PROBE, address).await.map(drop)
+pub async fn send(address: SocketAddr) -> io::Result<()> {
+    let socket = UdpSocket::bind((IpFamily::of(address.ip()).unspecified(), 0)).await?;
+    socket.send_to(TUNNEL_PROBE, address).await.map(drop)
 }
 
-/// Returns whether a tunnel probe arrives at `port` of this machine within the timeout.
+/// Returns whether a tunnel probe arrives at this machine within the timeout, in the family and at the port of `peer`.
 ///
 /// # Errors
 /// Fails if a raw socket cannot be used, for example without `CAP_NET_RAW`.
-pub async fn arrives(port: u16) -> io::Result<bool> {
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::UDP))?;
+pub async fn arrives(peer: SocketAddr) -> io::Result<bool> {
+    let socket = Socket::new(Domain::for_address(peer), Type::RAW, Some(Protocol::UDP))?;
     // Without the filter, the pods' traffic would overflow the socket's buffer.
-    socket.attach_filter(&filter(port))?;
+    socket.attach_filter(&filter(IpFamily::of(peer.ip()), peer.port()))?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket.into())?;
     let receive = async {
@@ -59,15 +64,18 @@ pub async fn arrives(port: u16) -> io::Result<bool> {
     tokio::time::timeout(RECEIVE_TIMEOUT, receive).await.unwrap_or(Ok(false))
 }
 
-/// Returns a classic BPF program that accepts only the IPv4 packets to `port` whose UDP payload starts like a probe.
-fn filter(port: u16) -> [SockFilter; 7] {
+/// Returns a classic BPF program that accepts only the packets to `port` whose UDP payload starts like a probe.
+fn filter(family: IpFamily, port: u16) -> [SockFilter; 7] {
+    const LOAD_ZERO_HEADER_LENGTH: u16 = 0x01;
     const LOAD_IP_HEADER_LENGTH: u16 = 0xb1;
     const LOAD_U16_AFTER_IP_HEADER: u16 = 0x48;
     const LOAD_U32_AFTER_IP_HEADER: u16 = 0x40;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
+    // A raw IPv6 socket gets packets without their IP header.
+    let load_length = if family == IpFamily::V4 { LOAD_IP_HEADER_LENGTH } else { LOAD_ZERO_HEADER_LENGTH };
     [
-        SockFilter::new(LOAD_IP_HEADER_LENGTH, 0, 0, 0),
+        SockFilter::new(load_length, 0, 0, 0),
         SockFilter::new(LOAD_U16_AFTER_IP_HEADER, 0, 0, 2),
         SockFilter::new(JUMP_IF_EQUAL, 0, 3, port.into()),
         SockFilter::new(LOAD_U32_AFTER_IP_HEADER, 0, 0, 8),
@@ -86,6 +94,9 @@ mod tests {
         for (address, expected) in [
             ("192.0.2.7:8472", true),
             ("10.0.0.7:51871", true),
+            ("[2001:db8::7]:8472", true),
+            ("[fe80::1]:8472", false),
+            ("[::ffff:127.0.0.1]:8472", false),
             ("192.0.2.7:53", false),
             ("127.0.0.1:8472", false),
             ("169.254.169.254:8472", false),

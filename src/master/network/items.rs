@@ -15,6 +15,9 @@ use routing::password;
 use rpc::pb;
 use serde_json::Value;
 
+/// The /64 prefixes of the metadata services of AWS and Google Cloud, which are not link-local in IPv6.
+const METADATA_PREFIXES: [[u16; 4]; 2] = [[0xfd00, 0xec2, 0, 0], [0xfd20, 0xce, 0, 0]];
+
 /// Returns the integer at `path` as a `u32`, or 0 if it is missing or out of range.
 pub fn number(value: &Value, path: &str) -> u32 {
     int(value, path).and_then(|number| number.try_into().ok()).unwrap_or(0)
@@ -42,8 +45,10 @@ pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::Cluster
         servers: servers.iter().map(ToString::to_string).collect(),
     });
     pb::ClusterNetwork {
-        pods: settings.cluster_cidr.to_string(),
-        services: settings.service_cidr.to_string(),
+        pods: settings.cluster_cidr.primary.to_string(),
+        services: settings.service_cidr.primary.to_string(),
+        secondary_pods: settings.cluster_cidr.secondary.map(|range| range.to_string()).unwrap_or_default(),
+        secondary_services: settings.service_cidr.secondary.map(|range| range.to_string()).unwrap_or_default(),
         mode: settings.network.mode.clone(),
         forwardings: forwardings.collect(),
         trusted_proxies: settings.network.trusted_proxies.0.iter().map(ToString::to_string).collect(),
@@ -53,12 +58,17 @@ pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::Cluster
     }
 }
 
-/// Converts a Node to its feed item: address, pod CIDR, readiness, zone and WireGuard key.
+/// Converts a Node to its feed item: addresses, pod CIDRs, readiness, zone and WireGuard key.
 pub fn node(node: &Value) -> pb::NodeNetwork {
     let label = |name| entry(node, "metadata.labels", name);
+    let address = network::internal_ip(node);
+    let family = network::address_family(address);
+    let secondary_address = network::internal_ips(node).find(|other| network::address_family(other) != family);
     pb::NodeNetwork {
-        address: network::internal_ip(node).into(),
+        address: address.into(),
+        secondary_address: secondary_address.unwrap_or_default().into(),
         subnet: text(node, "spec.podCIDR").into(),
+        secondary_subnet: node["spec"]["podCIDRs"][1].as_str().unwrap_or_default().into(),
         ready: control::object::json::condition_status(node, "Ready") == "True",
         zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
@@ -125,11 +135,14 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings, is_g
 /// Returns false for the addresses that would lead a proxy to its own node or to the cloud's metadata service.
 fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
-    let is_link_local = match address {
+    let is_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
+        IpAddr::V6(address) => {
+            address.is_unicast_link_local()
+                || METADATA_PREFIXES.iter().any(|prefix| address.segments().starts_with(prefix))
+        }
     };
-    !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+    !(is_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
 /// Converts an EndpointSlice to its feed item. Unset conditions have Kubernetes' defaults: ready, serving and not

@@ -148,7 +148,7 @@ impl ConnectionTracker {
     /// # Errors
     /// Returns the limit that was reached if no unauthenticated connection can be evicted.
     pub fn accept(self: &Arc<Self>, from: IpAddr) -> Result<Arc<OpenConnectionGuard>, ConcurrencyLimitError> {
-        let address = from.to_string();
+        let address = objects::ip::client_key(from).to_string();
         let seat = self.seats.try_acquire(&address).or_else(|_| {
             self.evict_unauthenticated(Some(address.as_str()).filter(|address| self.seats.is_key_full(address)));
             self.seats.try_acquire(&address)

@@ -1,6 +1,7 @@
 //! Per-port limits on connections and TLS handshakes, and idle timeouts.
 //!
 //! These limits apply before a client is authenticated. Limits per request and per user are in `apiserver`.
+//! An IPv6 /64 counts as one address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -114,6 +115,7 @@ impl TlsHandshakeLimiter {
 
     /// Waits until a TLS handshake from the address `from` may run.
     pub async fn acquire(&self, from: IpAddr) -> TlsHandshakePermit {
+        let from = objects::ip::client_key(from);
         let semaphore = {
             let mut addresses = self.addresses();
             let (waiting, semaphore) =
@@ -240,6 +242,16 @@ mod tests {
         assert!(other.is_ok(), "another address gets in");
         drop((held, other));
         assert!(limiter.addresses().is_empty(), "idle addresses are removed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_ipv6_prefix_counts_as_one_address() {
+        let limiter = TlsHandshakeLimiter::new("", 2);
+        let _held = limiter.acquire("2001:db8::1".parse().expect("an address")).await;
+        for (address, is_admitted) in [("2001:db8::2", false), ("2001:db8:0:1::1", true)] {
+            let permit = limiter.acquire(address.parse().expect(address));
+            assert_eq!(tokio::time::timeout(Duration::from_secs(1), permit).await.is_ok(), is_admitted, "{address}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

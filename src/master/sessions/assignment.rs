@@ -47,7 +47,7 @@ pub struct AssignmentTracker {
     deferred_until: Option<Instant>,
     volumes: volumes::CsiVolumeCache,
     pod_count: usize,
-    pod_cidr: String,
+    pod_cidrs: [String; 2],
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     /// The labels that the kubelet reported when it opened the session.
     pub reported_labels: StringMap,
@@ -115,7 +115,7 @@ impl AssignmentTracker {
             deferred_until: None,
             volumes: volumes::CsiVolumeCache::default(),
             pod_count: 0,
-            pod_cidr: String::new(),
+            pod_cidrs: Default::default(),
             encryptor,
             reported_labels: StringMap::default(),
             cached: BTreeSet::new(),
@@ -139,9 +139,9 @@ impl AssignmentTracker {
 
     /// Returns the changes to the node's assignment since the last call, or `None` if there are none.
     pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingUpdate> {
-        let cidr = self.pod_cidr.clone();
+        let cidrs = self.pod_cidrs.clone();
         let update = self.diff(state, node, epoch);
-        (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidr != cidr).then_some(update)
+        (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidrs != cidrs).then_some(update)
     }
 
     /// Returns the keys that the selected pods refer to, whether the objects exist or not.
@@ -172,11 +172,11 @@ impl AssignmentTracker {
     }
 
     fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingUpdate {
-        self.pod_cidr = pod_cidr(state, node);
+        self.pod_cidrs = pod_cidrs(state, node);
         let revision = state.revision();
-        let pod_cidr = self.pod_cidr.clone();
+        let [pod_cidr, secondary_pod_cidr] = self.pod_cidrs.clone();
         let mut update = PendingUpdate {
-            header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
+            header: pb::Assignment { epoch, revision, pod_cidr, secondary_pod_cidr, ..Default::default() },
             removed: VecDeque::new(),
             objects: VecDeque::new(),
             node: (node.to_owned(), state.get(&Key::node(node)).cloned()),
@@ -382,9 +382,10 @@ fn have_services_changed(state: &State, namespace: &str, since: Revision) -> boo
     !events.is_ok_and(|mut events| events.next().is_none())
 }
 
-/// Returns the pod CIDR that the leader allocated to the node, or an empty string if there is none yet.
-pub fn pod_cidr(state: &State, node: &str) -> String {
-    state.get(&Key::node(node)).map(|record| NodeHeader::new(record).pod_cidr().to_owned()).unwrap_or_default()
+/// Returns the node's primary and secondary pod CIDR. Each is empty until the leader has allocated it.
+pub fn pod_cidrs(state: &State, node: &str) -> [String; 2] {
+    let header = state.get(&Key::node(node)).map(|record| NodeHeader::new(record));
+    header.map(|node| [node.pod_cidr(), node.secondary_pod_cidr()]).unwrap_or_default().map(str::to_owned)
 }
 
 /// Returns the revision under which an object is sent. A pod's over-budget marker does not change when the pod does.
@@ -626,5 +627,16 @@ mod tests {
         let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(changes.removed[0].uid, "old");
         assert_eq!(changes.objects[0].name.as_ref().unwrap().uid, "new");
+    }
+
+    #[test]
+    fn a_connected_node_learns_of_its_second_pod_cidr() {
+        let mut state = base();
+        let mut assigned = AssignmentTracker::default();
+        assert_eq!(full(&mut assigned, &state, "n1", 3).secondary_pod_cidr, "");
+
+        let spec = json!({"podCIDR": "10.244.1.0/24", "podCIDRs": ["10.244.1.0/24", "fd00::/64"]});
+        put(&mut state, "nodes", json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": spec}));
+        assert_eq!(changed(&mut assigned, &state).expect("an update").secondary_pod_cidr, "fd00::/64");
     }
 }

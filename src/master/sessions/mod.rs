@@ -331,10 +331,12 @@ impl SessionManager {
 
         let deps = &self.0.deps;
         let repeat_delay_ms = self.repeat_delay_ms(&state, &hello);
+        let [pod_cidr, secondary_pod_cidr] = assignment::pod_cidrs(&state, &name);
         let welcome = pb::Welcome {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
-            pod_cidr: assignment::pod_cidr(&state, &name),
+            pod_cidr,
+            secondary_pod_cidr,
             epoch_proof: deps.epochs.as_ref().map(EpochSigner::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,

@@ -538,10 +538,14 @@ fn node_status(
     volumes::keep_volume_status(&mut node, &old);
     kind.default(&mut node);
     meta::copy(&mut node, &old, &["spec"]);
-    if let Err(reason) = node_restriction::check_internal_ips(state, &old, &node) {
+    // A rejected secondary address must not cost the node its primary one.
+    let primary = control::network::internal_ip(&node).to_owned();
+    for keeps_primary in [true, false] {
+        let Err(reason) = node_restriction::check_internal_ips(state, &old, &node) else { break };
         *rejected_address = Some(reason);
         if let Some(Value::Array(addresses)) = node.pointer_mut("/status/addresses") {
-            addresses.retain(|address| has_other_type(address, INTERNAL_IP));
+            let is_primary = |json: &Value| NodeAddress::deserialize(json).is_ok_and(|one| one.address == primary);
+            addresses.retain(|address| has_other_type(address, INTERNAL_IP) || (keeps_primary && is_primary(address)));
         }
     }
     // The proxy announces the key again, and gets it once the other nodes of its machine have the new address too.
@@ -568,7 +572,7 @@ fn awaited_host_address(state: &State, node: &str, update: &pb::PodStatus) -> Op
     unknown_host_address(state, node, pod, &status).ok()?
 }
 
-/// Returns the new address that a decoded status gives a `hostNetwork` pod, if its Node does not have that address.
+/// Returns the first new address that a decoded status gives a `hostNetwork` pod and its Node does not have.
 fn unknown_host_address(
     state: &State,
     node: &str,
@@ -580,11 +584,10 @@ fn unknown_host_address(
         return Ok(None);
     }
 
-    let ip = PodStatus::from_json(status).map_err(malformed)?.pod_ip.unwrap_or_default();
-    if ip.is_empty() || ip == pod.pod_ip() || node_restriction::may_assign_pod_ip(state, node, true, &ip) {
-        return Ok(None);
-    }
-    Ok(Some(ip))
+    let status = PodStatus::from_json(status).map_err(malformed)?;
+    let reported = status.pod_ip.into_iter().chain(status.pod_ips.into_iter().flatten().take(2).map(|one| one.ip));
+    let mut added = reported.filter(|ip| !ip.is_empty() && pod.addresses().all(|stored| stored != ip.as_str()));
+    Ok(added.find(|ip| !node_restriction::may_assign_pod_ip(state, node, true, ip)))
 }
 
 /// Rejects a decoded status that changes the phase of a finished pod.
@@ -623,7 +626,12 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDec
             meta::set(&mut status, &[field], value.clone());
         }
     }
-    // The Node's address was rejected. The rest of the status is still true.
+    // The Node's secondary address was rejected, or both. The rest of the status is still true.
+    if unknown_host_address(state, node, current, &status)?.is_some()
+        && let Some(Value::Array(addresses)) = status.get_mut("podIPs")
+    {
+        addresses.truncate(1);
+    }
     if unknown_host_address(state, node, current, &status)?.is_some() {
         meta::remove(&mut status, &["podIP"]);
         meta::remove(&mut status, &["podIPs"]);

@@ -50,6 +50,7 @@ impl Capturer {
         // A backup without authentication is better than none. The status and `snapshot save` report it.
         let header_hmac = keys.authentication_key.map_or_else(Vec::new, |key| key.sign(&header.digest()));
         let acme = config.acme.iter().flat_map(|acme| acme.to_pairs());
+        let settings = crate::membership::ranges::adopt(&config.settings, &state);
         let manifest = SnapshotManifest {
             peer_issuer_pem: bundles.peer,
             node_issuer_pem: bundles.node,
@@ -57,7 +58,7 @@ impl Capturer {
             master_secrets: serde_json::to_vec(&self.trust.signing_cas().keys_pem())
                 .map_err(|error| internal(&error))?,
             data_keys: self.keys.to_json().map_err(|error| internal(&error))?,
-            settings: crate::config::network_settings(&config.settings).chain(acme).collect(),
+            settings: crate::config::network_settings(&settings).chain(acme).collect(),
             header_hmac,
             ..SnapshotManifest::default()
         };

@@ -16,8 +16,8 @@ use crate::Error;
 use crate::config::Config;
 use crate::grpc::peer_transport::GrpcPeerTransport;
 use crate::membership::addresses::{MasterAddresses, member_from_proto, raft_members};
-use crate::membership::fence;
 use crate::membership::members::Members;
+use crate::membership::{fence, ranges};
 
 /// The replicated state, and the members that replicate it.
 pub struct Store {
@@ -66,6 +66,11 @@ impl Store {
         }
 
         let replica = consensus.replica();
+        let checked = ranges::check(&config.settings, &replica.local_state());
+        if let Err(error) = checked {
+            consensus.shutdown().await;
+            return Err(error);
+        }
         identity.keys.attach_replica(replica.clone());
         let kinds = load_kinds(&replica).await;
 

@@ -32,7 +32,7 @@ use self::node_problems::{NodeProblemSummary, truncated};
 use crate::config::Config;
 use crate::health::Verdict;
 use crate::membership::members::{Members, STATUS_TIMEOUT};
-use crate::membership::port_probe;
+use crate::membership::{port_probe, ranges};
 use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
 use crate::pki::keyring::EncryptionKeyring;
@@ -188,6 +188,7 @@ impl Reporter {
                 }
             }
         }
+        problems.extend(ranges::problem(&self.config.settings, &self.replica.local_state()));
         if let Some(oidc) = &self.oidc {
             problems.extend(oidc.problems());
         }

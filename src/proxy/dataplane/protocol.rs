@@ -7,12 +7,14 @@
 //! length. The only thing that the server sends unasked is the byte [`REPORT_READY`], between two messages.
 
 use std::io::{self, IoSlice, IoSliceMut};
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use base::task::blocking;
 use imbl::ordmap::DiffItem;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use objects::ip::IpFamily;
 use prost::Message;
 use rpc::pb;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, Interest};
@@ -94,15 +96,21 @@ struct NodePortMessage {
     /// Empty for a health check port.
     #[prost(string, tag = "3")]
     target: String,
+    #[prost(bool, tag = "4")]
+    is_ipv6: bool,
 }
 
-/// The wire form of [`FloatingIpState`]. Addresses are IPv4 as numbers.
+/// The wire form of [`FloatingIpState`]. IPv4 addresses are numbers, and IPv6 addresses are text.
 #[derive(Message)]
 pub struct FloatingIpMessage {
     #[prost(fixed32, repeated, tag = "1")]
     held: Vec<u32>,
     #[prost(btree_map = "fixed32, string", tag = "2")]
     rejected: std::collections::BTreeMap<u32, String>,
+    #[prost(string, repeated, tag = "3")]
+    secondary_held: Vec<String>,
+    #[prost(btree_map = "string, string", tag = "4")]
+    secondary_rejected: std::collections::BTreeMap<String, String>,
 }
 
 /// A message from the supervisor with the changes since its previous one. The dataplane responds with one
@@ -130,6 +138,9 @@ pub struct SupervisorMessage {
     /// Whether pods that other nodes take for Ready are still starting after a reboot.
     #[prost(bool, tag = "7")]
     pub is_starting: bool,
+    /// Whether the node can forward IPv6 traffic; absent if the supervisor does not know.
+    #[prost(bool, optional, tag = "8")]
+    pub has_ipv6: Option<bool>,
 }
 
 /// A message from the dataplane to its supervisor with its activity since the previous report.
@@ -202,20 +213,36 @@ pub struct DataplaneHandoverState {
 
 impl From<&FloatingIpState> for FloatingIpMessage {
     fn from(floating: &FloatingIpState) -> Self {
-        Self {
-            held: floating.held.iter().map(|address| address.to_bits()).collect(),
-            rejected: floating.rejected.iter().map(|(address, why)| (address.to_bits(), why.clone())).collect(),
+        let mut message = Self::default();
+        for address in &floating.held {
+            match address {
+                IpAddr::V4(address) => message.held.push(address.to_bits()),
+                IpAddr::V6(address) => message.secondary_held.push(address.to_string()),
+            }
         }
+        for (address, why) in &floating.rejected {
+            match address {
+                IpAddr::V4(address) => message.rejected.insert(address.to_bits(), why.clone()),
+                IpAddr::V6(address) => message.secondary_rejected.insert(address.to_string(), why.clone()),
+            };
+        }
+        message
     }
 }
 
 impl From<FloatingIpMessage> for FloatingIpState {
-    fn from(status: FloatingIpMessage) -> Self {
-        Self {
-            held: status.held.into_iter().map(Into::into).collect(),
-            rejected: status.rejected.into_iter().map(|(address, why)| (address.into(), why)).collect(),
-            ..Self::default()
-        }
+    fn from(message: FloatingIpMessage) -> Self {
+        let from_bits = |bits: u32| IpAddr::V4(bits.into());
+        let parse = |text: String| text.parse::<IpAddr>().ok();
+
+        let mut state = Self::default();
+        state.held.extend(message.held.into_iter().map(from_bits));
+        state.held.extend(message.secondary_held.into_iter().filter_map(parse));
+        state.rejected.extend(message.rejected.into_iter().map(|(bits, why)| (from_bits(bits), why)));
+        state
+            .rejected
+            .extend(message.secondary_rejected.into_iter().filter_map(|(text, why)| Some((parse(text)?, why))));
+        state
     }
 }
 
@@ -236,6 +263,7 @@ pub fn diff_node_ports(old: &NodePorts, new: &NodePorts) -> Vec<ServicePortsMess
     let encode = |port: &ServiceHostPort| NodePortMessage {
         protocol: port.protocol.into(),
         number: port.number.into(),
+        is_ipv6: port.family == IpFamily::V6,
         target: port.target.map(|target| target.to_string()).unwrap_or_default(),
     };
     let changes = old.diff(new).map(|change| match change {
@@ -251,6 +279,7 @@ pub fn diff_node_ports(old: &NodePorts, new: &NodePorts) -> Vec<ServicePortsMess
 pub fn patch_node_ports(all: &mut NodePorts, changes: Vec<ServicePortsMessage>) {
     let decode = |port: &NodePortMessage| {
         Some(ServiceHostPort {
+            family: if port.is_ipv6 { IpFamily::V6 } else { IpFamily::V4 },
             protocol: port.protocol(),
             number: port.number.try_into().ok()?,
             target: port.target.parse().ok(),

@@ -100,7 +100,8 @@ pub async fn serve(
 ) -> Result<(), Error> {
     let handshake = protocol::receive_handshake(&mut supervisor).await;
     let (listeners, state) = handshake.map_err(Error::context("the handshake with `hactl run` failed"))?;
-    let sockets = listeners.to_async().map_err(Error::context("failed to use the listening sockets"))?;
+    let sockets: io::Result<Vec<_>> = listeners.families().map(|family| family.to_async()).collect();
+    let sockets = sockets.map_err(Error::context("failed to use the listening sockets"))?;
 
     let drain = Drain::default();
     let (hints, queued_hints) = Hints::channel();
@@ -165,6 +166,7 @@ struct DataplaneControlServer {
     node_ports: watch::Sender<NodePorts>,
     /// Whether the kernel has the node's rules. They outlive a supervisor, so this never becomes false again.
     has_rules: watch::Sender<bool>,
+    has_ipv6: watch::Sender<bool>,
     is_starting: watch::Sender<bool>,
     edge: watch::Sender<ingress::Status>,
     floating: watch::Sender<FloatingIpState>,
@@ -211,6 +213,7 @@ impl DataplaneControlServer {
             view,
             node_ports,
             has_rules: watch::Sender::new(!state.floating.held.is_empty()),
+            has_ipv6: watch::Sender::new(state.floating.held.iter().any(IpAddr::is_ipv6)),
             is_starting: watch::Sender::new(false),
             edge,
             floating: watch::Sender::new(state.floating),
@@ -231,7 +234,7 @@ impl DataplaneControlServer {
     }
 
     /// Starts the servers. `drain` tracks them too, so that a connection accepted at the last moment is waited for.
-    fn start_servers(&self, tasks: &Tasks, sockets: AsyncDataplaneListeners, drain: &Drain) {
+    fn start_servers(&self, tasks: &Tasks, families: Vec<AsyncDataplaneListeners>, drain: &Drain) {
         let (sender, avoided) = watch::channel(forward::AvoidedMasters::new());
         let tracker = forward::track_masters(self.view.subscribe(), self.feed_confirmations.subscribe(), sender);
         tasks.essential("dataplane-masters", tracker);
@@ -242,8 +245,6 @@ impl DataplaneControlServer {
             hints: self.hints.clone(),
             avoided,
         };
-        let api = forward::serve_api(channels, drain.connections.clone(), sockets.api);
-        tasks.essential("dataplane-api", drain.connections.track_future(api));
 
         let hints = passive::run(self.table.clone(), self.view.subscribe(), self.hints.clone(), self.problems.clone());
         tasks.essential("dataplane-hints", hints);
@@ -255,8 +256,12 @@ impl DataplaneControlServer {
             counters: self.dns.clone(),
             drain: drain.clone(),
         };
-        let dns = server.run(sockets.dns_udp, sockets.dns_tcp);
-        tasks.graceful().essential("dataplane-dns", drain.connections.track_future(dns));
+        for sockets in families {
+            let api = forward::serve_api(channels.clone(), drain.connections.clone(), sockets.api);
+            tasks.essential("dataplane-api", drain.connections.track_future(api));
+            let dns = server.clone().run(sockets.dns_udp, sockets.dns_tcp);
+            tasks.graceful().essential("dataplane-dns", drain.connections.track_future(dns));
+        }
     }
 
     /// Starts the supervisor of the edge process, which writes `edge`.
@@ -284,7 +289,7 @@ impl DataplaneControlServer {
             suspects: self.suspects.clone(),
             problems: self.problems.clone(),
         };
-        let detector = reachability::run(channels, self.node.node_name.clone(), self.listeners.gateway);
+        let detector = reachability::run(channels, self.node.node_name.clone(), self.listeners.primary.gateway);
         tasks.essential("dataplane-reachability", detector);
     }
 
@@ -295,6 +300,7 @@ impl DataplaneControlServer {
             view: self.view.subscribe(),
             feed_is_current: feed_is_current.subscribe(),
             has_rules: self.has_rules.subscribe(),
+            has_ipv6: self.has_ipv6.subscribe(),
             edge: self.edge.subscribe(),
             is_starting: self.is_starting.subscribe(),
             suspects: self.suspects.subscribe(),
@@ -381,6 +387,9 @@ impl DataplaneControlServer {
             self.port_servers.reconcile();
             if !update.rules_are_pending {
                 publish(&self.has_rules, true);
+            }
+            if let Some(has_ipv6) = update.has_ipv6 {
+                publish(&self.has_ipv6, has_ipv6);
             }
             publish(&self.is_starting, update.is_starting);
             if update.feed_is_current {

@@ -13,6 +13,7 @@ use base::backoff::Backoff;
 use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use objects::ip::{IpFamily, PerFamily};
 use rpc::link::ProxyLink;
 use rpc::node_problems::NodeProblemType;
 use tokio::io::AsyncReadExt as _;
@@ -21,7 +22,7 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::listeners::DataplaneListeners;
+use super::listeners::{DataplaneListeners, FamilyListeners};
 use super::protocol::{
     self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorMessage,
 };
@@ -55,8 +56,8 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of replaced dataplane processes that may drain at once. Each holds the whole network state in memory.
 const MAX_DRAINING_SERVERS: usize = 2;
 
-/// The gateway address and the ports at which the dataplane listens, or why it cannot. `None` until that is known.
-pub type DataplaneListenStatus = Option<Result<(IpAddr, DataplanePorts), Error>>;
+/// Each family's gateway address and the ports at which the dataplane listens, or why it cannot. Empty until known.
+pub type DataplaneListenStatus = PerFamily<Result<(IpAddr, DataplanePorts), Error>>;
 
 /// What the supervisor sends to the dataplane, and where it puts the reports.
 pub struct Channels {
@@ -91,9 +92,9 @@ pub struct DataplaneSupervisor {
     node: DataplaneNodeIdentity,
     binary: String,
     /// Duplicates of the server's sockets, for its successor.
-    listeners: Option<Arc<DataplaneListeners>>,
+    listeners: Option<DataplaneListeners>,
     server: Option<DataplaneConnection>,
-    /// The node ports' sockets of a server that runs another binary, until its successor starts.
+    /// The node ports' sockets of a server that must be replaced, until its successor starts.
     node_port_sockets: Vec<Arc<OwnedFd>>,
     /// The servers that this supervisor replaced, oldest first, each with its [`start_time`].
     draining: Vec<(Pid, u64)>,
@@ -130,7 +131,7 @@ impl DataplaneSupervisor {
             },
             // The inode of a running executable can be neither written to nor reused.
             binary: format!("{}:{}", executable.dev(), executable.ino()),
-            listeners: stored.map(Arc::new),
+            listeners: stored,
             server: None,
             node_port_sockets: Vec::new(),
             draining: Vec::new(),
@@ -160,7 +161,7 @@ impl DataplaneSupervisor {
             self.node_port_sockets = node_port_sockets;
         }
         tracing::info!(pid = pid.map(Pid::as_raw), same_binary = usable, "found a running dataplane");
-        self.listeners = Some(Arc::new(listeners));
+        self.listeners = Some(listeners);
         self.server = Some(DataplaneConnection {
             stream,
             pid,
@@ -180,7 +181,7 @@ impl DataplaneSupervisor {
         let is_pending = self.server.as_ref().is_some_and(|server| !server.usable);
         channels.link.dataplane.send_modify(|health| health.is_pending = is_pending);
         loop {
-            let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
+            let Some(address) = gateway_of(&self.config, &views.borrow_and_update(), IpFamily::V4) else {
                 if views.changed().await.is_err() {
                     return;
                 }
@@ -200,12 +201,9 @@ impl DataplaneSupervisor {
         }
     }
 
-    /// Keeps one server current until it fails or the node's gateway address changes.
+    /// Keeps one server current until it fails or needs other sockets. `address` is the IPv4 gateway.
     async fn supervise(&mut self, channels: &Channels, address: IpAddr) -> Result<(), Error> {
-        let listeners = self.listen(address).await.map_err(Error::context("listening for pods"));
-        let ports = listeners.as_ref().map(|listeners| (address, listeners.ports)).map_err(Error::clone);
-        publish(&channels.listening, Some(ports));
-        let listeners = listeners?;
+        let listeners = self.listen(channels, address).await?;
         let mut server = match self.server.take_if(|server| server.usable) {
             Some(server) => server,
             None => {
@@ -216,24 +214,57 @@ impl DataplaneSupervisor {
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
-        let moved = |view: &NetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
+        let moved = |view: &NetworkState| needs_other_sockets(&self.config, view, &channels.listening.borrow());
         let result = server.follow(channels, moved).await.inspect_err(|_| record_failure(channels));
         if result.as_ref().is_err_and(child::has_closed) {
             return Err(Error::DataplaneExited);
         }
-        self.server = Some(DataplaneConnection { usable: false, ..server });
+        self.server = Some(DataplaneConnection { usable: result.is_ok(), ..server });
         result.map_err(Error::context("it does not respond"))
     }
 
     /// Returns the existing sockets if they are bound to `address`, or else new ones.
-    async fn listen(&mut self, address: IpAddr) -> io::Result<Arc<DataplaneListeners>> {
-        let listeners = match self.listeners.clone().filter(|listeners| listeners.gateway == address) {
-            Some(listeners) => listeners,
-            None => {
-                self.server.iter_mut().for_each(|server| server.usable = false);
-                self.listeners.insert(Arc::new(DataplaneListeners::bind(address)?)).clone()
-            }
-        };
+    fn sockets_at(&self, address: IpAddr) -> Result<Arc<FamilyListeners>, Error> {
+        let mut existing = self.listeners.iter().flat_map(|listeners| listeners.families());
+        match existing.find(|family| family.gateway == address) {
+            Some(family) => Ok(family.clone()),
+            None => FamilyListeners::bind(address).map(Arc::new).map_err(Error::context("listening for pods")),
+        }
+    }
+
+    /// Marks a working server for replacement, and fetches its node ports' sockets with their queued connections.
+    async fn prepare_replacement(&mut self) -> io::Result<()> {
+        let Some(server) = self.server.as_mut().filter(|server| server.usable) else { return Ok(()) };
+        server.usable = false;
+        let Some((stream, _)) = connect(&self.data_dir).await? else { return Ok(()) };
+        server.stream = stream;
+        let (_, state) = with_timeout(HANDOVER_TIMEOUT_S, protocol::receive_handshake(&mut server.stream)).await?;
+        self.node_port_sockets = state.node_port_sockets;
+        Ok(())
+    }
+
+    /// Returns the sockets for the node's gateway addresses, and publishes their ports. Fails only for IPv4.
+    async fn listen(&mut self, channels: &Channels, address: IpAddr) -> Result<DataplaneListeners, Error> {
+        let old = self.listeners.as_ref().map(DataplaneListeners::gateways).unwrap_or_default();
+        // The feed of a master that does not know the IPv6 range yet takes no sockets away.
+        let secondary_address = gateway_of(&self.config, &channels.view.borrow(), IpFamily::V6);
+        let secondary = secondary_address.or(old.get(IpFamily::V6).copied()).map(|address| self.sockets_at(address));
+        let primary = self.sockets_at(address);
+
+        let mut status = DataplaneListenStatus::default();
+        for (family, sockets) in [(IpFamily::V4, Some(primary.clone())), (IpFamily::V6, secondary.clone())] {
+            *status.slot(family) = sockets.map(|bound| bound.map(|sockets| (sockets.gateway, sockets.ports)));
+        }
+        publish(&channels.listening, status);
+
+        let listeners = DataplaneListeners { primary: primary?, secondary: secondary.and_then(Result::ok) };
+        self.listeners = Some(listeners.clone());
+        if listeners.gateways() != old
+            && let Err(error) = self.prepare_replacement().await
+        {
+            tracing::warn!(%error, "failed to take over the node ports' sockets; the next dataplane binds its own");
+        }
+
         let stored = listeners.clone();
         if let Err(error) = blocking(move || systemd::store_listeners(&stored)).await {
             tracing::warn!(%error, "failed to put the dataplane's sockets into systemd's file descriptor store");
@@ -371,8 +402,29 @@ fn start_time(pid: Pid) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-fn gateway_of(config: &Config, view: &NetworkState) -> Option<IpAddr> {
-    network_config(config, view).map(|place| gateway(place.subnet))
+fn gateway_of(config: &Config, view: &NetworkState, family: IpFamily) -> Option<IpAddr> {
+    network_config(config, view, family).map(|place| gateway(place.subnet))
+}
+
+/// Returns whether the node has a gateway address without sockets. One that has failed counts once it can be bound.
+fn needs_other_sockets(config: &Config, view: &NetworkState, status: &DataplaneListenStatus) -> bool {
+    IpFamily::ALL.into_iter().any(|family| {
+        let Some(address) = gateway_of(config, view, family) else { return false };
+        match status.get(family) {
+            Some(Ok((bound, _))) => *bound != address,
+            Some(Err(_)) => FamilyListeners::bind(address).is_ok(),
+            None => true,
+        }
+    })
+}
+
+/// Returns whether the node can forward IPv6 traffic. Earlier rules outlive a restart and a failed update, which
+/// therefore decide nothing.
+fn has_ipv6(link: &ProxyLink) -> Option<bool> {
+    if link.secondary_error.borrow().is_some() {
+        return Some(false);
+    }
+    matches!(*link.secondary_enforced.borrow(), Some(Ok(_))).then_some(true)
 }
 
 impl DataplaneConnection {
@@ -381,9 +433,12 @@ impl DataplaneConnection {
         let mut views = channels.view.clone();
         let mut node_ports = channels.node_ports.clone();
         let mut collect_requests = false;
-        while !is_done(&self.view) {
+        loop {
             let update = self.next_update(channels, collect_requests).await;
             with_timeout(RESPONSE_TIMEOUT_S, self.exchange(channels, &update)).await?;
+            if is_done(&self.view) {
+                return Ok(());
+            }
             collect_requests = tokio::select! {
                 () = channels.requests.collection_requested.notified() => true,
                 Ok(()) = views.changed() => false,
@@ -395,7 +450,6 @@ impl DataplaneConnection {
                 },
             };
         }
-        Ok(())
     }
 
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
@@ -410,6 +464,7 @@ impl DataplaneConnection {
             feed_is_current: *channels.feed_is_current.borrow(),
             rules_are_pending: !matches!(*channels.link.pod_network.borrow(), Some(Ok(_))),
             is_starting: !channels.link.starting_pods.borrow().is_empty(),
+            has_ipv6: has_ipv6(&channels.link),
             collect_requests,
             debug_log: tracing::enabled!(tracing::Level::DEBUG),
         };

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
+use objects::ip::IpFamily;
 
-use super::listeners::{DataplaneListeners, NAMES};
+use super::listeners::{DataplaneListeners, stored_names};
 
 /// `SD_LISTEN_FDS_START`.
 const FIRST_DESCRIPTOR: RawFd = 3;
@@ -33,10 +34,14 @@ pub fn take_stored_listeners() -> Option<DataplaneListeners> {
         // SAFETY: systemd opened this descriptor for this very process, and `TAKEN` lets only one call own it.
         let descriptor = unsafe { OwnedFd::from_raw_fd(descriptor) };
         if fcntl(&descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).is_ok() {
-            passed.insert(name, descriptor);
+            passed.insert(name.to_owned(), descriptor);
         }
     }
-    DataplaneListeners::from_descriptors(NAMES.iter().map_while(|name| passed.remove(name)).collect())
+    let mut descriptors = Vec::new();
+    for family in IpFamily::ALL {
+        descriptors.extend(stored_names(family).iter().map_while(|name| passed.remove(name)));
+    }
+    DataplaneListeners::from_descriptors(descriptors)
         .inspect_err(|error| tracing::warn!(%error, "ignoring the sockets from systemd's file descriptor store"))
         .ok()
 }
@@ -65,7 +70,7 @@ pub fn store_listeners(listeners: &DataplaneListeners) -> io::Result<()> {
     let notify = |text: String, control: &[ControlMessage<'_>]| {
         sendmsg(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, Some(&address))
     };
-    for (name, descriptor) in NAMES.into_iter().zip(listeners.descriptors()) {
+    for (name, descriptor) in IpFamily::ALL.into_iter().flat_map(stored_names).zip(listeners.descriptors()) {
         notify(format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[])?;
         notify(format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), &[ControlMessage::ScmRights(&[descriptor])])?;
     }

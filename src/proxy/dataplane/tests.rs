@@ -1,21 +1,23 @@
 //! Tests of the server within one process, with the test as its supervisor. Real processes are in
 //! tests/e2e/network/restarts.rs.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
+use objects::ip::IpFamily;
 use rpc::pb::{self, feed_item::Item};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
-use super::listeners::DataplaneListeners;
+use super::listeners::{DataplaneListeners, FamilyListeners};
 use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, SupervisorMessage};
 use super::*;
 use crate::bench::{dns_query, service, slice};
 use crate::feed::network_state::NetworkState;
+use crate::floating::FloatingIpState;
 use crate::ports::{NodePorts, ServiceHostPort};
 use crate::reachability::Suspects;
 
@@ -68,11 +70,20 @@ fn view(revision: u64, address: &str) -> NetworkState {
     view
 }
 
+fn bind() -> DataplaneListeners {
+    let primary = FamilyListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    DataplaneListeners { primary: Arc::new(primary), secondary: None }
+}
+
 async fn resolve(port: u16) -> String {
-    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+    resolve_at(Ipv4Addr::LOCALHOST.into(), port).await
+}
+
+async fn resolve_at(address: IpAddr, port: u16) -> String {
+    let socket = UdpSocket::bind((address, 0)).await.expect("a socket");
     let mut bytes = Vec::with_capacity(512);
     let query = dns_query("web.a.svc.cluster.local.", RecordType::A).expect("a query");
-    socket.send_to(&query, (Ipv4Addr::LOCALHOST, port)).await.expect("sent");
+    socket.send_to(&query, (address, port)).await.expect("sent");
     tokio::time::timeout(TIMEOUT, socket.recv_buf(&mut bytes)).await.expect("in time").expect("a response");
     Message::from_vec(&bytes).expect("a message").answers.iter().map(|record| record.data.to_string()).collect()
 }
@@ -80,10 +91,10 @@ async fn resolve(port: u16) -> String {
 #[tokio::test]
 async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and_state() {
     let dir = LongDataDir::new();
-    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let listeners = bind();
     let old = view(1, "10.96.0.5");
     let new = view(2, "10.96.0.6");
-    let ports = listeners.ports;
+    let ports = listeners.primary.ports;
     let state = DataplaneHandoverState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
@@ -96,7 +107,7 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.6");
     let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
     let (listeners, state) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
-    assert_eq!((listeners.ports, &*state.binary), (ports, "first"));
+    assert_eq!((listeners.primary.ports, &*state.binary), (ports, "first"));
     assert!(old.or_newer(state.view).update_since(&new).is_none(), "an older checkpoint loses");
 
     drop(dir);
@@ -106,7 +117,7 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
 #[tokio::test]
 async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
     let dir = LongDataDir::new();
-    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let listeners = bind();
     let master = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let mut old_view = view(1, "10.96.0.5");
     let mut masters = slice(["127.0.0.1".to_owned()].into_iter());
@@ -118,13 +129,13 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
     old_view.set("slice/default/kubernetes/1", Some(Item::Slice(masters)));
     let (mut old_stream, old) =
         dir.start(&listeners, DataplaneHandoverState { view: old_view, ..Default::default() }).await;
-    let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, listeners.ports.api)).await.expect("connected");
+    let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, listeners.primary.ports.api)).await.expect("connected");
     let (mut forwarded, _) = master.accept().await.expect("accepted");
 
     let _new = dir.start(&listeners, DataplaneHandoverState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
     tokio::time::timeout(TIMEOUT, old_stream.read_u8()).await.expect("the old one notices").expect_err("closed");
     for _ in 0..20 {
-        assert_eq!(resolve(listeners.ports.dns_udp).await, "10.96.0.6");
+        assert_eq!(resolve(listeners.primary.ports.dns_udp).await, "10.96.0.6");
     }
     client.write_u8(7).await.expect("sent");
     assert_eq!(forwarded.read_u8().await.expect("still forwarded"), 7);
@@ -136,13 +147,17 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
 #[tokio::test]
 async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
     let dir = LongDataDir::new();
-    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let listeners = bind();
     let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
     socket.listen(8).expect("listening");
     let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
-    let port =
-        ServiceHostPort { protocol: pb::Protocol::Tcp, number: address.port(), target: backend.local_addr().ok() };
+    let port = ServiceHostPort {
+        family: IpFamily::V4,
+        protocol: pb::Protocol::Tcp,
+        number: address.port(),
+        target: backend.local_addr().ok(),
+    };
     let mut state = DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
     state.node_ports.insert("a/web".into(), [port].into());
 
@@ -155,8 +170,35 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
 }
 
 #[tokio::test]
+async fn a_server_serves_and_hands_over_the_sockets_of_both_families() {
+    let dir = LongDataDir::new();
+    let secondary = FamilyListeners::bind(Ipv6Addr::LOCALHOST.into()).expect("bound");
+    let listeners = DataplaneListeners { secondary: Some(Arc::new(secondary)), ..bind() };
+    let state = DataplaneHandoverState { view: view(1, "10.96.0.5"), ..Default::default() };
+    let _server = dir.start(&listeners, state).await;
+
+    let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
+    let (received, _) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
+    assert_eq!(received.gateways(), listeners.gateways());
+    for (old, new) in listeners.families().zip(received.families()) {
+        assert_eq!(old.ports, new.ports);
+        assert_eq!(resolve_at(new.gateway, new.ports.dns_udp).await, "10.96.0.5");
+    }
+}
+
+#[test]
+fn floating_addresses_of_both_families_are_handed_over() {
+    let mut state = FloatingIpState::default();
+    for (held, rejected) in [("192.0.2.1", "192.0.2.2"), ("fd00::1", "fd00::2")] {
+        state.held.insert(held.parse().expect("an address"));
+        state.rejected.insert(rejected.parse().expect("an address"), "in use".into());
+    }
+    assert_eq!(FloatingIpState::from(protocol::FloatingIpMessage::from(&state)), state);
+}
+
+#[tokio::test]
 async fn the_handshake_carries_the_suspects() {
-    let listeners = DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound");
+    let listeners = bind();
     let (mut ours, mut theirs) = UnixStream::pair().expect("a pair");
     let state = DataplaneHandoverState { suspects: Suspects::from_iter(["b"]), ..Default::default() };
 
@@ -198,6 +240,7 @@ fn only_a_few_reachable_nodes_record_an_event_about_a_suspect() {
 #[test]
 fn patching_with_a_node_port_diff_yields_the_new_ports() {
     let port = |number, leads_to: Option<SocketAddr>| ServiceHostPort {
+        family: if leads_to.is_some() { IpFamily::V4 } else { IpFamily::V6 },
         protocol: pb::Protocol::Udp,
         number,
         target: leads_to,

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use hickory_proto::rr::rdata::{CNAME, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::pb::{self, feed_item::Item};
 
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
@@ -124,16 +125,17 @@ fn service_records(
 ) -> Option<Vec<RData>> {
     let service = view.service(name)?;
     let addresses = |of: &dyn Fn(&pb::Endpoint) -> bool| {
-        let mut ready = Vec::from_iter(view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint)));
-        if service.hides_unreachable {
-            suspects.avoid(&mut ready, |endpoint| endpoint.node.as_str());
+        let ready = view.endpoints(name).filter(|endpoint| endpoint.ready && of(endpoint));
+        let ready = Vec::from_iter(ready.filter_map(|one| Some((one.address.parse::<IpAddr>().ok()?, one))));
+        let mut addresses = BTreeSet::<IpAddr>::new();
+        for family in IpFamily::ALL {
+            let mut ready = Vec::from_iter(ready.iter().copied().filter(|(ip, _)| IpFamily::of(*ip) == family));
+            if service.hides_unreachable {
+                suspects.avoid(&mut ready, |(_, endpoint)| endpoint.node.as_str());
+            }
+            addresses.extend(ready.into_iter().map(|(address, _)| address));
         }
-        non_empty(
-            BTreeSet::<IpAddr>::from_iter(ready.iter().filter_map(|one| one.address.parse().ok()))
-                .into_iter()
-                .map(RData::from)
-                .collect(),
-        )
+        non_empty(addresses.into_iter().map(RData::from).collect())
     };
     match below {
         [] if !service.external_name.is_empty() => Some(vec![alias(&service.external_name)?]),
@@ -174,17 +176,22 @@ fn srv_records(
     if service.hides_unreachable {
         suspects.avoid(&mut ready, |(_, endpoint)| endpoint.node.as_str());
     }
+    // A pod with a hostname has the same record in both families.
+    let mut seen = BTreeSet::new();
+    ready.retain(|(target, endpoint)| seen.insert((target.port(), host(endpoint))));
     ready.into_iter().filter_map(|(target, endpoint)| server(target.port(), Some(endpoint))).collect()
 }
 
 /// Returns the PTR records of `address`, or `None` if it is outside the cluster's pod and Service CIDRs.
 fn ptr_records(view: &NetworkState, address: IpAddr) -> Option<Vec<RData>> {
     let cluster = view.cluster()?;
-    [&cluster.pods, &cluster.services]
+    [&cluster.pods, &cluster.services, &cluster.secondary_pods, &cluster.secondary_services]
         .iter()
         .find(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&address)))?;
-    let has_it =
-        |item: &Item| matches!(item, Item::Service(service) if service.cluster_ips.contains(&address.to_string()));
+    let has_it = |item: &Item| match item {
+        Item::Service(service) => parse_valid::<IpAddr>(&service.cluster_ips).any(|own| own == address),
+        _ => false,
+    };
     let services = view
         .lookup(ServiceIndexKey::Address(address))
         .filter(|(_, item)| has_it(item))

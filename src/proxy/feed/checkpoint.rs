@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use super::network_state::NetworkState;
 use crate::Error;
 
+const FILE: &str = "proxy/feed";
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Average write rate of feed checkpoints, in bytes per second. A large feed is therefore saved less often.
@@ -30,7 +31,15 @@ impl FeedCheckpoint {
     pub fn open(data_dir: &Path) -> Result<Self, Error> {
         let key = FileEncryptionKey::load_or_create(&data_dir.join("proxy/key"))
             .map_err(Error::context("failed to load the proxy's checkpoint key"))?;
-        Ok(Self { file: data_dir.join("proxy/feed"), key })
+        Ok(Self { file: data_dir.join(FILE), key })
+    }
+
+    /// Reads the network state in `data_dir` without creating a key for a node that has no checkpoint. Blocks.
+    pub fn read(data_dir: &Path) -> Result<NetworkState, Error> {
+        if !data_dir.join(FILE).exists() {
+            return Ok(NetworkState::default());
+        }
+        Ok(Self::open(data_dir)?.load())
     }
 
     /// Reads the checkpointed network state. Returns an empty state if the file is missing or corrupt. Blocks.

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
+use ipnet::IpNet;
+use objects::ip::IpFamily;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 use rpc::resume::{BucketDigests, bucket_of};
@@ -49,6 +51,22 @@ impl ServiceIndexKey {
 /// Parses each string and skips the invalid ones, so that unparsed text from the feed never reaches the kernel.
 pub fn parse_valid<T: std::str::FromStr>(texts: &[String]) -> impl Iterator<Item = T> {
     texts.iter().filter_map(|text| text.parse().ok())
+}
+
+/// Returns a node's pod CIDR in one family.
+pub fn node_subnet(node: &pb::NodeNetwork, family: IpFamily) -> Option<IpNet> {
+    let subnets = [&node.subnet, &node.secondary_subnet].into_iter().filter_map(|text| text.parse::<IpNet>().ok());
+    subnets.map(|subnet| subnet.trunc()).find(|subnet| IpFamily::of(subnet.addr()) == family)
+}
+
+/// Returns the address of a node's machine in one family.
+pub fn node_address(node: &pb::NodeNetwork, family: IpFamily) -> Option<IpAddr> {
+    [&node.address, &node.secondary_address].into_iter().find_map(|text| parse_in_family(text, family))
+}
+
+/// Parses an address. Returns `None` if it is invalid or of the other family.
+pub fn parse_in_family(text: &str, family: IpFamily) -> Option<IpAddr> {
+    text.parse::<IpAddr>().ok().filter(|address| IpFamily::of(*address) == family)
 }
 
 fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
@@ -155,12 +173,14 @@ impl NetworkState {
         keys.filter_map(|(_, key)| Some((service_of(key)?, &**self.items.get(key)?)))
     }
 
-    /// Returns the Services that have the floating address of the Service `name`, including itself.
+    /// Returns the Services that have a floating address of the Service `name`, including itself, once per address.
     pub fn sharers<'a>(&'a self, name: &str) -> impl Iterator<Item = (&'a str, &'a pb::Service)> + use<'a> {
         let floating = self.service(name).map_or(&[][..], |service| &service.floating_ips);
         let items = parse_valid(floating).flat_map(|address| self.lookup(ServiceIndexKey::Address(address)));
         items.filter_map(move |(name, item)| match item {
-            Item::Service(service) if service.floating_ips == floating => Some((name, service)),
+            Item::Service(service) if service.floating_ips.iter().any(|one| floating.contains(one)) => {
+                Some((name, service))
+            }
             _ => None,
         })
     }
@@ -169,7 +189,12 @@ impl NetworkState {
     pub fn endpoints_at(&self, address: IpAddr) -> impl Iterator<Item = (&str, &pb::Endpoint)> {
         let text = address.to_string();
         self.lookup(ServiceIndexKey::Address(address)).filter_map(move |(service, item)| match item {
-            Item::Slice(slice) => Some((service, slice.endpoints.iter().find(|one| one.address == text)?)),
+            Item::Slice(slice) => {
+                let canonical = slice.endpoints.iter().find(|one| one.address == text);
+                // An IPv6 address has other spellings, which are rare and slower to compare.
+                let other = || slice.endpoints.iter().find(|one| one.address.parse::<IpAddr>() == Ok(address));
+                Some((service, canonical.or_else(other)?))
+            }
             _ => None,
         })
     }
@@ -327,6 +352,15 @@ impl NetworkState {
 pub struct PortIndex<'a>(BTreeMap<(&'a str, i32), Vec<(u16, &'a pb::Slice)>>);
 
 impl<'a> PortIndex<'a> {
+    /// Keeps the slices of one family, so that the others do not count towards a limit.
+    pub fn in_family(mut self, family: IpFamily) -> Self {
+        let is_in_family = |endpoint: &pb::Endpoint| parse_in_family(&endpoint.address, family).is_some();
+        for slices in self.0.values_mut() {
+            slices.retain(|(_, slice)| slice.endpoints.first().is_some_and(is_in_family));
+        }
+        self
+    }
+
     /// Returns at most `limit` targets of a port that are ready or draining.
     pub fn targets(&self, port: &'a pb::Port, limit: usize) -> Vec<(SocketAddr, &'a pb::Endpoint)> {
         let slices = self.0.get(&(port.name.as_str(), port.protocol)).into_iter().flatten();

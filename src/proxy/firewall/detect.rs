@@ -3,6 +3,7 @@
 use std::fmt;
 
 use futures::future::BoxFuture;
+use objects::ip::IpFamily;
 
 use super::plan;
 use super::ruleset::{self, Backend, FirewallTable, NetfilterHook};
@@ -60,11 +61,11 @@ impl fmt::Display for HostFirewall {
     }
 }
 
-/// Returns the firewall that filters this host's incoming connections, judging by the rules in the kernel.
+/// Returns the firewall that filters this host's incoming connections of `family`, judging by the rules in the kernel.
 ///
 /// Returns `None` if there is none, or if the rules cannot be read, which needs root. Runs a few short processes.
-pub fn detect() -> BoxFuture<'static, Option<HostFirewall>> {
-    Box::pin(async { Some(closed_ports(Vec::new()).await?.0) })
+pub fn detect(family: IpFamily) -> BoxFuture<'static, Option<HostFirewall>> {
+    Box::pin(async move { Some(closed_ports(family, Vec::new()).await?.0) })
 }
 
 /// A port number and `tcp` or `udp`.
@@ -72,10 +73,11 @@ pub type PortAndProtocol = (u16, &'static str);
 
 /// Returns the firewall like [`detect`], with those of `ports` that its rules appear to block.
 pub fn closed_ports(
+    family: IpFamily,
     mut ports: Vec<PortAndProtocol>,
 ) -> BoxFuture<'static, Option<(HostFirewall, Vec<PortAndProtocol>)>> {
     Box::pin(async move {
-        let (mut tables, listed) = ruleset::read().await;
+        let (mut tables, listed) = ruleset::read(family).await;
         if let Err(error) = listed {
             tracing::debug!(%error, "failed to read a table of the host firewall");
         }
@@ -93,7 +95,7 @@ pub(super) fn identify(tables: &[FirewallTable]) -> Option<HostFirewall> {
         return Some(HostFirewall::Firewalld);
     }
     // `ufw disable` deletes this chain and leaves some others.
-    if has_chain("ufw-user-input") {
+    if has_chain("ufw-user-input") || has_chain("ufw6-user-input") {
         return Some(HostFirewall::Ufw);
     }
     tables.iter().find_map(|table| {

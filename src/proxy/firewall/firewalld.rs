@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 use base::task::{self, blocking};
 use ipnet::IpNet;
+use objects::ip::IpFamily;
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::command;
 use super::ruleset::FirewallTable;
@@ -22,14 +24,18 @@ use crate::tables::NodeNetworkConfig;
 const CONFIG_DIR: &str = "/etc/firewalld";
 const FIREWALL_CMD: &str = "firewall-cmd";
 
+/// Held until a reload has restored the runtime settings, which the other family's reload would otherwise lose.
+static RELOAD: Mutex<()> = Mutex::const_new(());
+
 /// Whether this is firewalld's table, and only firewalld may change it.
 pub fn owns(table: &FirewallTable) -> bool {
     table.name == "firewalld" && table.is_locked
 }
 
 /// Returns the name of the node's zone. The policy has the suffix `-fw`, and firewalld allows 17 characters.
-fn object_name(bridge: &str) -> String {
-    format!("hactl-{}", bridge.get(bridge.len().saturating_sub(7)..).unwrap_or(bridge))
+fn object_name(bridge: &str, family: IpFamily) -> String {
+    let suffix = if family == IpFamily::V4 { "" } else { "6" };
+    format!("hactl-{}{suffix}", bridge.get(bridge.len().saturating_sub(7)..).unwrap_or(bridge))
 }
 
 /// Returns the files of the zone and the policy. They must have different names, because each zone implies a policy.
@@ -48,7 +54,7 @@ pub struct FirewalldPolicy {
 impl FirewalldPolicy {
     /// Creates the firewalld configuration for this node's bridge and pod CIDR. Nothing is written yet.
     pub fn new(network: &NodeNetworkConfig) -> Self {
-        Self { name: object_name(&network.bridge), subnet: network.subnet, has_reloaded: false }
+        Self { name: object_name(&network.bridge, network.family()), subnet: network.subnet, has_reloaded: false }
     }
 
     /// Returns the contents of the files of [`paths`].
@@ -57,6 +63,7 @@ impl FirewalldPolicy {
     /// and its low precedence leaves the bridge in Docker's zone if it is there.
     fn files(&self) -> [String; 2] {
         let subnet = self.subnet;
+        let family = IpFamily::of(subnet.addr()).name().to_ascii_lowercase();
         let description = "<description>Pods of this node. Managed by hactl.</description>";
         let zone = format!(
             r#"<zone ingress-priority="1000" egress-priority="1000">
@@ -70,8 +77,8 @@ impl FirewalldPolicy {
   {description}
   <ingress-zone name="ANY"/>
   <egress-zone name="ANY"/>
-  <rule family="ipv4"><source address="{subnet}"/><accept/></rule>
-  <rule family="ipv4"><destination address="{subnet}"/><accept/></rule>
+  <rule family="{family}"><source address="{subnet}"/><accept/></rule>
+  <rule family="{family}"><destination address="{subnet}"/><accept/></rule>
 </policy>
 "#
         );
@@ -96,6 +103,7 @@ impl FirewalldPolicy {
         if self.is_effective(table) {
             return Ok(());
         }
+        let lock = RELOAD.lock().await;
         // The table is incomplete while another program reloads firewalld. The daemon responds only after the reload.
         let policies = command::output(FIREWALL_CMD, &["--list-all-policies"]).await?;
         if policies.contains(&format!("{}-fw", self.name)) && policies.contains(&self.subnet.to_string()) {
@@ -108,13 +116,13 @@ impl FirewalldPolicy {
         self.has_reloaded = true;
         tracing::info!(zone = self.name, "reloading firewalld to activate the policy for pods");
         // The task outlives a cancellation, which would otherwise lose the runtime settings.
-        task::spawn("firewalld-reload", reload(before)).await.map_err(Error::context("reloading firewalld"))?
+        task::spawn("firewalld-reload", reload(before, lock)).await.map_err(Error::context("reloading firewalld"))?
     }
 }
 
 /// Reloads firewalld and restores the zones' runtime settings, which a reload discards. `before` is the listing of all
 /// zones.
-async fn reload(before: String) -> Result<(), Error> {
+async fn reload(before: String, _lock: MutexGuard<'static, ()>) -> Result<(), Error> {
     command::output(FIREWALL_CMD, &["--reload"]).await?;
     let after = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
     let mut result = Ok(());
@@ -183,8 +191,8 @@ async fn write_if_changed(path: &Path, contents: &str) -> io::Result<()> {
 }
 
 /// Removes the node's zone and policy. A running firewalld keeps their empty shells until its next reload.
-pub async fn remove(bridge: &str, is_running: bool) -> Result<(), Error> {
-    let name = object_name(bridge);
+pub async fn remove(bridge: &str, family: IpFamily, is_running: bool) -> Result<(), Error> {
+    let name = object_name(bridge, family);
     for path in paths(&name) {
         match tokio::fs::remove_file(&path).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::context(path.display())(error)),

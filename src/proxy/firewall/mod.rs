@@ -23,6 +23,7 @@ mod tests;
 
 use std::time::Duration;
 
+use objects::ip::IpFamily;
 use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::Notify;
 
@@ -43,11 +44,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A single pass may fail because the firewall is being reloaded, so only this many failures in a row are reported.
 const FAILURE_THRESHOLD: u32 = 3;
 
-/// Keeps the exceptions for this node in place, and raises `FirewallProblem` while it cannot. Never returns.
+/// Keeps the exceptions for one family in place, and raises `FirewallProblem` while it cannot. Never returns.
 ///
 /// `changed` must be notified when another program changes nftables.
 pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblemRegistry) {
     let mut firewalld = firewalld::FirewalldPolicy::new(network);
+    let problems = problems.about(network.family().name());
     let mut failures = 0_u32;
     loop {
         match reconcile(network, &mut firewalld).await {
@@ -69,7 +71,7 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
             }
         }
         tokio::time::sleep(MIN_INTERVAL).await;
-        let must_poll = failures > 0 || !ruleset::legacy_tables().await.is_empty();
+        let must_poll = failures > 0 || !ruleset::legacy_tables(network.family()).await.is_empty();
         tokio::select! {
             () = changed.notified() => {}
             () = tokio::time::sleep(if must_poll { POLL_INTERVAL } else { RESYNC_INTERVAL }) => {}
@@ -80,7 +82,7 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
 /// Makes one pass over all tables. A table that fails does not keep the others from being handled.
 async fn reconcile(network: &NodeNetworkConfig, firewalld: &mut firewalld::FirewalldPolicy) -> Result<(), Error> {
     let comment = table_name(&network.bridge);
-    let (mut tables, mut result) = ruleset::read().await;
+    let (mut tables, mut result) = ruleset::read(network.family()).await;
     // firewalld comes last because it is slow.
     tables.sort_by_key(firewalld::owns);
     for table in &tables {
@@ -97,12 +99,20 @@ async fn reconcile(network: &NodeNetworkConfig, firewalld: &mut firewalld::Firew
 
 /// Removes everything that [`run`] has added for the node with this bridge.
 pub(crate) async fn remove(bridge: &str) -> Result<(), Error> {
-    let (tables, listed) = ruleset::read().await;
+    let mut result = Ok(());
+    for family in IpFamily::ALL {
+        result = result.and(remove_family(bridge, family).await);
+    }
+    result
+}
+
+async fn remove_family(bridge: &str, family: IpFamily) -> Result<(), Error> {
+    let (tables, listed) = ruleset::read(family).await;
     if let Err(error) = listed {
         // Rules cannot have been added to a table that cannot be read.
         tracing::debug!(%error, "failed to read a table of the host firewall");
     }
-    let mut result = firewalld::remove(bridge, tables.iter().any(firewalld::owns)).await;
+    let mut result = firewalld::remove(bridge, family, tables.iter().any(firewalld::owns)).await;
     for table in &tables {
         for edit in plan::remove_exceptions(table, &table_name(bridge)) {
             result = result.and(apply(table, &edit).await);

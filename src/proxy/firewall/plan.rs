@@ -15,8 +15,8 @@ use crate::tables::ADMITTED;
 /// Docker evaluates this chain before its own rules and never flushes it, so an exception here survives a restart of
 /// Docker.
 const DOCKER_USER: &str = "DOCKER-USER";
-/// The words with which nft and iptables match an address or a port.
-const SELECTORS: [&str; 14] = [
+/// The words with which nft and iptables match an address, a port, or the IPv6 routing header that ufw drops first.
+const SELECTORS: [&str; 15] = [
     "saddr",
     "daddr",
     "sport",
@@ -31,15 +31,18 @@ const SELECTORS: [&str; 14] = [
     "--match-set",
     "--src-range",
     "--dst-range",
+    "--rt-type",
 ];
 
 /// The packets that hactl's exception in the host firewall accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllowRule {
     /// Connections that hactl's table has marked.
     Admitted,
     /// Packets for this node's pods. Docker's raw rules run before connection tracking, where there is no mark.
     Destination(IpNet),
+    /// Neighbour discovery from the pod bridge or, if `is_output`, to it. It is not tracked, and so has no mark.
+    NeighbourDiscovery { bridge: String, is_output: bool },
 }
 
 /// One change to a table of the host firewall.
@@ -62,6 +65,10 @@ impl FirewallEdit {
                 let matches = match exception {
                     AllowRule::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
                     AllowRule::Destination(subnet) => format!("-d {subnet}"),
+                    AllowRule::NeighbourDiscovery { bridge, is_output } => {
+                        let interface = if *is_output { "-o" } else { "-i" };
+                        format!("{interface} {bridge} -p ipv6-icmp -m conntrack --ctstate UNTRACKED")
+                    }
                 };
                 format!("-w 10 -t {name} {location} {matches} -m comment --comment {comment} -j ACCEPT")
             }
@@ -77,6 +84,10 @@ impl FirewallEdit {
                 let matches = match exception {
                     AllowRule::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
                     AllowRule::Destination(subnet) => format!("ip daddr {subnet}"),
+                    AllowRule::NeighbourDiscovery { bridge, is_output } => {
+                        let interface = if *is_output { "oifname" } else { "iifname" };
+                        format!("{interface} \"{bridge}\" meta l4proto 58 ct state untracked")
+                    }
                 };
                 format!("{location} {matches} accept comment \"{comment}\"")
             }
@@ -207,51 +218,86 @@ fn delete(chain: &FirewallChain, rule: &FirewallRule) -> FirewallEdit {
 }
 
 /// Returns the edits after which the table lets the cluster's traffic pass. `comment` identifies this node's
-/// exceptions.
+/// exceptions, and `subnet` is its pod CIDR in the family for which the table was read.
 ///
 /// An exception that is no longer needed stays, so that it is in place if the firewall returns while hactl is not
 /// running.
 pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet: IpNet) -> Vec<FirewallEdit> {
+    let is_ipv4 = subnet.addr().is_ipv4();
+    // In a table for both families, the exception for IPv4 also accepts the marked connections of IPv6.
+    let is_shared = matches!(&table.backend, Backend::Nftables { family } if family == "inet");
+
     let mut edits = Vec::new();
     for chain in &table.chains {
-        let (exception, limit) = match chain.hook {
-            Some(NetfilterHook::Prerouting) => {
-                (AllowRule::Destination(subnet), chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)))
-            }
-            Some(_) => (AllowRule::Admitted, first_default_deny(table, chain)),
-            None if chain.name == DOCKER_USER => {
-                (AllowRule::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
-            }
-            None => continue,
+        let limit = match chain.hook {
+            // Docker does not know the pods' IPv6 addresses.
+            Some(NetfilterHook::Prerouting) if !is_ipv4 => None,
+            Some(NetfilterHook::Prerouting) => chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)),
+            Some(_) => first_default_deny(table, chain),
+            None if chain.name == DOCKER_USER => Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())),
+            None => None,
         };
         let Some(limit) = limit else { continue };
-        let is_current =
-            |rule: &FirewallRule| exception == AllowRule::Admitted || rule.text.contains(&subnet.to_string());
-        // Only the owner of a locked table can add the exception, and it has no reason to use the comment.
-        let is_by_owner = |rule: &FirewallRule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
-        if chain.rules.iter().take(limit).any(|rule| (is_own(rule, comment) && is_current(rule)) || is_by_owner(rule)) {
-            continue;
+
+        if chain.hook == Some(NetfilterHook::Prerouting) {
+            edits.extend(place(table, chain, limit, AllowRule::Destination(subnet), comment));
+        } else if is_ipv4 || !is_shared {
+            edits.extend(place(table, chain, limit, AllowRule::Admitted, comment));
         }
-        // Docker ends its user chain with a RETURN, and appends to its raw chain.
-        let index = if matches!(chain.hook, None | Some(NetfilterHook::Prerouting)) { 0 } else { limit };
-        edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
-        let before = match table.backend {
-            // All deleted rules come after `index`, so the position stays valid.
-            Backend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
-            Backend::Nftables { .. } => {
-                chain.rules.iter().skip(index).find(|rule| !is_own(rule, comment)).map(|rule| rule.id)
-            }
-        };
-        edits.push(FirewallEdit::Insert { chain: chain.name.clone(), before, exception, comment: comment.to_owned() });
+        if !is_ipv4 {
+            let is_output = chain.hook == Some(NetfilterHook::Output);
+            let exception = AllowRule::NeighbourDiscovery { bridge: bridge.to_owned(), is_output };
+            edits.extend(place(table, chain, limit, exception, &discovery_comment(comment)));
+        }
     }
+    edits
+}
+
+/// Returns the comment of the exception for neighbour discovery.
+fn discovery_comment(comment: &str) -> String {
+    format!("{comment}-nd")
+}
+
+/// Returns the edits after which the chain has the exception before the rule at the index `limit`.
+fn place(
+    table: &FirewallTable,
+    chain: &FirewallChain,
+    limit: usize,
+    exception: AllowRule,
+    comment: &str,
+) -> Vec<FirewallEdit> {
+    let is_current = |rule: &FirewallRule| match &exception {
+        AllowRule::Destination(subnet) => rule.text.contains(&subnet.to_string()),
+        _ => true,
+    };
+    // Only the owner of a locked table can add the exception, and it has no reason to use the comment.
+    let is_by_owner = |rule: &FirewallRule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
+    if chain.rules.iter().take(limit).any(|rule| (is_own(rule, comment) && is_current(rule)) || is_by_owner(rule)) {
+        return Vec::new();
+    }
+
+    // Docker ends its user chain with a RETURN, and appends to its raw chain.
+    let index = if matches!(chain.hook, None | Some(NetfilterHook::Prerouting)) { 0 } else { limit };
+    let mut edits =
+        Vec::from_iter(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
+    let before = match table.backend {
+        // All deleted rules come after `index`, so the position stays valid.
+        Backend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
+        Backend::Nftables { .. } => {
+            chain.rules.iter().skip(index).find(|rule| !is_own(rule, comment)).map(|rule| rule.id)
+        }
+    };
+    edits.push(FirewallEdit::Insert { chain: chain.name.clone(), before, exception, comment: comment.to_owned() });
     edits
 }
 
 /// Returns the edits that remove this node's exceptions from the table.
 pub fn remove_exceptions(table: &FirewallTable, comment: &str) -> Vec<FirewallEdit> {
     let mut edits = Vec::new();
+    let discovery = discovery_comment(comment);
     for chain in &table.chains {
-        edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
+        let own = chain.rules.iter().filter(|rule| is_own(rule, comment) || is_own(rule, &discovery));
+        edits.extend(own.map(|rule| delete(chain, rule)));
     }
     edits
 }

@@ -1,10 +1,11 @@
 //! Reads the filter rules of other programs from nftables and from both variants of iptables.
 
+use objects::ip::IpFamily;
+
 use super::command;
 use crate::Error;
+use crate::tables::family_keyword;
 
-/// Lists the tables of legacy iptables. Asking the tool about any other table would create it.
-const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
 /// The iptables tables in which firewalls and Docker drop packets.
 const IPTABLES_TABLES: [&str; 2] = ["filter", "raw"];
 /// The chains of those tables that may get an exception.
@@ -144,17 +145,32 @@ impl FirewallTable {
 }
 
 /// Returns the tables of legacy iptables that exist and may drop packets.
-pub async fn legacy_tables() -> Vec<&'static str> {
+pub async fn legacy_tables(family: IpFamily) -> Vec<&'static str> {
+    // Asking the tool about a table that this file does not list would create it.
+    let path = format!("/proc/thread-self/net/{}_tables_names", family_keyword(family));
     // The file is missing on a kernel that has not loaded legacy iptables.
-    let names = tokio::fs::read_to_string(LEGACY_TABLES).await.unwrap_or_default();
+    let names = tokio::fs::read_to_string(path).await.unwrap_or_default();
     IPTABLES_TABLES.into_iter().filter(|table| names.lines().any(|name| name == *table)).collect()
 }
 
+/// The kernel interface that a build of iptables uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Nft,
+    Legacy,
+}
+
 /// Returns the program for one variant of iptables, which some systems install only under the plain name.
-async fn iptables_program(variant: &'static str) -> Option<&'static str> {
-    for program in [variant, "iptables"] {
+async fn iptables_program(family: IpFamily, variant: Variant) -> Option<&'static str> {
+    let programs = match (family, variant) {
+        (IpFamily::V4, Variant::Nft) => ["iptables-nft", "iptables"],
+        (IpFamily::V4, Variant::Legacy) => ["iptables-legacy", "iptables"],
+        (IpFamily::V6, Variant::Nft) => ["ip6tables-nft", "ip6tables"],
+        (IpFamily::V6, Variant::Legacy) => ["ip6tables-legacy", "ip6tables"],
+    };
+    for program in programs {
         let version = command::output(program, &["--version"]).await;
-        if version.is_ok_and(|version| version.contains("nf_tables") == (variant == "iptables-nft")) {
+        if version.is_ok_and(|version| version.contains("nf_tables") == (variant == Variant::Nft)) {
             return Some(program);
         }
     }
@@ -176,9 +192,9 @@ async fn list_iptables(program: &str, table: &str, chain: Option<&str>) -> Resul
 async fn read_nftables(family: &str, name: &str, tables: &mut Vec<FirewallTable>) -> Result<(), Error> {
     let listing = command::output("nft", &["--handle", "--terse", "list", "table", family, name]).await?;
     let mut table = FirewallTable::parse_nftables(family, name, &listing);
-    if family == "ip"
+    if let Some(family) = IpFamily::ALL.into_iter().find(|known| family_keyword(*known) == family)
         && IPTABLES_TABLES.contains(&name)
-        && let Some(program) = iptables_program("iptables-nft").await
+        && let Some(program) = iptables_program(family, Variant::Nft).await
     {
         let mut listing = list_iptables(program, name, None).await?.unwrap_or_default();
         // A table that is shared with native chains can be read only chain by chain.
@@ -197,8 +213,8 @@ async fn read_nftables(family: &str, name: &str, tables: &mut Vec<FirewallTable>
     Ok(())
 }
 
-/// Returns all foreign tables that filter IPv4 and could be read, and the first error.
-pub async fn read() -> (Vec<FirewallTable>, Result<(), Error>) {
+/// Returns all foreign tables that filter `family` and could be read, and the first error.
+pub async fn read(family: IpFamily) -> (Vec<FirewallTable>, Result<(), Error>) {
     let mut tables = Vec::new();
     let (names, mut result) = match command::output("nft", &["list", "tables"]).await {
         Ok(names) => (names, Ok(())),
@@ -206,17 +222,20 @@ pub async fn read() -> (Vec<FirewallTable>, Result<(), Error>) {
     };
     for line in names.lines() {
         let words = Vec::from_iter(line.split(' '));
-        let ["table", family @ ("ip" | "inet"), name, ..] = words[..] else { continue };
-        let is_for_translation = family == "ip" && matches!(name, "nat" | "mangle");
+        let ["table", keyword, name, ..] = words[..] else { continue };
+        if keyword != "inet" && keyword != family_keyword(family) {
+            continue;
+        }
+        let is_for_translation = keyword != "inet" && matches!(name, "nat" | "mangle");
         // firewalld has this table only during a reload and in panic mode, which is meant to stop everything.
         let is_lockdown = name == "firewalld_policy_drop";
         if !name.starts_with("hactl-") && !is_for_translation && !is_lockdown {
-            result = result.and(read_nftables(family, name, &mut tables).await);
+            result = result.and(read_nftables(keyword, name, &mut tables).await);
         }
     }
-    for name in legacy_tables().await {
+    for name in legacy_tables(family).await {
         // A host without the tool has such tables when a container has loaded the module, and they are empty.
-        let Some(program) = iptables_program("iptables-legacy").await else { break };
+        let Some(program) = iptables_program(family, Variant::Legacy).await else { break };
         match list_iptables(program, name, None).await {
             Ok(listing) => tables.extend(listing.map(|listing| FirewallTable::parse_iptables(program, name, &listing))),
             Err(error) => result = result.and(Err(error)),

@@ -38,11 +38,14 @@ fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
     thread.join().expect("the test passes");
 }
 
-/// Reconciles, and checks that a second pass would change nothing.
 async fn open() {
-    let network = network_config();
+    open_for(network_config()).await;
+}
+
+/// Reconciles, and checks that a second pass would change nothing.
+async fn open_for(network: NodeNetworkConfig) {
     reconcile(&network, &mut firewalld::FirewalldPolicy::new(&network)).await.expect("reconciled");
-    for table in ruleset::read().await.0 {
+    for table in ruleset::read(network.family()).await.0 {
         assert_eq!(plan::add_exceptions(&table, &table_name(BRIDGE), BRIDGE, network.subnet), [], "{table:?}");
     }
 }
@@ -118,7 +121,7 @@ fn both_variants_of_iptables_are_opened_and_stay_readable() {
                     &format!("PREROUTING -d 10.244.1.2/32 ! -i {BRIDGE} -j DROP"),
                 ]
             );
-            let command = detect().await.map(|firewall| firewall.open_port_command(8472, "UDP"));
+            let command = detect(IpFamily::V4).await.map(|firewall| firewall.open_port_command(8472, "UDP"));
             assert_eq!(command, Some(format!("{iptables} -I INPUT -p udp --dport 8472 -j ACCEPT")));
 
             remove(BRIDGE).await.expect("removed");
@@ -158,7 +161,7 @@ END"#
         assert_eq!(nft_position("ip docker-bridges filter-FORWARD"), Some(0));
         let raw = sh("nft list chain ip docker-bridges raw-PREROUTING");
         assert!(raw.lines().nth(3).is_some_and(|rule| rule.contains("ip daddr 10.244.1.0/24 accept")), "{raw}");
-        assert_eq!(detect().await, None, "Docker does not filter input");
+        assert_eq!(detect(IpFamily::V4).await, None, "Docker does not filter input");
     });
 }
 
@@ -258,4 +261,36 @@ fn exception_that_the_owner_of_a_locked_table_has_added_is_accepted() {
     };
     assert_eq!(edits("tcp dport 22 accept"), 1);
     assert_eq!(edits("ct mark & 0x00001000 == 0x00001000 accept"), 0);
+}
+
+#[test]
+fn ipv6_chains_admit_marked_connections_and_neighbour_discovery() {
+    in_namespace(async || {
+        sh("ip6tables-nft -P FORWARD DROP; ip6tables-nft -A INPUT -j DROP");
+        assert_eq!(detect(IpFamily::V4).await, None);
+        assert_eq!(detect(IpFamily::V6).await, Some(HostFirewall::Iptables { program: "ip6tables-nft" }));
+        sh("nft 'add table inet host; add chain inet host out { type filter hook output priority 0; policy drop; }'");
+        let list = "ip6tables-nft -S; nft list table inet host";
+        let original = sh(list);
+
+        open().await;
+        assert!(!sh("ip6tables-nft -S").contains("hactl"), "an IPv4 cluster leaves IPv6 alone");
+        open_for(NodeNetworkConfig { bridge: BRIDGE.into(), ..crate::bench::test_network(IpFamily::V6) }).await;
+        let listing = sh(list);
+        assert_eq!(listing.matches(IPTABLES_EXCEPTION).count(), 2, "{listing}");
+        assert_eq!(listing.matches(NFT_EXCEPTION).count(), 1, "{listing}");
+        assert_eq!(listing.matches(&format!("-i {BRIDGE}")).count(), 2, "{listing}");
+        assert!(listing.contains(&format!(r#"oifname "{BRIDGE}""#)), "{listing}");
+
+        remove(BRIDGE).await.expect("removed");
+        assert_eq!(sh(list), original);
+    });
+}
+
+#[test]
+fn ipv6_exceptions_follow_the_block_list_of_ufw() {
+    let listing = "-P FORWARD DROP\n-N before\n-A FORWARD -j before\n-A before -m rt --rt-type 0 -j DROP";
+    let table = FirewallTable::parse_iptables("ip6tables", "filter", listing);
+    let edits = plan::add_exceptions(&table, "hactl", BRIDGE, crate::bench::test_network(IpFamily::V6).subnet);
+    assert_eq!(edits.iter().filter(|edit| matches!(edit, FirewallEdit::Insert { before: None, .. })).count(), 2);
 }

@@ -1,6 +1,6 @@
 //! The virtual IP of the API server: one ready master holds it and forwards its port to its own API port.
 
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -24,18 +24,24 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
-/// explanation.
+/// explanation. A master that does not listen in the family of `address` never holds it.
 ///
 /// # Errors
 /// Fails if nftables rejects the forwarding rule, or a task ends.
 pub fn hold(
     cluster_id: &str,
-    address: SocketAddrV4,
+    address: SocketAddr,
     api: SocketAddr,
     ready: watch::Receiver<bool>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
+        if address.is_ipv4() != api.is_ipv4() && api.ip() != Ipv6Addr::UNSPECIFIED {
+            tracing::error!(%address, %api, "cannot acquire virtual-ip: this master does not listen in its IP family");
+            shutdown.cancelled().await;
+            return Ok(());
+        }
+
         let prefix = rpc::link::interface_prefix(cluster_id);
         let table = Table::new(format!("hactl-{prefix}-api-{}", api.port()), address, api);
         NftRunner::default().run(&table.script()).await?;
@@ -61,7 +67,7 @@ pub fn hold(
 
 /// Enters this master in the election, and keeps its table in line with the result.
 struct Holder {
-    address: SocketAddrV4,
+    address: SocketAddr,
     table: Table,
     ready: watch::Receiver<bool>,
     desired: watch::Sender<DesiredFloatingIps>,
@@ -79,7 +85,7 @@ impl Holder {
 
             let priority = 1 + u8::from(*self.ready.borrow_and_update());
             let candidate = Candidate { priority, backends_digest: 0 };
-            publish(&self.desired, [(*self.address.ip(), candidate)].into());
+            publish(&self.desired, [(self.address.ip(), candidate)].into());
 
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -104,6 +110,7 @@ fn log_state(state: &FloatingIpState) {
 /// The nftables table that forwards the virtual IP. It is owned by the process that creates it, so it survives firewall
 /// reloads and disappears with that process.
 struct Table {
+    /// The family and the name, as nft commands take them.
     name: String,
     /// The expression that matches connections to the virtual IP.
     destination: String,
@@ -114,14 +121,15 @@ struct Table {
 }
 
 impl Table {
-    fn new(name: String, address: SocketAddrV4, api: SocketAddr) -> Self {
-        let destination = format!("ip daddr {} tcp dport {}", address.ip(), address.port());
+    fn new(name: String, address: SocketAddr, api: SocketAddr) -> Self {
+        let family = if address.is_ipv4() { "ip" } else { "ip6" };
+        let destination = format!("{family} daddr {} tcp dport {}", address.ip(), address.port());
         let translation = if IpAddr::is_unspecified(&api.ip()) {
             format!("redirect to :{}", api.port())
         } else {
             format!("dnat to {api}")
         };
-        Self { name, destination, translation, owner: None }
+        Self { name: format!("{family} {name}"), destination, translation, owner: None }
     }
 
     /// Returns the script that creates the table. Connections that arrive from the address's link are always forwarded,
@@ -133,7 +141,7 @@ impl Table {
         let chains = [("prerouting", from_link.as_str()), ("output", "")].map(|(hook, rule)| {
             format!("chain nat-{hook} {{ type nat hook {hook} priority -150; {rule} jump held; }};")
         });
-        format!("table ip {name} {{ flags owner; chain held {{ }}; {} }}\n", chains.join(" "))
+        format!("table {name} {{ flags owner; chain held {{ }}; {} }}\n", chains.join(" "))
     }
 
     /// Creates the table if it has no running owner, and fills or empties the chain `held`.
@@ -146,9 +154,9 @@ impl Table {
 
         if is_held != was_held {
             let command = if is_held {
-                format!("add rule ip {} held {} {}\n", self.name, self.destination, self.translation)
+                format!("add rule {} held {} {}\n", self.name, self.destination, self.translation)
             } else {
-                format!("flush chain ip {} held\n", self.name)
+                format!("flush chain {} held\n", self.name)
             };
             send(&mut owner, &command).await?;
         }

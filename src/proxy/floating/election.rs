@@ -1,5 +1,5 @@
 //! Elects the holder of one floating address from the ARP packets on its link. Pure. It works like VRRP, except that
-//! the gratuitous ARP itself is the advertisement.
+//! the gratuitous ARP itself is the advertisement. For IPv6, neighbour discovery takes the place of ARP.
 //!
 //! ```text
 //!   Listening ── timeout ──▶ Probing ── no response ──▶ Holding

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use objects::ip::IpFamily;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::arp::{ArpSocket, Packet, Tag};
 use super::election::{Election, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Message, TRAFFIC_INTERVAL};
 use super::interfaces::{self, Network};
+use super::packet::{Packet, Tag};
+use super::socket::PacketSocket;
 use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
 
@@ -31,9 +33,12 @@ pub struct Config {
     pub networks: Vec<Network>,
 }
 
-/// An interface with at least one election.
+/// The index of an interface, with the family that a socket on it serves.
+type LinkIndex = (usize, IpFamily);
+
+/// An interface with at least one election of a family.
 struct Link {
-    socket: ArpSocket,
+    socket: PacketSocket,
     tag: Tag,
     mac: MacAddress,
     name: String,
@@ -41,7 +46,7 @@ struct Link {
 }
 
 impl Link {
-    fn broadcast(&self, address: Ipv4Addr, message: Message) -> io::Result<usize> {
+    fn broadcast(&self, address: IpAddr, message: Message) -> io::Result<usize> {
         self.socket.send(&Packet::broadcast(self.tag, self.mac, address, message))
     }
 }
@@ -51,10 +56,10 @@ pub struct Manager {
     tag: Tag,
     desired: DesiredFloatingIps,
     /// The interfaces by index.
-    links: BTreeMap<usize, Link>,
+    links: BTreeMap<LinkIndex, Link>,
     /// The elections, each with the index of its interface.
-    elections: BTreeMap<Ipv4Addr, (usize, Election)>,
-    rejected: BTreeMap<Ipv4Addr, String>,
+    elections: BTreeMap<IpAddr, (LinkIndex, Election)>,
+    rejected: BTreeMap<IpAddr, String>,
     /// The election results of the previous process on this machine, used until this one has its own.
     inherited: FloatingIpState,
     state: watch::Sender<FloatingIpState>,
@@ -116,7 +121,7 @@ impl Manager {
     }
 
     /// Waits for a frame, and returns it with the index of its interface. Returns `None` if no interface is open.
-    async fn receive(&self) -> Option<(usize, Option<Packet>)> {
+    async fn receive(&self) -> Option<(LinkIndex, Option<Packet>)> {
         let mut frames = FuturesUnordered::new();
         for (index, link) in &self.links {
             frames.push(async move { (*index, link.socket.receive().await) });
@@ -128,18 +133,18 @@ impl Manager {
         let mut previous = std::mem::take(&mut self.elections);
         self.rejected.clear();
         for (address, candidate) in &desired {
-            let Some(network) = networks.iter().find(|network| network.address.contains(address)) else { continue };
+            let Some(network) = interfaces::network_of(&networks, *address) else { continue };
             if networks.iter().any(|network| network.address.addr() == *address) {
                 self.rejected.insert(*address, "it is assigned to an interface of this machine".to_owned());
                 continue;
             }
-            if let Err(error) = self.open(network) {
-                self.rejected.insert(*address, format!("ARP: {error}"));
+            let index = (network.link.ifindex(), IpFamily::of(*address));
+            if let Err(error) = self.open(index, network) {
+                self.rejected.insert(*address, format!("failed to open a packet socket: {error}"));
                 continue;
             }
 
             let now = Instant::now();
-            let index = network.link.ifindex();
             let mut election = match previous.remove(address) {
                 Some((known, election)) if known == index => election,
                 _ => Election::new(self.links[&index].mac, *candidate, rand::random(), now),
@@ -166,10 +171,10 @@ impl Manager {
         self.is_dirty = true;
     }
 
-    fn open(&mut self, network: &Network) -> io::Result<()> {
-        if let Entry::Vacant(entry) = self.links.entry(network.link.ifindex()) {
+    fn open(&mut self, index: LinkIndex, network: &Network) -> io::Result<()> {
+        if let Entry::Vacant(entry) = self.links.entry(index) {
             entry.insert(Link {
-                socket: ArpSocket::open(network.link)?,
+                socket: PacketSocket::open(network.link, index.1)?,
                 tag: self.tag,
                 mac: network.link.addr().unwrap_or_default(),
                 name: network.interface.clone(),
@@ -179,7 +184,7 @@ impl Manager {
         Ok(())
     }
 
-    fn handle_packet(&mut self, index: usize, packet: &Packet) {
+    fn handle_packet(&mut self, index: LinkIndex, packet: &Packet) {
         let is_claim = self.elections.get(&packet.sender.1).is_some_and(|(used, _)| *used == index);
         let address = if is_claim { packet.sender.1 } else { packet.target.1 };
         let Some((_, election)) = self.elections.get_mut(&address).filter(|(used, _)| *used == index) else { return };

@@ -1,11 +1,11 @@
 //! Floating IP addresses, like MetalLB's layer 2 mode: of all candidate machines for an address, exactly one responds
-//! to ARP requests for it.
+//! to ARP requests or neighbour solicitations for it.
 //!
 //! The masters are not involved, so an address also fails over during a leader election. The address is not assigned to
-//! any interface. This process responds to ARP itself, so the address disappears with the process, and it reaches only
-//! the ports that a rule forwards to.
+//! any interface. This process responds by itself, so the address disappears with the process, and it reaches only
+//! the ports that a rule forwards to. The kernel never chooses it as a source address.
 //!
-//! **Invariant:** an address for which a machine outside the cluster responds is never announced (RFC 5227).
+//! **Invariant:** an address for which a machine outside the cluster responds is never announced (RFC 5227, 4862).
 
 pub mod api;
 mod arp;
@@ -13,12 +13,15 @@ mod election;
 mod gateways;
 mod interfaces;
 mod manager;
+mod ndp;
+mod packet;
 pub mod services;
+mod socket;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base::task::blocking;
@@ -50,17 +53,17 @@ impl Candidate {
 }
 
 /// The floating addresses for which this machine is a candidate.
-pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, Candidate>;
+pub type DesiredFloatingIps = BTreeMap<IpAddr, Candidate>;
 
 /// The election results for the floating addresses that this machine is a candidate for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingIpState {
     /// The addresses that this machine currently holds.
-    pub held: BTreeSet<Ipv4Addr>,
+    pub held: BTreeSet<IpAddr>,
     /// The addresses that this machine cannot use, each with the reason.
-    pub rejected: BTreeMap<Ipv4Addr, String>,
+    pub rejected: BTreeMap<IpAddr, String>,
     /// The addresses that are not in the subnet of any interface of this machine.
-    pub off_link: BTreeSet<Ipv4Addr>,
+    pub off_link: BTreeSet<IpAddr>,
 }
 
 /// Runs the elections for the addresses in `desired`, from its first change, on a thread of their own. Publishes the
@@ -86,7 +89,8 @@ pub async fn run(prefix: &str, desired: watch::Receiver<DesiredFloatingIps>, sta
 /// Passes `desired` on with the machine's networks. A scan can take longer than the elections may pause.
 async fn send_configs(mut desired: watch::Receiver<DesiredFloatingIps>, config: watch::Sender<Config>) {
     let mut is_candidate = false;
-    let mut networks = Vec::new();
+    let mut networks: Vec<interfaces::Network> = Vec::new();
+    let mut memberships = interfaces::Memberships::default();
     loop {
         tokio::select! {
             changed = desired.changed() => if changed.is_err() { return },
@@ -101,7 +105,14 @@ async fn send_configs(mut desired: watch::Receiver<DesiredFloatingIps>, config: 
                 Err(error) => tracing::warn!(%error, "failed to list the machine's addresses"),
             }
         }
+        let solicited = Vec::from_iter(addresses.keys().copied().filter(IpAddr::is_ipv6));
         config.send_replace(Config { desired: addresses, networks: networks.clone() });
+
+        // Every candidate is a member, so that a failover does not wait for a switch.
+        if !solicited.is_empty() || !memberships.is_empty() {
+            let networks = networks.clone();
+            memberships = blocking(move || memberships.updated(&solicited, &networks)).await;
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! Decides for which floating addresses of LoadBalancer Services this node is a candidate. Services that share an
-//! address have one election.
+//! address have one election. The two addresses of a dual-stack Service are elected independently.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base::task::blocking;
+use objects::ip::{IpFamily, PerFamily};
 use rpc::pb::Builtin;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use super::gateways::{GatewayIndex, Summary};
 use super::{Candidate, DesiredFloatingIps, FloatingIpState};
 use crate::channels::publish;
-use crate::feed::network_state::{ChangedKeys, NetworkState, parse_valid};
+use crate::feed::network_state::{ChangedKeys, NetworkState, parse_in_family, parse_valid};
 use crate::ingress;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
@@ -114,15 +115,16 @@ enum Backends {
     Stable,
 }
 
-/// Returns how well `node` can serve the Service `name`, and how well the best node can.
-fn backends(view: &NetworkState, node: &str, name: &str) -> (Backends, Backends) {
+/// Returns how well `node` can serve the Service `name` in `family`, and how well the best node can.
+fn backends(view: &NetworkState, node: &str, name: &str, family: IpFamily) -> (Backends, Backends) {
     if !view.service(name).is_some_and(|service| service.external_local && service.builtin() == Builtin::None) {
         return (Backends::Stable, Backends::Stable);
     }
 
     let mut own = Backends::Missing;
     let mut best = Backends::Missing;
-    for endpoint in view.endpoints(name).filter(|endpoint| endpoint.ready || endpoint.draining) {
+    let endpoints = view.endpoints(name).filter(|endpoint| parse_in_family(&endpoint.address, family).is_some());
+    for endpoint in endpoints.filter(|endpoint| endpoint.ready || endpoint.draining) {
         let state = if endpoint.ready { Backends::Stable } else { Backends::Draining };
         best = best.max(state);
         if view.share_machine(&endpoint.node, node) {
@@ -133,10 +135,15 @@ fn backends(view: &NetworkState, node: &str, name: &str) -> (Backends, Backends)
 }
 
 /// Groups Services by their address. An edited one does not move an address that it may be about to lose.
-fn by_address<'a>(view: &NetworkState, services: &'a BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv4Addr, Vec<&'a str>> {
+fn by_address<'a>(
+    view: &NetworkState,
+    services: &'a BTreeMap<String, PerFamily<IpAddr>>,
+) -> BTreeMap<IpAddr, Vec<&'a str>> {
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
-    for (name, address) in services {
-        groups.entry(*address).or_default().push(name);
+    for (name, addresses) in services {
+        for address in addresses.values() {
+            groups.entry(*address).or_default().push(name);
+        }
     }
 
     let is_checked = |name: &&str| view.service(name).is_some_and(|service| !service.sharing_is_unchecked);
@@ -152,13 +159,15 @@ fn candidacy(
     view: &NetworkState,
     node: &str,
     names: &[&str],
+    family: IpFamily,
     feed_is_current: bool,
     suspects: &Suspects,
     digests: &mut DigestCache,
 ) -> Option<Candidate> {
     let own = view.node(node).filter(|own| !own.excluded)?;
     // A Service that no node can serve does not count against any.
-    let servable = names.iter().map(|name| backends(view, node, name)).filter(|(_, best)| *best != Backends::Missing);
+    let servable =
+        names.iter().map(|name| backends(view, node, name, family)).filter(|(_, best)| *best != Backends::Missing);
     let states = BTreeSet::from_iter(servable.map(|(own, _)| own));
     let worst = *states.first()?;
     if worst == Backends::Missing {
@@ -201,6 +210,8 @@ pub struct Channels {
     pub feed_is_current: watch::Receiver<bool>,
     /// Whether the kernel has this node's rules. The elections wait for that.
     pub has_rules: watch::Receiver<bool>,
+    /// Whether this node can forward IPv6 traffic.
+    pub has_ipv6: watch::Receiver<bool>,
     /// Whether this node's pods are still starting after a reboot, although they count as ready endpoints.
     pub is_starting: watch::Receiver<bool>,
     /// The state of the process that serves Ingresses and Gateways.
@@ -222,6 +233,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         view: mut views,
         mut feed_is_current,
         mut has_rules,
+        mut has_ipv6,
         mut is_starting,
         mut edge,
         mut suspects,
@@ -239,7 +251,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         }
 
         let mut view = NetworkState::default();
-        let mut services = BTreeMap::new();
+        let mut services = BTreeMap::<String, PerFamily<IpAddr>>::new();
         let mut held = BTreeSet::new();
         let mut digests = DigestCache::default();
         let mut timers = SuspicionTimers::default();
@@ -253,20 +265,23 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             }
             for name in changes.with_prefix("service/") {
                 services.remove(name);
-                services.extend(
-                    view.service(name).and_then(|one| Some((name.to_owned(), parse_valid(&one.floating_ips).next()?))),
-                );
+                if let Some(service) = view.service(name).filter(|service| !service.floating_ips.is_empty()) {
+                    services.insert(name.to_owned(), parse_valid::<IpAddr>(&service.floating_ips).collect());
+                }
             }
             let is_informed = *feed_is_current.borrow_and_update();
             let can_serve = !*is_starting.borrow_and_update();
+            let serves_ipv6 = *has_ipv6.borrow_and_update();
             let edge_fails = matches!(*edge.borrow_and_update(), ingress::Status::Failing(_));
             let current = suspects.borrow_and_update().clone();
             let (lasting, due) = timers.update(&current, Instant::now());
             let groups = by_address(&view, &services);
             let all = groups.iter().filter_map(|(address, names)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
-                let candidate = candidacy(&view, &node, names, is_informed, unreachable, &mut digests)?;
-                let can_serve = can_serve && !(edge_fails && needs_edge(&view, names));
+                let candidate =
+                    candidacy(&view, &node, names, IpFamily::of(*address), is_informed, unreachable, &mut digests)?;
+                let can_serve =
+                    can_serve && (address.is_ipv4() || serves_ipv6) && !(edge_fails && needs_edge(&view, names));
                 Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
@@ -274,8 +289,9 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
                 desired.send_modify(|_| {});
             }
-            for (name, address) in &services {
-                if let Some(why) = results.borrow().rejected.get(address) {
+            for (name, addresses) in &services {
+                for address in addresses.values() {
+                    let Some(why) = results.borrow().rejected.get(address).cloned() else { continue };
                     let why = format!(
                         "{address} cannot be used: {why}. Choose another as spec.loadBalancerIP, and fix load-balancer-pool"
                     );
@@ -290,6 +306,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 Ok(()) = views.changed() => {}
                 Ok(()) = feed_is_current.changed() => {}
                 Ok(()) = is_starting.changed() => {}
+                Ok(()) = has_ipv6.changed() => {}
                 Ok(()) = edge.changed() => {}
                 Ok(()) = suspects.changed() => {}
                 Ok(()) = results.changed() => {}
@@ -346,7 +363,7 @@ mod tests {
             digests.invalidate(&view.changes_since(&old));
             digests.index_gateways(&view).await;
 
-            let candidate = candidacy(&view, "here", &["b/edge"], true, &suspects, &mut digests).unwrap();
+            let candidate = candidacy(&view, "here", &["b/edge"], IpFamily::V4, true, &suspects, &mut digests).unwrap();
             assert_eq!(candidate == Candidate::LAST_RESORT, is_last_resort, "{key}");
             assert_ne!(previous.replace(candidate), Some(candidate), "{key} changes the digest");
         }
@@ -373,7 +390,8 @@ mod tests {
 
             for name in ["a/web", "system/ingress"] {
                 let candidate =
-                    candidacy(&view, "here", &[name], true, &suspects, &mut DigestCache::default()).unwrap();
+                    candidacy(&view, "here", &[name], IpFamily::V4, true, &suspects, &mut DigestCache::default())
+                        .unwrap();
                 assert_eq!(candidate == Candidate::LAST_RESORT, expected, "{name} with pods on {nodes:?}");
             }
         }
@@ -401,9 +419,28 @@ mod tests {
                 view.set(&format!("slice/{name}/1"), (!node.is_empty()).then_some(Item::Slice(pods)));
             }
 
-            let candidate = candidacy(&view, "here", &names, true, &Suspects::default(), &mut DigestCache::default());
+            let candidate =
+                candidacy(&view, "here", &names, IpFamily::V4, true, &Suspects::default(), &mut DigestCache::default());
             assert_eq!(candidate.map(|candidate| candidate.priority), expected, "{nodes:?}");
         }
+    }
+
+    #[test]
+    fn a_local_pod_without_ipv6_does_not_attract_the_ipv6_address() {
+        let mut view = NetworkState::default();
+        view.set("node/here", Some(Item::Node(pb::NodeNetwork::default())));
+        view.set("service/a/web", Some(Item::Service(pb::Service { external_local: true, ..service("10.96.0.5") })));
+        for (node, address) in [("here", "10.244.0.2"), ("there", "fd00:1::2")] {
+            let mut pods = slice([address.to_owned()].into_iter());
+            pods.endpoints[0].node = node.into();
+            view.set(&format!("slice/a/web/{node}"), Some(Item::Slice(pods)));
+        }
+
+        let is_candidate = IpFamily::ALL.map(|family| {
+            candidacy(&view, "here", &["a/web"], family, true, &Suspects::default(), &mut DigestCache::default())
+                .is_some()
+        });
+        assert_eq!(is_candidate, [true, false]);
     }
 
     #[test]

@@ -1,16 +1,18 @@
 //! Simulates the election for one address on a link with faults, and watches a client's ARP cache.
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::Candidate;
-use super::arp::{Packet, Tag};
 use super::election::{Announcement, Election, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Message};
+use super::packet::{Packet, Tag};
+use super::socket::{decode, encode};
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 9));
+const IPV6_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 9));
 const TAG: Tag = [2, 1, 2, 3, 4];
 const HEALTHY: Candidate = Candidate { priority: 6, backends_digest: 7 };
 const STEP_MS: u64 = 2;
@@ -101,7 +103,7 @@ impl Simulation {
         election.observe_traffic(can_receive && !self.is_idle, self.now);
         sent.extend(election.advance(self.interval, self.now));
         while queue.front().is_some_and(|(arrival, _)| *arrival <= self.now) {
-            let packet = Packet::decode(&queue.pop_front().unwrap().1).unwrap();
+            let packet = decode(&queue.pop_front().unwrap().1).unwrap();
             sent.extend(election.handle_message(packet.sender.0, packet.message(TAG).unwrap(), self.now));
         }
         sent
@@ -125,7 +127,7 @@ impl Simulation {
             let is_severed = sender_fault == Some(Fault::Severed(index)) || machine.fault == Some(Fault::Severed(from));
             let is_deaf = matches!(machine.fault, Some(Fault::Cut | Fault::SendOnly));
             if !is_severed && !is_deaf && self.random % 100 >= self.loss_percent {
-                machine.queue.push_back((self.now + self.delay, packet.encode()));
+                machine.queue.push_back((self.now + self.delay, encode(&packet).unwrap()));
             }
         }
     }
@@ -386,7 +388,67 @@ fn announcements_extend_the_format_of_older_versions() {
     let announcement = Announcement { candidate: HEALTHY, interval: MAX_INTERVAL, is_tentative: false, is_new: false };
     let message = Message::Announcement(announcement);
 
-    assert_eq!(Packet::decode(&old).unwrap().message(TAG), Some(message));
-    assert!(Packet::broadcast(TAG, mac(0), ADDRESS, message).encode().starts_with(&old));
-    assert_eq!(Packet::decode(&old).unwrap().message([2; 5]), None);
+    assert_eq!(decode(&old).unwrap().message(TAG), Some(message));
+    assert!(encode(&Packet::broadcast(TAG, mac(0), ADDRESS, message)).unwrap().starts_with(&old));
+    assert_eq!(decode(&old).unwrap().message([2; 5]), None);
+}
+
+#[test]
+fn every_message_survives_neighbour_discovery() {
+    let firm = Announcement { candidate: HEALTHY, interval: MIN_INTERVAL, is_tentative: false, is_new: true };
+    let announcements = [firm, Announcement { is_tentative: true, ..firm }].map(Message::Announcement);
+    let others = [Message::Probe(None), Message::Probe(Some(0)), Message::Probe(Some(6)), Message::Confirmation];
+    for message in announcements.into_iter().chain(others) {
+        let sent = Packet::broadcast(TAG, mac(0), IPV6_ADDRESS, message);
+        let received = decode(&encode(&sent).unwrap()).unwrap();
+        assert_eq!(received.message(TAG), Some(message));
+        assert_eq!([received.sender, received.target], [sent.sender, sent.target]);
+    }
+}
+
+/// Linux has sent or accepted each of these frames.
+#[test]
+fn neighbour_discovery_agrees_with_linux() {
+    let solicitation = "3333ff00000902000000fffe86dd6000000000203afffd000000000000000000000000000002ff020000\
+        0000000000000001ff00000987007d8a00000000fd000000000000000000000000000009010102000000\
+        fffe";
+    let reply = "02000000fffe02000000ffff86dd6000000000383afffd000000000000000000000000000009fd000000\
+        00000000000000000000000288001a6760000000fd000000000000000000000000000009020102000000\
+        fffffd030202000000fffe020102030400000000000000000000";
+    let duplicate_check = "3333ff00000902000000fffe86dd6000000000203aff00000000000000000000000000000000ff020000\
+        0000000000000001ff000009870066a900000000fd0000000000000000000000000000090e01c491228b\
+        21c6";
+    let defence = "33330000000102000000ffff86dd6000000000383afffd000000000000000000000000000009ff020000\
+        0000000000000000000000018800586620000000fd000000000000000000000000000009020102000000\
+        fffffd030202000000fffe020102030400000000000000000000";
+    let announcement = "33330000000102000000ffff86dd6000000000383afffd000000000000000000000000000009ff020000\
+        00000000000000000000000188001f6720000000fd000000000000000000000000000009020102000000\
+        fffffd03010201020304060000000000000007012c0000000000";
+    let foreign_claim = "33330000000102000000fffe86dd6000000000203afffd000000000000000000000000000009ff020000\
+        00000000000000000000000188005a8d20000000fd000000000000000000000000000009020102000000\
+        fffe";
+    let parse = |text: &str| decode(&hex::decode(text).unwrap()).unwrap();
+    let print = |packet: Packet| hex::encode(encode(&packet).unwrap());
+
+    for (request, response) in [(solicitation, reply), (duplicate_check, defence)] {
+        assert_eq!(print(parse(request).reply(TAG, mac(0)).unwrap()), response);
+        assert!(parse(response).has_tag(TAG));
+    }
+
+    let firm = Announcement { candidate: HEALTHY, interval: MAX_INTERVAL, is_tentative: false, is_new: false };
+    assert_eq!(print(Packet::broadcast(TAG, mac(0), IPV6_ADDRESS, Message::Announcement(firm))), announcement);
+
+    let claim = parse(foreign_claim);
+    assert_eq!(claim.sender, (mac(1), IPV6_ADDRESS));
+    assert!(!claim.has_tag(TAG) && claim.message(TAG).is_none());
+}
+
+#[test]
+fn truncated_damaged_and_routed_neighbour_discovery_is_ignored() {
+    let frame = encode(&Packet::broadcast(TAG, mac(0), IPV6_ADDRESS, Message::Confirmation)).unwrap();
+    for offset in super::ndp::NEXT_HEADER_OFFSET..frame.len() {
+        let mut damaged = frame.clone();
+        damaged[offset] ^= 1;
+        assert!(decode(&damaged).is_none() && decode(&frame[..offset]).is_none(), "byte {offset}");
+    }
 }

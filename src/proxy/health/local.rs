@@ -1,11 +1,12 @@
 //! The checks that involve no other node: DNS, the API's Service, a forwarded Service and the conntrack table.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use objects::ip::IpFamily;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb::Builtin;
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use super::{
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::tables::{NodeNetworkConfig, PROBE_PORT};
+use crate::tables::{NodeNetworkConfig, PROBE_PORT, family_keyword};
 
 const API_SERVICE: &str = "default/kubernetes";
 const API_NAME: &str = "kubernetes.default.svc.cluster.local.";
@@ -108,11 +109,12 @@ fn drop_advice(firewall: Option<&HostFirewall>, command: Option<String>) -> Stri
 /// Returns how to let this node's firewall accept input from pods.
 fn allow_input_advice(network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> String {
     let pods = network.pods;
+    let ip = family_keyword(network.family());
     let command = firewall.map(|firewall| match firewall {
         HostFirewall::Ufw => format!("ufw prepend allow from {pods}"),
         HostFirewall::Firewalld => trust_command(network),
         HostFirewall::Nftables { family, table, chain } => {
-            format!("nft insert rule {family} {table} {chain} ip saddr {pods} accept")
+            format!("nft insert rule {family} {table} {chain} {ip} saddr {pods} accept")
         }
         HostFirewall::Iptables { program } => format!("{program} -I INPUT -s {pods} -j ACCEPT"),
     });
@@ -135,8 +137,13 @@ fn trust_command(network: &NodeNetworkConfig) -> String {
 
 /// Runs the checks from the probe's namespace. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
-    let checks = [CheckKind::Dns, CheckKind::UpstreamDns, CheckKind::Api, CheckKind::Service];
-    futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
+    let checks: &[CheckKind] = match checker.network.family() {
+        IpFamily::V4 => &[CheckKind::Dns, CheckKind::UpstreamDns, CheckKind::Api, CheckKind::Service],
+        // Pods reach their name server and the API over IPv4.
+        IpFamily::V6 => &[CheckKind::Service],
+    };
+    let repeated = Vec::from_iter(checks.iter().map(|check| repeat(checker, *check)));
+    futures::future::join_all(repeated).await;
 }
 
 async fn repeat(checker: &NetworkHealthChecker<'_>, check: CheckKind) {
@@ -156,10 +163,10 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: CheckKind) {
         }
         match streak.record(passed) {
             Some(HealthCheckTransition::Failed) => {
-                let (reason, message) = check.describe(network, firewall::detect().await.as_ref());
-                channels.link.problems.raise(check.problem_type(), reason, message);
+                let (reason, message) = check.describe(network, firewall::detect(network.family()).await.as_ref());
+                checker.raise(check.problem_type(), reason, &message);
             }
-            Some(HealthCheckTransition::Recovered) => channels.link.problems.clear(check.problem_type()),
+            Some(HealthCheckTransition::Recovered) => checker.clear(check.problem_type()),
             None => {}
         }
         if check == CheckKind::Service {
@@ -202,7 +209,7 @@ fn builtin_address(channels: &Channels, name: &str, builtin: Builtin) -> Option<
     let view = channels.view.borrow();
     let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
     let port = u16::try_from(service.ports.first()?.port).ok()?;
-    let address = parse_valid(&service.cluster_ips).next()?;
+    let address = parse_valid(&service.cluster_ips).find(IpAddr::is_ipv4)?;
     Some(SocketAddr::new(address, port))
 }
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The probe is attached like a pod, so its packets pass the same rules. They are UDP and TCP, because firewalls that
-//! drop those usually let ICMP pass.
+//! drop those usually let ICMP pass. Each pod family has its own probe.
 //!
 //! **Invariant:** a check that involves another machine raises a problem only after a master has confirmed that this
 //! machine is alive. The work per node does not depend on the size of the cluster.
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use objects::ip::IpFamily;
 use rpc::link::ProxyLink;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
@@ -112,6 +113,18 @@ struct NetworkHealthChecker<'a> {
 }
 
 impl NetworkHealthChecker<'_> {
+    /// Raises a problem of this probe's family.
+    fn raise(&self, kind: NodeProblemType, reason: &'static str, message: &str) {
+        let family = self.network.family();
+        let scope = if family == IpFamily::V4 { "" } else { "over IPv6, " };
+        self.channels.link.problems.about(family.name()).raise(kind, reason, format!("{scope}{message}"));
+    }
+
+    /// Clears a problem of this probe's family.
+    fn clear(&self, kind: NodeProblemType) {
+        self.channels.link.problems.about(self.network.family().name()).clear(kind);
+    }
+
     /// Returns the MTU of this node's pods, or the one that its first pod will get.
     async fn pod_mtu(&self) -> u32 {
         let bridge = PodBridge::find(self.netlink, self.network).await;
@@ -122,12 +135,13 @@ impl NetworkHealthChecker<'_> {
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = ReportGuard(self.channels);
+        let guard = ReportGuard { link: &self.channels.link, family: self.network.family() };
         loop {
-            self.channels.link.probe_report.send_replace(Some(pb::ProbeReport {
+            guard.set(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
                 recent_senders: self.probe.senders.recent(),
                 forwarding_fails: self.forwarding_fails.load(Ordering::Relaxed),
+                secondary: None,
             }));
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
@@ -135,39 +149,57 @@ impl NetworkHealthChecker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct ReportGuard<'a>(&'a Channels);
+struct ReportGuard<'a> {
+    link: &'a ProxyLink,
+    family: IpFamily,
+}
+
+impl ReportGuard<'_> {
+    /// Replaces the family's report. That of IPv6 is a part of that of IPv4.
+    fn set(&self, report: Option<pb::ProbeReport>) {
+        self.link.probe_report.send_modify(|current| {
+            if self.family == IpFamily::V4 {
+                let secondary = current.take().and_then(|old| old.secondary);
+                *current = report.map(|report| pb::ProbeReport { secondary, ..report });
+            } else if let Some(primary) = current {
+                primary.secondary = report.map(Box::new);
+            }
+        });
+    }
+}
 
 impl Drop for ReportGuard<'_> {
     fn drop(&mut self) {
-        self.0.link.probe_report.send_replace(None);
+        self.set(None);
     }
 }
 
 /// Runs all checks until the future is dropped, which also removes the probe from the machine.
 pub async fn run(channels: Channels, network: NodeNetworkConfig) {
     tokio::join!(
-        keep_probing(&channels, &network),
+        keep_probing(channels.clone(), network),
         masters::check_clock(&channels),
         masters::check_connections(&channels),
         local::check_conntrack(&channels),
     );
 }
 
-/// Attaches the probe whenever that is possible, and reports when it is not.
-async fn keep_probing(channels: &Channels, network: &NodeNetworkConfig) {
+/// Attaches the probe of one family whenever that is possible, and reports when it is not. Never returns.
+pub async fn keep_probing(channels: Channels, network: NodeNetworkConfig) {
+    let conditions = channels.link.problems.about(network.family().name());
     let mut streak = ResultStreak::default();
     loop {
-        let result = probe_until_detached(channels, network).await;
+        let result = probe_until_detached(&channels, &network).await;
         // The Ready condition explains a node that has no pod network yet.
         let is_ready = channels.view.borrow().node(&network.node).is_some_and(|node| node.ready);
         let error = result.err().filter(|_| is_ready);
         match (streak.record(error.is_none()), error) {
-            (Some(HealthCheckTransition::Failed), Some(error)) => channels.link.problems.raise(
+            (Some(HealthCheckTransition::Failed), Some(error)) => conditions.raise(
                 NodeProblemType::NetworkCheck,
                 "ProbeUnavailable",
                 format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
             ),
-            (Some(HealthCheckTransition::Recovered), _) => channels.link.problems.clear(NodeProblemType::NetworkCheck),
+            (Some(HealthCheckTransition::Recovered), _) => conditions.clear(NodeProblemType::NetworkCheck),
             _ => {}
         }
         tokio::time::sleep(FAILING_INTERVAL).await;
@@ -181,8 +213,10 @@ async fn keep_probing(channels: &Channels, network: &NodeNetworkConfig) {
 async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
     let address = probe_address(network.subnet);
     // A pod may have received the address from a build that did not reserve it.
-    let is_address_taken = || channels.link.pods.borrow().values().any(|pod| pod.address == address);
-    if is_address_taken() {
+    let is_address_taken = || channels.link.pods.borrow().values().any(|pod| pod.addresses().any(|own| own == address));
+    // The checks would blame a firewall for what `IPv6Unavailable` explains.
+    let is_unavailable = || network.family() == IpFamily::V6 && channels.link.secondary_error.borrow().is_some();
+    if is_address_taken() || is_unavailable() {
         return Ok(());
     }
     let netlink = RtnetlinkConnection::open()?;
@@ -193,7 +227,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
         Err(error) => return Err(error),
     };
     let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge, &channels.link.problems).await?;
-    channels.link.problems.clear(NodeProblemType::NetworkCheck);
+    channels.link.problems.about(network.family().name()).clear(NodeProblemType::NetworkCheck);
     let checker = NetworkHealthChecker {
         channels,
         network,
@@ -203,7 +237,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
     };
     let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
     let detached = async {
-        while !is_address_taken() && probe.is_attached(&netlink, network).await {
+        while !is_address_taken() && !is_unavailable() && probe.is_attached(&netlink, network).await {
             tokio::time::sleep(FAILING_INTERVAL).await;
         }
     };
@@ -235,5 +269,20 @@ mod tests {
     #[test]
     fn the_probe_has_the_last_host_address() {
         assert_eq!(probe_address("10.244.3.0/24".parse().expect("a range")).to_string(), "10.244.3.254");
+    }
+
+    #[test]
+    fn the_ipv6_report_comes_and_goes_without_changing_that_of_ipv4() {
+        let link = ProxyLink::default();
+        let report = |uptime_seconds| pb::ProbeReport { uptime_seconds, ..Default::default() };
+        let [primary, secondary] = IpFamily::ALL.map(|family| ReportGuard { link: &link, family });
+        primary.set(Some(report(1)));
+        secondary.set(Some(report(6)));
+        primary.set(Some(report(4)));
+        let both = pb::ProbeReport { secondary: Some(Box::new(report(6))), ..report(4) };
+        assert_eq!(*link.probe_report.borrow(), Some(both));
+
+        drop(secondary);
+        assert_eq!(*link.probe_report.borrow(), Some(report(4)));
     }
 }

@@ -7,12 +7,14 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 
 use base::task::{Supervisor, Tasks};
+use ipnet::IpNet;
 use nix::sched::{CloneFlags, unshare};
+use objects::ip::IpFamily;
 use rpc::node_problems::NodeProblemRegistry;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
@@ -59,7 +61,8 @@ impl PodBridge {
 /// Returns the name of the probe's port on the bridge, which is as long as the bridge's own.
 fn port_name(network: &NodeNetworkConfig) -> String {
     let suffix = network.bridge.get(network.prefix.len() + 1..).unwrap_or_default();
-    format!("{}p{suffix}", network.prefix)
+    let kind = if network.family() == IpFamily::V4 { 'p' } else { 'q' };
+    format!("{}{kind}{suffix}", network.prefix)
 }
 
 /// An attached probe that responds to other nodes. Dropping it removes it from the machine.
@@ -158,18 +161,20 @@ async fn add_veth(
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
 async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders, tasks: Supervisor) -> Result<(), Error> {
-    let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
+    let unspecified = network.family().unspecified();
     let netlink = RtnetlinkConnection::open()?;
     let handle = &netlink.handle;
     let index = netlink.link(INTERFACE).await?.header.index;
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(Error::context("failed to enable the probe's interface"))?;
-    let address = handle.address().add(index, probe_address(network.subnet), network.subnet.prefix_len());
-    address.execute().await.map_err(Error::context("failed to set the probe's address"))?;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(index).build();
+    netlink.add_address(index, IpNet::new_assert(probe_address(network.subnet), network.subnet.prefix_len())).await?;
+
+    let default = RouteMessageBuilder::<IpAddr>::new().destination_prefix(unspecified, 0);
+    let route = default.and_then(|route| route.gateway(gateway(network.subnet)));
+    let route = route.map_err(Error::context("invalid route for the probe"))?.output_interface(index).build();
     handle.route().add(route).execute().await.map_err(Error::context("failed to set the probe's route"))?;
 
-    let local = (Ipv4Addr::UNSPECIFIED, PROBE_PORT);
+    let local = (unspecified, PROBE_PORT);
     let udp = UdpSocket::bind(local).await.map_err(Error::context("failed to open the probe's UDP port"))?;
     let tcp = TcpListener::bind(local).await.map_err(Error::context("failed to open the probe's TCP port"))?;
 

@@ -9,11 +9,12 @@
 //! shows in which direction the packets are lost.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::time::Instant;
@@ -22,8 +23,9 @@ use super::local::allow_forwarding_advice;
 use super::{
     HEALTHY_INTERVAL, HealthCheckTransition, NetworkHealthChecker, ResultStreak, count_failure, masters, probes,
 };
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::{NetworkState, node_subnet};
 use crate::firewall::{self, HostFirewall};
+use crate::kernel::links::tunnel_name;
 use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
 use crate::reachability::Suspects;
 use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
@@ -61,7 +63,8 @@ impl ProbeFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RouteKind {
     Missing,
-    Tunnel,
+    /// The family is that of the outer packets. WireGuard, which has one interface for both, counts as IPv4.
+    Tunnel(IpFamily),
     Direct,
     SameMachine,
 }
@@ -140,22 +143,28 @@ struct ProbedNode {
 }
 
 /// Returns the other Ready nodes in the order of their names, beginning after `start` and wrapping around.
-fn ring<'a>(view: &'a NetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
+fn ring<'a>(
+    view: &'a NetworkState,
+    family: IpFamily,
+    own: &'a str,
+    start: &'a str,
+) -> impl Iterator<Item = ProbedNode> + 'a {
     let nodes = view.nodes_after(start).chain(view.nodes("").take_while(move |(name, _)| *name <= start));
-    nodes.filter_map(move |(name, _)| peer(view, own, name))
+    nodes.filter_map(move |(name, _)| peer(view, family, own, name))
 }
 
-fn peer(view: &NetworkState, own: &str, name: &str) -> Option<ProbedNode> {
-    let subnet = view.node(name).filter(|node| node.ready && name != own)?.subnet.parse::<IpNet>().ok()?.trunc();
+fn peer(view: &NetworkState, family: IpFamily, own: &str, name: &str) -> Option<ProbedNode> {
+    let node = view.node(name).filter(|node| node.ready && name != own)?;
+    let subnet = node_subnet(node, family)?;
     Some(ProbedNode { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
 }
 
 /// Returns the peers of the next round. `cursor` names the changing peer, which stays the same if `keep` is set.
-fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
-    let mut peers = Vec::from_iter(ring(view, own, own).take(FIXED_PEERS));
+fn select_peers(view: &NetworkState, family: IpFamily, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
+    let mut peers = Vec::from_iter(ring(view, family, own, own).take(FIXED_PEERS));
     let is_new = |candidate: &ProbedNode| peers.iter().all(|fixed| fixed.name != candidate.name);
-    let kept = peer(view, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
-    if let Some(changing) = kept.or_else(|| ring(view, own, cursor.as_str()).find(is_new)) {
+    let kept = peer(view, family, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
+    if let Some(changing) = kept.or_else(|| ring(view, family, own, cursor.as_str()).find(is_new)) {
         cursor.clone_from(&changing.name);
         peers.push(changing);
     }
@@ -182,7 +191,7 @@ pub async fn run(checker: &NetworkHealthChecker<'_>) {
             cursor = suspect;
             keep = true;
         }
-        let mut peers = select_peers(&channels.view.borrow(), &config.node, &mut cursor, keep);
+        let mut peers = select_peers(&channels.view.borrow(), config.family(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
         let mut previous = std::mem::take(&mut checks);
@@ -227,7 +236,11 @@ async fn check_peer(
     check.record(symptom);
     if check.needs_report() {
         let request = pb::CheckRequest { peer: peer.name.clone(), ..Default::default() };
-        match masters::check(checker.channels, request).await.map(|response| response.peer) {
+        let report = masters::check(checker.channels, request).await.map(|response| match checker.network.family() {
+            IpFamily::V4 => response.peer,
+            IpFamily::V6 => response.peer?.secondary.map(|report| *report),
+        });
+        match report {
             Ok(Some(report)) if report.uptime_seconds >= MIN_UPTIME_SECONDS => {
                 check.record_report(Some(gather_evidence(checker, &peer, &report).await));
             }
@@ -250,8 +263,8 @@ async fn gather_evidence(
     } else if config.mode == PodNetworkMode::None {
         RouteKind::Direct
     } else {
-        match tokio::fs::read_to_string("/proc/net/route").await {
-            Ok(routes) => find_route(&routes, &config.prefix, peer.subnet),
+        match checker.netlink.route_interface(peer.subnet).await {
+            Ok(interface) => route_kind(interface.as_deref(), &config.prefix),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the routing table");
                 RouteKind::Direct
@@ -266,36 +279,32 @@ async fn gather_evidence(
     }
 }
 
-/// Finds the route to `subnet` in the text of /proc/net/route.
-fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> RouteKind {
-    let IpAddr::V4(network) = subnet.network() else { return RouteKind::Missing };
-    let destination = format!("{:08X}", u32::from_ne_bytes(network.octets()));
-    let interface = routes.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|_| words.next() == Some(destination.as_str()))
-    });
-    match interface {
-        None => RouteKind::Missing,
-        Some(interface) if interface.starts_with(prefix) => RouteKind::Tunnel,
-        Some(_) => RouteKind::Direct,
-    }
+/// Classifies a route by the name of its interface.
+fn route_kind(interface: Option<&str>, prefix: &str) -> RouteKind {
+    let Some(interface) = interface else { return RouteKind::Missing };
+    let underlay = IpFamily::ALL.into_iter().find(|underlay| tunnel_name(prefix, *underlay) == interface);
+    underlay.map_or(RouteKind::Direct, RouteKind::Tunnel)
 }
 
 /// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
 async fn publish(checker: &NetworkHealthChecker<'_>, findings: &[(ConfirmedFailure, String)], mtu: u32) {
-    let firewall = if findings.is_empty() { None } else { firewall::detect().await };
     for kind in [NodeProblemType::PodNetwork, NodeProblemType::MTU] {
         let is_of_kind = |finding: &ConfirmedFailure| {
             (finding.symptom == ProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
         };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
-            checker.channels.link.problems.clear(kind);
+            checker.clear(kind);
             continue;
         };
         let names =
             Vec::from_iter(findings.iter().filter(|(finding, _)| *finding == first).map(|(_, name)| name.as_str()));
+        let filtered = match first.evidence.route {
+            RouteKind::Tunnel(underlay) => underlay,
+            _ => checker.network.family(),
+        };
+        let firewall = firewall::detect(filtered).await;
         let (reason, message) = describe(first, &names, checker.network, mtu, firewall.as_ref());
-        checker.channels.link.problems.raise(kind, reason, message);
+        checker.raise(kind, reason, &message);
     }
 }
 
@@ -316,7 +325,10 @@ fn describe(
     };
     let (reason, cause) = match (symptom, evidence.route) {
         (ProbeFailure::LargePacketsLost, _) => {
-            let link_mtu = mtu + if evidence.route == RouteKind::Tunnel { config.mode.overhead() } else { 0 };
+            let link_mtu = match evidence.route {
+                RouteKind::Tunnel(underlay) => mtu + config.mode.overhead(underlay),
+                _ => mtu,
+            };
             let message = format!(
                 "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
                  so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
@@ -342,7 +354,7 @@ fn describe(
             );
             ("ProtocolBlocked", cause)
         }
-        (ProbeFailure::NoResponse, RouteKind::Tunnel) => {
+        (ProbeFailure::NoResponse, RouteKind::Tunnel(_)) => {
             let (tunnel, port) = if config.mode == PodNetworkMode::WireGuard {
                 ("WireGuard", WIREGUARD_PORT)
             } else {
@@ -383,7 +395,7 @@ mod tests {
     use super::*;
 
     const TUNNEL: PeerUnreachableDiagnostics = PeerUnreachableDiagnostics {
-        route: RouteKind::Tunnel,
+        route: RouteKind::Tunnel(IpFamily::V4),
         requests_arrive: false,
         own_forwarding_fails: false,
         peer_forwarding_fails: false,
@@ -420,13 +432,14 @@ mod tests {
             view.set(&format!("node/n{at}"), Some(Item::Node(node)));
         }
         let mut cursor = "n7".to_owned();
-        let mut round =
-            |keep| Vec::from_iter(select_peers(&view, "n7", &mut cursor, keep).into_iter().map(|peer| peer.name));
+        let mut round = |keep| {
+            Vec::from_iter(select_peers(&view, IpFamily::V4, "n7", &mut cursor, keep).into_iter().map(|peer| peer.name))
+        };
         assert_eq!(round(false), ["n8", "n1", "n2"], "n0 is not Ready");
         assert_eq!(round(true), ["n8", "n1", "n2"]);
         let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
         assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
-        assert!(select_peers(&NetworkState::default(), "n7", &mut cursor, false).is_empty());
+        assert!(select_peers(&NetworkState::default(), IpFamily::V4, "n7", &mut cursor, false).is_empty());
 
         let checks = BTreeMap::from([("n1".to_owned(), PeerCheck::default())]);
         let suspects = Suspects::from_iter(["n0", "n1", "n5"]);
@@ -467,10 +480,9 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_read_from_the_kernels_table() {
-        let routes = "Iface\tDestination\tGateway\nh123456t\t0001F40A\t0001F40A\neth0\t0002F40A\t060200C0\n";
-        let route = |subnet: &str| find_route(routes, "h123456", subnet.parse().expect("a range"));
-        let found = ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24"].map(route);
-        assert_eq!(found, [RouteKind::Tunnel, RouteKind::Direct, RouteKind::Missing]);
+    fn routes_are_classified_by_their_interface() {
+        let found = [Some("h123456t"), Some("h123456t6"), Some("eth0"), None].map(|name| route_kind(name, "h123456"));
+        assert_eq!(found[..2], IpFamily::ALL.map(RouteKind::Tunnel));
+        assert_eq!(found[2..], [RouteKind::Direct, RouteKind::Missing]);
     }
 }

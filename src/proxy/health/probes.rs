@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use objects::ip::IpFamily;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::Instant;
@@ -22,9 +23,11 @@ const UDP_RESEND_INTERVAL: Duration = Duration::from_millis(600);
 const REQUEST: &[u8; 8] = b"hactl-rq";
 const RESPONSE: &[u8; 8] = b"hactl-rs";
 /// The IPv4 and UDP headers.
-const HEADER_BYTES: usize = 28;
-/// The size of the smallest echo, as an IP packet.
-pub const SMALL_PACKET_BYTES: usize = HEADER_BYTES + REQUEST.len();
+const IPV4_HEADER_BYTES: usize = 28;
+/// The IPv6 and UDP headers.
+const IPV6_HEADER_BYTES: usize = 48;
+/// The size of the smallest echo, as an IPv4 packet.
+pub const SMALL_PACKET_BYTES: usize = IPV4_HEADER_BYTES + REQUEST.len();
 const MAX_PACKET_BYTES: usize = 65_535;
 const MAX_DNS_RESPONSE_BYTES: usize = 1232;
 /// A sender counts as recent for this long. It must be shorter than the failures that precede a request for the report.
@@ -92,7 +95,7 @@ async fn attempt<T>(target: SocketAddr, probe: impl Future<Output = io::Result<T
 
 /// Sends a datagram until a response arrives, and returns at most `limit` bytes of that.
 async fn exchange(target: SocketAddr, request: &[u8], limit: usize) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+    let socket = UdpSocket::bind((IpFamily::of(target.ip()).unspecified(), 0)).await?;
     socket.connect(target).await?;
     let mut response = vec![0; limit];
     loop {
@@ -109,8 +112,9 @@ async fn exchange(target: SocketAddr, request: &[u8], limit: usize) -> io::Resul
 /// Linux sets "don't fragment" and follows ICMP "fragmentation needed", as it does for a pod. A narrow path therefore
 /// passes from the second attempt on if path MTU discovery works, and keeps failing if it is a black hole.
 pub async fn echo(target: SocketAddr, packet_bytes: usize) -> bool {
+    let header_bytes = if target.is_ipv4() { IPV4_HEADER_BYTES } else { IPV6_HEADER_BYTES };
     let mut request = REQUEST.to_vec();
-    request.resize(packet_bytes.clamp(SMALL_PACKET_BYTES, MAX_PACKET_BYTES) - HEADER_BYTES, 0);
+    request.resize(packet_bytes.clamp(header_bytes + REQUEST.len(), MAX_PACKET_BYTES) - header_bytes, 0);
     let response = attempt(target, exchange(target, &request, RESPONSE.len())).await;
     response.is_some_and(|response| response == RESPONSE)
 }
@@ -135,6 +139,8 @@ pub async fn query(server: SocketAddr, name: &'static str, kind: RecordType) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[tokio::test]

@@ -2,11 +2,11 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use base::task;
-use edge::protocol::{self, Setup};
+use edge::protocol::{self, Listeners, Setup};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use tokio::net::UnixStream;
 use tokio::process::Child;
@@ -22,12 +22,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sockets that each edge process inherits.
 pub struct Sockets {
-    /// The listening socket for HTTP.
-    pub http: OwnedFd,
-    /// The listening socket for HTTPS.
-    pub https: OwnedFd,
-    /// The listening socket for all ports of all Gateways.
-    pub gateway: OwnedFd,
+    /// Each family's listening sockets for HTTP, HTTPS and Gateways, IPv4 first.
+    pub listeners: Vec<[OwnedFd; 3]>,
     /// The UDP port of the cluster's DNS server.
     pub dns_port: u16,
 }
@@ -46,13 +42,12 @@ impl Process {
         let trust_roots = std::env::vars_os().filter(|(name, _)| name == "SSL_CERT_FILE" || name == "SSL_CERT_DIR");
         command.env_clear().envs(trust_roots).kill_on_drop(true);
 
-        let http = sockets.http.as_raw_fd();
-        let https = sockets.https.as_raw_fd();
-        let gateway = sockets.gateway.as_raw_fd();
+        let families = Vec::from_iter(sockets.listeners.iter().map(|all| all.each_ref().map(OwnedFd::as_raw_fd)));
+        let descriptors: Vec<RawFd> = families.concat();
         // SAFETY: the descriptors are open in the child, and fcntl is async-signal-safe.
         unsafe {
             command.pre_exec(move || {
-                for descriptor in [http, https, gateway] {
+                for &descriptor in &descriptors {
                     fcntl(BorrowedFd::borrow_raw(descriptor), FcntlArg::F_SETFD(FdFlag::empty()))?;
                 }
                 Ok(())
@@ -63,7 +58,8 @@ impl Process {
         task::spawn("edge-stderr", child::log_stderr(child.stderr.take(), child.id()));
 
         let memory_limit = (nix::sys::sysinfo::sysinfo()?.ram_total() / 4).clamp(MIN_MEMORY_BYTES, MAX_MEMORY_BYTES);
-        let setup = Setup { http, https, gateway, dns_port: sockets.dns_port.into(), memory_limit };
+        let listeners = families.into_iter().map(|[http, https, gateway]| Listeners { http, https, gateway }).collect();
+        let setup = Setup { listeners, dns_port: sockets.dns_port.into(), memory_limit };
         protocol::send(&mut stream, &setup).await?;
         tracing::info!(pid = child.id(), memory_limit_mib = memory_limit >> 20, "started the edge process");
         Ok((Self { child, memory_limit }, stream))

@@ -1,4 +1,4 @@
-//! Reads the backends of cluster IPs from the kernel's nftables maps, for `hactl-bench`.
+//! Reads the backends of IPv4 cluster IPs from the kernel's nftables maps, for `hactl-bench`.
 //!
 //! It uses netlink, because listing a large table with `nft` takes longer than the changes that are measured.
 
@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 
+use objects::ip::IpFamily;
 use rtnetlink::sys::Socket;
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -34,7 +35,7 @@ fn backend((_, element): (u16, &[u8])) -> Option<(Ipv4Addr, Ipv4Addr)> {
 /// # Errors
 /// Fails without root privileges, or if the table or one of its maps does not exist.
 pub fn read_backends(table: &str) -> io::Result<BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>> {
-    let verdicts = elements(table, "inside", |(_, element)| {
+    let verdicts = elements(IpFamily::V4, table, "inside", |(_, element)| {
         let chain = std::str::from_utf8(nested(element, &CHAIN)?).ok()?;
         Some((chain.trim_end_matches('\0').to_owned(), address(element, &KEY)?))
     })?;
@@ -46,7 +47,7 @@ pub fn read_backends(table: &str) -> io::Result<BTreeMap<Ipv4Addr, BTreeSet<Ipv4
     // A balancing chain and its map have the same name.
     let mut backends = BTreeMap::<Ipv4Addr, BTreeSet<Ipv4Addr>>::new();
     for (map, frontends) in frontends {
-        for (frontend, backend) in elements(table, &map, backend)? {
+        for (frontend, backend) in elements(IpFamily::V4, table, &map, backend)? {
             if frontends.contains(&frontend) {
                 backends.entry(frontend).or_default().insert(backend);
             }

@@ -6,11 +6,12 @@ use std::io;
 use std::net::SocketAddr;
 
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage};
+use objects::ip::IpFamily;
 use rpc::pb::Protocol;
 use rtnetlink::packet_core::{DefaultNla, NLA_F_NESTED};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 
-use super::netfilter::{dump, nested, send};
+use super::netfilter::{dump, nested, parse_address, send};
 use crate::sync::stale_flows::ConntrackFlow;
 
 const TUPLE_ORIGINAL: u16 = 1;
@@ -19,9 +20,9 @@ const STATUS: u16 = 3;
 const MARK: u16 = 8;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
-/// The attribute paths of address and port within a conntrack tuple.
-const SOURCE: [[u16; 2]; 2] = [[1, 1], [2, 2]];
-const DESTINATION: [[u16; 2]; 2] = [[1, 2], [2, 3]];
+/// The attribute paths of the IPv4 address, the IPv6 address and the port within a conntrack tuple.
+const SOURCE: [[u16; 2]; 3] = [[1, 1], [1, 3], [2, 2]];
+const DESTINATION: [[u16; 2]; 3] = [[1, 2], [1, 4], [2, 3]];
 const PROTOCOL: [u16; 2] = [2, 1];
 const STATUS_SEEN_REPLY: u32 = 1 << 1;
 
@@ -55,8 +56,8 @@ pub fn raise_limits() {
     }
 }
 
-fn endpoint(tuple: &[u8], [address, port]: [[u16; 2]; 2]) -> Option<SocketAddr> {
-    let address: [u8; 4] = nested(tuple, &address)?.try_into().ok()?;
+fn endpoint(tuple: &[u8], [ipv4, ipv6, port]: [[u16; 2]; 3]) -> Option<SocketAddr> {
+    let address = parse_address(nested(tuple, &ipv4).or_else(|| nested(tuple, &ipv6))?)?;
     Some((address, u16::from_be_bytes(nested(tuple, &port)?.try_into().ok()?)).into())
 }
 
@@ -82,14 +83,14 @@ fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
     })
 }
 
-/// Deletes the IPv4 entries that `is_stale` selects, so that their next packet is translated anew. Returns their
+/// Deletes a family's entries that `is_stale` selects, so that their next packet is translated anew. Returns their
 /// number. Blocks.
-pub fn delete_flows(is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usize> {
+pub fn delete_flows(family: IpFamily, is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usize> {
     // The responses on this socket are not read: they only say that an entry has expired meanwhile.
     let socket = Socket::new(NETLINK_NETFILTER)?;
     let mut count = 0;
     let mut sent = Ok(());
-    dump(ConntrackMessage::Get(Vec::new()), |message| {
+    dump(family, ConntrackMessage::Get(Vec::new()), |message| {
         // The attributes follow netfilter's own header.
         let entry = message.payload().get(4..).unwrap_or_default();
         if sent.is_ok() && parse(entry).is_some_and(|flow| is_stale(&flow)) {
@@ -98,7 +99,7 @@ pub fn delete_flows(is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usi
                 Some(ConntrackAttribute::Other(DefaultNla::new(kind | flags, nested(entry, &[kind])?.to_vec())))
             });
             // Deleting only after the dump would give a handshake time to complete.
-            sent = send(&socket, 0, ConntrackMessage::Delete(identity.into_iter().flatten().collect()));
+            sent = send(&socket, family, 0, ConntrackMessage::Delete(identity.into_iter().flatten().collect()));
             count += 1;
         }
     })?;

@@ -1,16 +1,22 @@
 //! Applies the plan of `mesh` to the kernel: routes, the tunnel interface and the bridge's ports.
 //!
-//! **Invariant:** only routes that have hactl's protocol number and lie in the cluster's pod CIDR are ever removed.
+//! Each pod family has its own reconciler. They share the tunnels, whose settings depend only on the machine.
+//!
+//! **Invariant:** a route is removed only if it has hactl's protocol number, and lies in the cluster's pod CIDR or uses
+//! one of the cluster's interfaces.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
+use base::error::BoxError;
 use base::task;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
-use rtnetlink::packet_route::address::AddressAttribute;
+use objects::ip::{IpFamily, PerFamily};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{InfoBridgePort, InfoPortData, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
@@ -19,12 +25,17 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
 use crate::feed::network_state::NetworkState;
-use crate::mesh::{self, PodNetworkMode, PodNetworkPeer, VXLAN_PORT};
-use crate::tables::NodeNetworkConfig;
+use crate::mesh::{self, Machine, PodNetworkMode, PodNetworkPeer, VXLAN_PORT};
+use crate::tables::{NodeNetworkConfig, gateway};
 
 /// The routing protocol number that marks hactl's routes. `ip route show proto 104` lists them.
 const PROTOCOL: u8 = 104;
 const ETHERNET_MTU: u32 = 1500;
+/// The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, section 5).
+const MIN_IPV6_MTU: u32 = 1280;
+/// The kernel solicits a pod for a forwarded packet only from a link-local address. The bridge's automatic one is
+/// tentative at first, and some hosts generate none.
+const BRIDGE_LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1)), 64);
 
 /// Returns the value of the first netlink attribute that matches the pattern.
 macro_rules! attribute {
@@ -41,9 +52,25 @@ fn mtu(link: &LinkMessage) -> Option<u32> {
     attribute!(link.attributes, LinkAttribute::Mtu(mtu) => *mtu)
 }
 
+fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
+        _ => None,
+    }
+}
+
 fn destination(route: &RouteMessage) -> Option<IpNet> {
-    let address = attribute!(route.attributes, RouteAttribute::Destination(RouteAddress::Inet(address)) => *address)?;
-    IpNet::new(address.into(), route.header.destination_prefix_length).ok()
+    let address = attribute!(route.attributes, RouteAttribute::Destination(address) => address)?;
+    IpNet::new(ip_address(address)?, route.header.destination_prefix_length).ok()
+}
+
+fn preferred_source(route: &RouteMessage) -> Option<IpAddr> {
+    attribute!(route.attributes, RouteAttribute::PrefSource(address) => address).and_then(ip_address)
+}
+
+fn has_gateway(route: &RouteMessage) -> bool {
+    route.attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(_)))
 }
 
 fn interface(route: &RouteMessage) -> Option<u32> {
@@ -54,9 +81,13 @@ fn is_ours(route: &RouteMessage, pods: IpNet) -> bool {
     u8::from(route.header.protocol) == PROTOCOL && destination(route).is_some_and(|to| pods.contains(&to))
 }
 
-/// Returns the name of the cluster's VXLAN or WireGuard interface.
-pub fn tunnel_name(prefix: &str) -> String {
-    format!("{prefix}t")
+/// Returns the name of the cluster's VXLAN interface for outer packets of the family `underlay`. WireGuard has one
+/// interface for both, with the name for IPv4.
+pub fn tunnel_name(prefix: &str, underlay: IpFamily) -> String {
+    match underlay {
+        IpFamily::V4 => format!("{prefix}t"),
+        IpFamily::V6 => format!("{prefix}t6"),
+    }
 }
 
 /// An rtnetlink connection for reading and changing interfaces, addresses and routes.
@@ -83,12 +114,29 @@ impl NetlinkSnapshot {
         self.links.iter().find(|link| name(link) == wanted)
     }
 
-    /// Returns the interface that has the node's address, or else that of the default route.
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|(_, network)| network.addr() == address)
+    }
+
+    /// Returns the interface that has the node's address, or else that of the IPv4 default route.
     fn uplink(&self, own: IpAddr) -> Option<&LinkMessage> {
         let holder = self.addresses.iter().find(|(_, network)| network.addr() == own && !own.is_loopback());
-        let default =
-            || self.routes.iter().find(|route| route.header.destination_prefix_length == 0).and_then(interface);
-        self.link(holder.map(|(index, _)| *index).or_else(default)?)
+        let mut routes = self.routes.iter().filter(|route| route.header.address_family == AddressFamily::Inet);
+        let default = routes.find(|route| route.header.destination_prefix_length == 0).and_then(interface);
+        self.link(holder.map(|(index, _)| *index).or(default)?)
+    }
+
+    /// Returns an address of the interface `index` with the prefix length of its link. For IPv6 only the routes have
+    /// that (RFC 5942): an address from DHCPv6 is always a /128.
+    fn on_link(&self, index: u32, network: IpNet) -> IpNet {
+        let address = network.addr();
+        if address.is_ipv4() {
+            return network;
+        }
+        let direct = self.routes.iter().filter(|route| interface(route) == Some(index) && !has_gateway(route));
+        let prefixes = direct.filter_map(destination).filter(|prefix| prefix.contains(&address));
+        let length = prefixes.map(|prefix| prefix.prefix_len()).filter(|length| *length < 128).max();
+        IpNet::new_assert(address, length.unwrap_or(128))
     }
 }
 
@@ -99,24 +147,32 @@ impl RtnetlinkConnection {
         Ok(Self { handle, _connection: AbortOnDropHandle::new(task::spawn("netlink-connection", connection)) })
     }
 
-    async fn snapshot(&self) -> Result<NetlinkSnapshot, Error> {
+    async fn routes(&self, family: IpFamily) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
+        let mut request = RouteMessageBuilder::<IpAddr>::new().build();
+        let wanted = if family == IpFamily::V4 { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        request.header.address_family = wanted;
+        let mut routes: Vec<RouteMessage> = self.handle.route().get(request).execute().try_collect().await?;
+        // A kernel that lacks the family responds with the routes of all others.
+        routes.retain(|route| route.header.address_family == wanted);
+        Ok(routes)
+    }
+
+    /// Reads all interfaces and addresses, and the routes of IPv4 and of `family`.
+    async fn snapshot(&self, family: IpFamily) -> Result<NetlinkSnapshot, Error> {
         let read = async {
-            let addresses: Vec<_> = self.handle.address().get().execute().try_collect().await?;
-            let addresses = addresses.iter().filter_map(|message| {
-                let address = attribute!(message.attributes, AddressAttribute::Local(address) => *address)?;
-                Some((message.header.index, IpNet::new(address, message.header.prefix_len).ok()?))
-            });
-            Ok::<_, rtnetlink::Error>(NetlinkSnapshot {
-                addresses: addresses.collect(),
-                links: self.handle.link().get().execute().try_collect().await?,
-                routes: self
-                    .handle
-                    .route()
-                    .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
-                    .execute()
-                    .try_collect()
-                    .await?,
-            })
+            let messages: Vec<_> = self.handle.address().get().execute().try_collect().await?;
+            let addresses = Vec::from_iter(messages.iter().filter_map(|message| {
+                // An IPv6 address has the attribute `Local` only on a point-to-point link.
+                let local = attribute!(message.attributes, AddressAttribute::Local(address) => *address);
+                let other = attribute!(message.attributes, AddressAttribute::Address(address) => *address);
+                Some((message.header.index, IpNet::new(local.or(other)?, message.header.prefix_len).ok()?))
+            }));
+            let links = self.handle.link().get().execute().try_collect().await?;
+            let mut routes = self.routes(IpFamily::V4).await?;
+            if family != IpFamily::V4 {
+                routes.extend(self.routes(family).await?);
+            }
+            Ok::<_, rtnetlink::Error>(NetlinkSnapshot { links, addresses, routes })
         };
         read.await.map_err(Error::context("failed to read interfaces and routes"))
     }
@@ -130,14 +186,39 @@ impl RtnetlinkConnection {
         found.map_err(Error::context(name))?.ok_or_else(|| Error::InterfaceGone { name: name.to_owned() })
     }
 
-    /// Removes the cluster's routes and tunnel interface.
+    /// Returns the name of the interface of the route for exactly `subnet`, or `None` if there is no such route.
+    pub async fn route_interface(&self, subnet: IpNet) -> Result<Option<String>, Error> {
+        let snapshot = self.snapshot(IpFamily::of(subnet.addr())).await?;
+        let index = snapshot.routes.iter().find(|route| destination(route) == Some(subnet)).and_then(interface);
+        Ok(index.and_then(|index| snapshot.link(index)).map(|link| name(link).to_owned()))
+    }
+
+    /// Adds an address to the interface `index`. It is usable at once, without duplicate address detection.
+    pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), Error> {
+        let mut request = self.handle.address().add(index, address.addr(), address.prefix_len()).replace();
+        request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, address.addr().is_ipv6());
+        request.execute().await.map_err(Error::context(format!("failed to add the address {address}")))
+    }
+
+    /// Removes the cluster's tunnels, and its routes in the family of `pods`.
     pub async fn clear(&self, prefix: &str, pods: IpNet) -> Result<(), Error> {
-        let snapshot = self.snapshot().await?;
-        for route in snapshot.routes.iter().filter(|route| is_ours(route, pods)) {
-            self.handle.route().del(route.clone()).execute().await.map_err(Error::context("removing a route"))?;
+        let snapshot = self.snapshot(IpFamily::of(pods.addr())).await?;
+        for route in snapshot.routes.iter().filter(|route| u8::from(route.header.protocol) == PROTOCOL) {
+            let link = interface(route).and_then(|index| snapshot.link(index));
+            if is_ours(route, pods) || link.is_some_and(|link| name(link).starts_with(prefix)) {
+                self.handle.route().del(route.clone()).execute().await.map_err(Error::context("removing a route"))?;
+            }
         }
-        let Some(tunnel) = snapshot.link_by_name(&tunnel_name(prefix)) else { return Ok(()) };
-        self.handle.link().del(tunnel.header.index).execute().await.map_err(Error::context("removing the tunnel"))
+        for underlay in IpFamily::ALL {
+            let Some(tunnel) = snapshot.link_by_name(&tunnel_name(prefix, underlay)) else { continue };
+            self.handle
+                .link()
+                .del(tunnel.header.index)
+                .execute()
+                .await
+                .map_err(Error::context("removing the tunnel"))?;
+        }
+        Ok(())
     }
 }
 
@@ -148,9 +229,12 @@ pub struct HostNetworkWatcher {
 }
 
 impl HostNetworkWatcher {
-    /// Subscribes to the kernel's notifications about interfaces, IPv4 addresses and IPv4 routes.
-    pub fn open() -> Result<Self, Error> {
-        let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route];
+    /// Subscribes to the kernel's notifications about interfaces, and about the addresses and routes of `family`.
+    pub fn open(family: IpFamily) -> Result<Self, Error> {
+        let groups = match family {
+            IpFamily::V4 => [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route],
+            IpFamily::V6 => [MulticastGroup::Link, MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route],
+        };
         let (connection, handle, events) =
             rtnetlink::new_multicast_connection(&groups).map_err(Error::context("netlink"))?;
         let _netlink = RtnetlinkConnection {
@@ -167,14 +251,14 @@ impl HostNetworkWatcher {
     }
 }
 
-/// Maintains the routes and the tunnel to the pods of other machines.
+/// Maintains the routes and the tunnels to the pods of other machines, for one pod family.
 pub struct PodRouteReconciler {
     netlink: RtnetlinkConnection,
     config: NodeNetworkConfig,
     node_address: IpAddr,
     key_file: PathBuf,
-    /// The tunnel's interface index and the peers, as last applied.
-    applied: (u32, BTreeMap<IpNet, PodNetworkPeer>),
+    /// The tunnels' interface indexes by underlay family, and the peers, as last applied.
+    applied: (PerFamily<u32>, BTreeMap<IpNet, PodNetworkPeer>),
     /// This machine's public WireGuard key; empty until the interface is configured.
     pub wireguard_key: String,
     /// The result of [`mesh::overlap`] at the last `reconcile`.
@@ -195,18 +279,61 @@ impl PodRouteReconciler {
         })
     }
 
+    /// Returns the family of the pods.
+    pub fn family(&self) -> IpFamily {
+        self.config.family()
+    }
+
     /// Updates routes and tunnel to match `view`. Returns the MTU for pods, and a message for each node whose pods are
     /// unreachable.
     ///
     /// # Errors
-    /// Fails if the kernel does not support the pod network mode or rejects a change.
+    /// Fails if the kernel does not support the pod network mode or rejects a change, or if the MTU is too small.
     pub async fn reconcile(&mut self, view: &NetworkState) -> Result<(u32, Vec<String>), Error> {
-        let snapshot = self.netlink.snapshot().await?;
-        self.enable_hairpin(&snapshot).await;
+        let family = self.family();
+        let snapshot = self.netlink.snapshot(family).await?;
+        let secondary = view.node(&self.config.node).map_or("", |node| node.secondary_address.as_str());
+        let own = Machine::new(self.node_address, secondary);
+        let mtu = self.inner_mtu(&snapshot, self.node_address);
+        match family {
+            IpFamily::V4 => self.enable_hairpin(&snapshot).await,
+            IpFamily::V6 if mtu < MIN_IPV6_MTU => return Err(Error::MtuTooSmall { mtu }),
+            IpFamily::V6 => self.ensure_gateway(&snapshot).await?,
+        }
+
+        let networks = self.inspect_host_networks(&snapshot);
+        let mesh::PodRoutePlan { peers, mut unreachable } = mesh::plan(&self.config, view, &own, &networks);
+        let tunnels = self.ensure_tunnels(&snapshot, &own, &peers, &mut unreachable).await?;
+        let desired = (tunnels, peers);
+        if self.config.mode == PodNetworkMode::WireGuard && family == IpFamily::V4 && desired != self.applied {
+            let interface = tunnel_name(&self.config.prefix, IpFamily::V4);
+            self.wireguard_key = super::wireguard::configure(&interface, &self.key_file, &desired.1).await?;
+        }
+
+        unreachable.extend(self.sync_routes(&snapshot, &own, &tunnels, &desired.1).await);
+        if let Err(error) = self.ensure_service_route(&snapshot, &own).await {
+            unreachable.push(format!("no route to the Services in {}: {error}", self.config.services));
+        }
+        self.applied = desired;
+        Ok((mtu, unreachable))
+    }
+
+    /// Returns the size of the largest packet that fits into a tunnel from the machine's address `local`.
+    fn inner_mtu(&self, snapshot: &NetlinkSnapshot, local: IpAddr) -> u32 {
+        let outer = snapshot.uplink(local).and_then(mtu).unwrap_or(ETHERNET_MTU);
+        outer.saturating_sub(self.config.mode.overhead(IpFamily::of(local)))
+    }
+
+    /// Returns the addresses of the interfaces that are not the cluster's, and updates `overlap`.
+    fn inspect_host_networks(&mut self, snapshot: &NetlinkSnapshot) -> Vec<IpNet> {
         let is_foreign = |index| snapshot.link(index).is_some_and(|link| !name(link).starts_with(&self.config.prefix));
-        let networks = Vec::from_iter(
-            snapshot.addresses.iter().filter(|(index, _)| is_foreign(*index)).map(|(_, network)| *network),
-        );
+        let mut networks = Vec::new();
+        for (index, network) in &snapshot.addresses {
+            if !BRIDGE_LINK_LOCAL.contains(&network.addr()) && is_foreign(*index) {
+                networks.push(snapshot.on_link(*index, *network));
+            }
+        }
+
         let foreign_routes = snapshot.routes.iter().filter_map(|route| {
             let index = interface(route).filter(|index| is_foreign(*index) && !is_ours(route, self.config.pods))?;
             let to = destination(route).filter(|_| route.header.table == libc::RT_TABLE_MAIN)?;
@@ -215,31 +342,31 @@ impl PodRouteReconciler {
             (is_attached || to != self.config.services).then_some((name(snapshot.link(index)?), to))
         });
         self.overlap = mesh::overlap(&self.config, foreign_routes);
-        let mesh::PodRoutePlan { peers, mut unreachable } =
-            mesh::plan(&self.config, view, self.node_address, &networks);
-        let uplink = snapshot.uplink(self.node_address);
-        let mtu = uplink.and_then(mtu).unwrap_or(ETHERNET_MTU).saturating_sub(self.config.mode.overhead());
-        let tunnel = match self.config.mode {
-            PodNetworkMode::Vxlan | PodNetworkMode::WireGuard => Some(self.ensure_tunnel(&snapshot, mtu).await?),
-            _ if peers.values().any(|peer| peer.tunnelled) => {
-                self.ensure_tunnel(&snapshot, mtu).await.map_err(|why| unreachable.push(why.to_string())).ok()
-            }
-            _ => None,
-        };
-        let desired = (tunnel.unwrap_or(0), peers);
-        if self.config.mode == PodNetworkMode::WireGuard && desired != self.applied {
-            self.wireguard_key =
-                super::wireguard::configure(&tunnel_name(&self.config.prefix), &self.key_file, &desired.1).await?;
-        }
+        networks
+    }
+
+    /// Adds and removes the routes to pods. Returns a message for each route that could not be added.
+    async fn sync_routes(
+        &self,
+        snapshot: &NetlinkSnapshot,
+        own: &Machine,
+        tunnels: &PerFamily<u32>,
+        peers: &BTreeMap<IpNet, PodNetworkPeer>,
+    ) -> Vec<String> {
+        let local = own.address(self.family());
+        let uplink = local.and_then(|local| snapshot.uplink(local)).map(|link| link.header.index);
         let ours = snapshot.routes.iter().filter(|route| is_ours(route, self.config.pods));
         let mut current = BTreeMap::from_iter(ours.filter_map(|route| Some((destination(route)?, route))));
-        for (subnet, peer) in &desired.1 {
-            let Some(link) = (if peer.tunnelled { tunnel } else { uplink.map(|link| link.header.index) }) else {
-                continue;
-            };
-            let is_current =
-                current.remove(subnet).and_then(interface) == Some(link) && self.applied.1.get(subnet) == Some(peer);
-            if !is_current && let Err(error) = self.add_route(*subnet, peer, link).await {
+
+        let mut unreachable = Vec::new();
+        for (subnet, peer) in peers {
+            let link = if peer.tunnelled { tunnels.get(IpFamily::of(peer.machine)).copied() } else { uplink };
+            let Some(link) = link else { continue };
+            // The kernel would prefer a temporary IPv6 address, which other nodes do not know.
+            let source = if peer.tunnelled { None } else { local.filter(IpAddr::is_ipv6) };
+            let found = current.remove(subnet).map(|route| (interface(route), preferred_source(route)));
+            let is_current = found == Some((Some(link), source)) && self.applied.1.get(subnet) == Some(peer);
+            if !is_current && let Err(error) = self.add_route(*subnet, peer, link, source).await {
                 unreachable.push(format!("no route to {subnet} through {}: {error}", peer.machine));
             }
         }
@@ -247,8 +374,41 @@ impl PodRouteReconciler {
             // If this fails, the next reconciliation retries.
             let _ = self.netlink.handle.route().del(route.clone()).execute().await;
         }
-        self.applied = desired;
-        Ok((mtu, unreachable))
+        unreachable
+    }
+
+    /// Gives the bridge its IPv6 addresses. Docker knows only the IPv4 one.
+    async fn ensure_gateway(&self, snapshot: &NetlinkSnapshot) -> Result<(), Error> {
+        let Some(bridge) = snapshot.link_by_name(&self.config.bridge) else { return Ok(()) };
+        let index = bridge.header.index;
+        let subnet = self.config.subnet;
+        for address in [BRIDGE_LINK_LOCAL, IpNet::new_assert(gateway(subnet), subnet.prefix_len())] {
+            if !snapshot.addresses.contains(&(index, address)) {
+                self.netlink.add_address(index, address).await.map_err(Error::context(&self.config.bridge))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Routes the Service CIDR to the bridge in a family in which the machine may have no default route. The kernel
+    /// needs a route before the rules can translate or reject a connection. No packet takes it.
+    async fn ensure_service_route(&self, snapshot: &NetlinkSnapshot, own: &Machine) -> Result<(), BoxError> {
+        let local = own.address(self.family());
+        let Some(bridge) = snapshot.link_by_name(&self.config.bridge) else { return Ok(()) };
+        if local.is_some_and(|local| local.is_ipv4()) || !bridge.header.flags.contains(LinkFlags::Up) {
+            return Ok(());
+        }
+
+        // The route of the operator or of another node on this machine serves too.
+        let services = self.config.services;
+        let source = local.filter(|local| snapshot.has_address(*local));
+        if let Some(route) = snapshot.routes.iter().find(|route| destination(route) == Some(services))
+            && (interface(route) != Some(bridge.header.index) || preferred_source(route) == source)
+        {
+            return Ok(());
+        }
+        let route = route_to(services, bridge.header.index, source)?.build();
+        Ok(self.netlink.handle.route().add(route).replace().execute().await?)
     }
 
     /// Enables hairpin mode on the bridge's ports, so that a pod can reach itself through a Service.
@@ -274,39 +434,76 @@ impl PodRouteReconciler {
         }
     }
 
-    /// Creates or updates the tunnel interface and returns its index. It gets the first address of the node's pod CIDR,
-    /// so that responses to the machine itself return through the tunnel.
-    async fn ensure_tunnel(&self, snapshot: &NetlinkSnapshot, wanted_mtu: u32) -> Result<u32, Error> {
-        let name = tunnel_name(&self.config.prefix);
+    /// Returns the indexes of the tunnels by underlay family. It fails only for the tunnel that the mode prescribes,
+    /// and adds the failures of others to `unreachable`.
+    async fn ensure_tunnels(
+        &self,
+        snapshot: &NetlinkSnapshot,
+        own: &Machine,
+        peers: &BTreeMap<IpNet, PodNetworkPeer>,
+        unreachable: &mut Vec<String>,
+    ) -> Result<PerFamily<u32>, Error> {
+        if self.config.mode == PodNetworkMode::WireGuard {
+            let name = tunnel_name(&self.config.prefix, IpFamily::V4);
+            let index = self.ensure_tunnel(snapshot, name, self.node_address).await?;
+            return Ok(IpFamily::ALL.into_iter().map(|underlay| (underlay, index)).collect());
+        }
+
+        let used =
+            BTreeSet::from_iter(peers.values().filter(|peer| peer.tunnelled).map(|peer| IpFamily::of(peer.machine)));
+        let mut tunnels = PerFamily::default();
+        for underlay in IpFamily::ALL {
+            let Some(local) = own.address(underlay) else { continue };
+            let is_prescribed = self.config.mode == PodNetworkMode::Vxlan && underlay == own.primary;
+            if !is_prescribed && !used.contains(&underlay) {
+                continue;
+            }
+            match self.ensure_tunnel(snapshot, tunnel_name(&self.config.prefix, underlay), local).await {
+                Ok(index) => *tunnels.slot(underlay) = Some(index),
+                Err(error) if is_prescribed => return Err(error),
+                Err(error) => unreachable.push(error.to_string()),
+            }
+        }
+        Ok(tunnels)
+    }
+
+    /// Creates or updates the tunnel from the machine's address `local`, and returns its index. It gets the first
+    /// address of the node's pod CIDR, so that responses to the machine itself return through the tunnel.
+    async fn ensure_tunnel(&self, snapshot: &NetlinkSnapshot, name: String, local: IpAddr) -> Result<u32, Error> {
         let handle = &self.netlink.handle;
-        let hardware = mesh::hardware_address(self.node_address).to_vec();
+        let wanted_mtu = self.inner_mtu(snapshot, local);
+        let hardware = mesh::hardware_address(local).to_vec();
         let mut current = snapshot.link_by_name(&name);
         let is_of_old_address = |link: &mut &LinkMessage| {
             attribute!(link.attributes, LinkAttribute::Address(is) => *is != hardware) == Some(true)
         };
-        if let Some(old) = current.take_if(is_of_old_address) {
-            handle.link().del(old.header.index).execute().await.map_err(Error::context(&name))?;
+        // The reconciler of the other family may have just deleted or created the interface.
+        if let Some(old) = current.take_if(is_of_old_address)
+            && let Err(error) = handle.link().del(old.header.index).execute().await
+            && !has_code(&error, libc::ENODEV)
+        {
+            return Err(Error::context(&name)(error));
         }
         if current.is_none() {
             let vxlan = LinkVxlan::new(&name, mesh::vni(&self.config.prefix))
                 .port(VXLAN_PORT)
                 .learning(false)
                 .address(hardware);
-            let (kind, link) = match (self.config.mode, self.node_address) {
+            let (kind, link) = match (self.config.mode, local) {
                 (PodNetworkMode::WireGuard, _) => {
                     ("WireGuard, and nothing is sent in clear instead", LinkWireguard::new(&name).build())
                 }
-                (_, IpAddr::V4(own)) if snapshot.addresses.iter().any(|(_, one)| one.addr() == own) => {
-                    ("VXLAN", vxlan.local(own).build())
-                }
-                _ => ("VXLAN", vxlan.build()),
+                (_, IpAddr::V4(own)) if snapshot.has_address(local) => ("VXLAN", vxlan.local(own).build()),
+                (_, IpAddr::V4(_)) => ("VXLAN", vxlan.build()),
+                (_, IpAddr::V6(own)) => ("VXLAN over IPv6", vxlan.local6(own).build()),
             };
-            handle
-                .link()
-                .add(link)
-                .execute()
-                .await
-                .map_err(Error::context(format!("pod-network: this kernel supports no interface for {kind}")))?;
+            if let Err(error) = handle.link().add(link).execute().await
+                && self.netlink.link(&name).await.is_err()
+            {
+                return Err(Error::context(format!("pod-network: this kernel supports no interface for {kind}"))(
+                    error,
+                ));
+            }
         }
         let link = self.netlink.link(&name).await?;
         let index = link.header.index;
@@ -320,12 +517,7 @@ impl PodRouteReconciler {
                 .map_err(Error::context(&name))?;
         }
         if !snapshot.addresses.contains(&(index, address)) {
-            handle
-                .address()
-                .add(index, address.addr(), address.prefix_len())
-                .execute()
-                .await
-                .map_err(Error::context(&name))?;
+            self.netlink.add_address(index, address).await.map_err(Error::context(&name))?;
         }
         Ok(index)
     }
@@ -335,15 +527,17 @@ impl PodRouteReconciler {
         subnet: IpNet,
         peer: &PodNetworkPeer,
         link: u32,
-    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(subnet.addr(), subnet.prefix_len())?;
+        source: Option<IpAddr>,
+    ) -> Result<(), BoxError> {
+        let route = route_to(subnet, link, source)?;
         let route = match self.config.mode {
             _ if !peer.tunnelled => route.gateway(peer.machine)?,
             PodNetworkMode::WireGuard => route,
             _ => {
                 let neighbours = self.netlink.handle.neighbours();
                 let hardware = mesh::hardware_address(peer.machine);
-                neighbours.add(link, subnet.addr()).link_layer_address(&hardware).replace().execute().await?;
+                let next_hop = mesh::next_hop(subnet, peer.machine);
+                neighbours.add(link, next_hop).link_layer_address(&hardware).replace().execute().await?;
                 neighbours
                     .add_bridge(link, &hardware)
                     .destination(peer.machine)
@@ -351,10 +545,105 @@ impl PodRouteReconciler {
                     .replace()
                     .execute()
                     .await?;
-                route.gateway(subnet.addr())?.onlink()
+                route.gateway(next_hop)?.onlink()
             }
         };
-        let route = route.output_interface(link).protocol(PROTOCOL.into()).build();
-        Ok(self.netlink.handle.route().add(route).replace().execute().await?)
+        Ok(self.netlink.handle.route().add(route.build()).replace().execute().await?)
+    }
+}
+
+/// Begins a route with hactl's protocol number through the interface `link`.
+fn route_to(to: IpNet, link: u32, source: Option<IpAddr>) -> Result<RouteMessageBuilder<IpAddr>, BoxError> {
+    let mut route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len())?;
+    if let Some(source) = source {
+        route = route.pref_source(source)?;
+    }
+    Ok(route.output_interface(link).protocol(PROTOCOL.into()))
+}
+
+fn has_code(error: &rtnetlink::Error, errno: i32) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(message) if message.to_io().raw_os_error() == Some(errno))
+}
+
+#[cfg(test)]
+mod tests {
+    use rpc::pb::{self, feed_item::Item};
+
+    use super::*;
+    use crate::bench::{isolated, shell, test_network};
+
+    /// A machine with an address from DHCPv6, and no default route.
+    const MACHINE: &str = "ip link set lo up; ip link add eth0 type veth peer name switch
+        ip link set eth0 up; ip link set switch up; ip link add hbenchn0 up type bridge
+        ip address add 192.0.2.1/24 dev eth0; ip address add fd01::1/128 dev eth0 nodad
+        ip route add fd01::/64 dev eth0";
+
+    fn view() -> NetworkState {
+        let nodes = [
+            ("here", ["192.0.2.1", "fd01::1"]),
+            ("dual", ["192.0.2.2", "fd01::2"]),
+            ("ipv4", ["192.0.2.3", ""]),
+            ("ipv6", ["fd02::4", ""]),
+        ];
+        let mut view = NetworkState::default();
+        for (index, (name, addresses)) in nodes.into_iter().enumerate() {
+            let node = pb::NodeNetwork {
+                address: addresses[0].into(),
+                secondary_address: addresses[1].into(),
+                subnet: format!("10.244.{index}.0/24"),
+                secondary_subnet: format!("fd00:244:0:{index}::/64"),
+                ..Default::default()
+            };
+            view.set(&format!("node/{name}"), Some(Item::Node(node)));
+        }
+        view
+    }
+
+    fn reconciler(family: IpFamily) -> PodRouteReconciler {
+        PodRouteReconciler::new(test_network(family), IpAddr::from([192, 0, 2, 1]), PathBuf::new()).expect("netlink")
+    }
+
+    #[test]
+    fn the_routes_of_both_families_are_added_repaired_and_removed() {
+        let ran = isolated(async || {
+            shell(MACHINE)?;
+            let netlink = RtnetlinkConnection::open()?;
+            let mut reconcilers = IpFamily::ALL.map(reconciler);
+            for damage in ["true", "ip link del hbencht6; ip -6 route flush proto 104; ip -6 address flush hbenchn0"] {
+                shell(damage)?;
+                for reconciler in &mut reconcilers {
+                    assert_eq!(reconciler.reconcile(&view()).await?, (1450, Vec::new()));
+                }
+                shell("ip route get fd00:244::2 | grep 'dev hbenchn0 .*src fd00:244::1 '")?;
+                shell("ip route get fd00:244:0:1::2 | grep 'via fd01::2 dev eth0 .*src fd01::1 '")?;
+                shell("ip route get fd00:244:0:2::2 | grep 'dev hbencht .*src fd00:244:: '")?;
+                shell("ip route get fd00:244:0:3::2 | grep 'dev hbencht6 .*src fd00:244:: '")?;
+                shell("ip route get fd00:96::a | grep 'src fd01::1 '")?;
+                for (subnet, expected) in
+                    [("10.244.2.0/24", Some("eth0")), ("10.244.3.0/24", Some("hbencht6")), ("10.96.0.0/12", None)]
+                {
+                    assert_eq!(netlink.route_interface(subnet.parse()?).await?.as_deref(), expected);
+                }
+                assert_eq!(mtu(&netlink.link("hbencht6").await?), Some(1430));
+            }
+
+            for family in IpFamily::ALL {
+                netlink.clear("hbench", test_network(family).pods).await?;
+            }
+            shell(r#"test -z "$(ip route show proto 104; ip -6 route show proto 104; ip link show type vxlan)""#)
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    #[test]
+    fn an_mtu_below_1280_fails_only_ipv6() {
+        let ran = isolated(async || {
+            shell(MACHINE)?;
+            shell("ip link set eth0 mtu 1280")?;
+            assert_eq!(reconciler(IpFamily::V6).reconcile(&view()).await, Err(Error::MtuTooSmall { mtu: 1230 }));
+            assert_eq!(reconciler(IpFamily::V4).reconcile(&view()).await?, (1230, Vec::new()));
+            Ok(())
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
     }
 }

@@ -10,11 +10,12 @@ use std::collections::BTreeSet;
 use std::io;
 
 use nix::sys::socket::{setsockopt, sockopt};
+use objects::ip::IpFamily;
 use rtnetlink::packet_core::NetlinkBuffer;
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::netfilter::{MAX_DATAGRAM_BYTES, TABLE, attribute, messages};
+use super::netfilter::{MAX_DATAGRAM_BYTES, TABLE, attribute, messages, protocol_family};
 use super::nft::{MARKER_PREFIX, NftRunner};
 
 /// Size of the notification socket's receive buffer, in bytes. It fits the notifications for half a million endpoints,
@@ -22,8 +23,6 @@ use super::nft::{MARKER_PREFIX, NftRunner};
 const RECEIVE_BUFFER_BYTES: usize = 128 << 20;
 /// `NFT_MSG_NEWGEN` of `NFNL_SUBSYS_NFTABLES`, the last notification of every transaction.
 const NEW_GENERATION: u16 = 0x0a0f;
-/// `NFPROTO_IPV4`, the family of the node's table.
-const IPV4: u8 = 2;
 
 /// A change of nftables that this proxy is not known to have made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,9 +60,10 @@ pub struct NftablesMonitor {
 
 impl NftablesMonitor {
     /// Subscribes to the notifications. `nft` is the runner that writes the node's table, which is named `table`.
-    pub fn open(table: &str, nft: &NftRunner) -> io::Result<Self> {
+    pub fn open(family: IpFamily, table: &str, nft: &NftRunner) -> io::Result<Self> {
         let socket = subscribe()?;
         let classifier = Classifier {
+            family: protocol_family(family).into(),
             table: table.to_owned(),
             own_marker: nft.marker().to_owned(),
             marker: None,
@@ -114,6 +114,8 @@ struct Marker {
 
 /// Interprets notifications in their order. Those of two transactions never interleave.
 struct Classifier {
+    /// The `NFPROTO_` number of the table's family.
+    family: u8,
     table: String,
     own_marker: String,
     marker: Option<Marker>,
@@ -140,7 +142,7 @@ impl Classifier {
             return Some(Change::Firewall);
         }
         // Port 0 is the kernel itself.
-        if table != self.table.as_bytes() || message.payload().first() != Some(&IPV4) || port == 0 {
+        if table != self.table.as_bytes() || message.payload().first() != Some(&self.family) || port == 0 {
             return None;
         }
 
@@ -178,7 +180,7 @@ mod tests {
     fn only_an_unmarked_change_of_the_table_is_foreign() {
         let ran = isolated(async || {
             let nft = NftRunner::default();
-            let mut monitor = NftablesMonitor::open("hactl-t", &nft)?;
+            let mut monitor = NftablesMonitor::open(IpFamily::V4, "hactl-t", &nft)?;
 
             for _ in 0..70 {
                 nft.apply(EDIT).await?;
@@ -201,10 +203,25 @@ mod tests {
     }
 
     #[test]
+    fn each_family_repairs_only_its_own_table() {
+        let ran = isolated(async || {
+            let nft = NftRunner::default();
+            let mut monitor = NftablesMonitor::open(IpFamily::V6, "hactl-t", &nft)?;
+            nft.run(EDIT).await?;
+            assert!(drain(&mut monitor).await.is_empty());
+
+            nft.run("add table ip6 hactl-t").await?;
+            assert_eq!(drain(&mut monitor).await, [Change::Foreign]);
+            Ok(())
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    #[test]
     fn an_overflow_is_no_evidence_of_another_program() {
         let ran = isolated(async || {
             let nft = NftRunner::default();
-            let mut monitor = NftablesMonitor::open("hactl-t", &nft)?;
+            let mut monitor = NftablesMonitor::open(IpFamily::V4, "hactl-t", &nft)?;
             setsockopt(monitor.socket.get_ref(), sockopt::RcvBuf, &(32 << 10))?;
 
             let rules = "add rule ip hactl-t c accept\n".repeat(2000);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily, NetfilterSubsystem,
 };
+use objects::ip::IpFamily;
 use rtnetlink::packet_core::{DefaultNla, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NlasIterator};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 
@@ -52,9 +53,30 @@ pub(super) fn attribute<'a>(message: &NetlinkBuffer<&'a [u8]>, kind: u16) -> Opt
     nested(message.payload().get(4..)?, &[kind])
 }
 
-pub(super) fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMessageInner>) -> io::Result<()> {
+/// Returns netfilter's name of a family.
+pub(super) fn protocol_family(family: IpFamily) -> NetfilterProtoFamily {
+    match family {
+        IpFamily::V4 => NetfilterProtoFamily::IPv4,
+        IpFamily::V6 => NetfilterProtoFamily::IPv6,
+    }
+}
+
+/// Decodes an address of 4 or 16 bytes.
+pub(super) fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
+    match <[u8; 4]>::try_from(bytes) {
+        Ok(octets) => Some(IpAddr::from(octets)),
+        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+    }
+}
+
+pub(super) fn send(
+    socket: &Socket,
+    family: IpFamily,
+    flags: u16,
+    message: impl Into<NetfilterMessageInner>,
+) -> io::Result<()> {
     let mut message =
-        NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::IPv4, 0, 0), message));
+        NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(protocol_family(family), 0, 0), message));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
@@ -63,13 +85,14 @@ pub(super) fn send(socket: &Socket, flags: u16, message: impl Into<NetfilterMess
 }
 
 pub(super) fn dump(
+    family: IpFamily,
     request: impl Into<NetfilterMessageInner>,
     mut each: impl FnMut(NetlinkBuffer<&[u8]>),
 ) -> io::Result<()> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
     socket2::SockRef::from(&socket).set_read_timeout(Some(RECEIVE_TIMEOUT))?;
     let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
-    send(&socket, NLM_F_DUMP, request)?;
+    send(&socket, family, NLM_F_DUMP, request)?;
     loop {
         bytes.clear();
         socket.recv(&mut bytes, 0)?;
@@ -98,22 +121,30 @@ pub struct NftablesCounter {
 }
 
 /// Reads all counters of one nftables set. Blocks.
-pub fn counters(table: &str, set: &str) -> io::Result<Vec<NftablesCounter>> {
+pub fn counters(family: IpFamily, table: &str, set: &str) -> io::Result<Vec<NftablesCounter>> {
     let counter = |(_, element): (u16, &[u8])| {
         let number = |path| Some(u64::from_be_bytes(nested(element, path)?.try_into().ok()?));
-        let &[frontend, backend, [high, low, ..]] = nested(element, &KEY)?.as_chunks::<4>().0 else { return None };
-        let frontend = (frontend, u16::from_be_bytes([high, low])).into();
-        Some(NftablesCounter { frontend, backend: backend.into(), packets: number(&PACKETS)?, bytes: number(&BYTES)? })
+        // The port is padded to four bytes.
+        let (addresses, &[high, low, ..]) = nested(element, &KEY)?.split_last_chunk::<4>()?;
+        let (frontend, backend) = addresses.split_at(addresses.len() / 2);
+        let frontend = SocketAddr::new(parse_address(frontend)?, u16::from_be_bytes([high, low]));
+        let backend = parse_address(backend)?;
+        Some(NftablesCounter { frontend, backend, packets: number(&PACKETS)?, bytes: number(&BYTES)? })
     };
-    elements(table, set, counter)
+    elements(family, table, set, counter)
 }
 
-/// Returns the elements of a set of IPv4 addresses. Blocks.
-pub fn addresses(table: &str, set: &str) -> io::Result<Vec<IpAddr>> {
-    elements(table, set, |(_, element)| Some(<[u8; 4]>::try_from(nested(element, &KEY)?).ok()?.into()))
+/// Returns the elements of a set of addresses. Blocks.
+pub fn addresses(family: IpFamily, table: &str, set: &str) -> io::Result<Vec<IpAddr>> {
+    elements(family, table, set, |(_, element)| parse_address(nested(element, &KEY)?))
 }
 
-pub(super) fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -> Option<T>) -> io::Result<Vec<T>> {
+pub(super) fn elements<T>(
+    family: IpFamily,
+    table: &str,
+    set: &str,
+    parse: impl Fn((u16, &[u8])) -> Option<T>,
+) -> io::Result<Vec<T>> {
     let names =
         [(TABLE, table), (SET, set)].map(|(kind, name)| DefaultNla::new(kind, format!("{name}\0").into_bytes()));
     let request = NetfilterMessageInner::Other {
@@ -122,7 +153,7 @@ pub(super) fn elements<T>(table: &str, set: &str, parse: impl Fn((u16, &[u8])) -
         attributes: names.into(),
     };
     let mut all = Vec::new();
-    dump(request, |message| {
+    dump(family, request, |message| {
         all.extend(attributes(attribute(&message, ELEMENTS).unwrap_or_default()).filter_map(&parse))
     })?;
     Ok(all)

@@ -24,15 +24,16 @@ pub async fn configure(
     let current = handle.get_by_name(interface).await.map_err(Error::context("WireGuard"))?;
     let mut wanted = BTreeMap::<&str, WireguardPeerParsed>::new();
     // Skip malformed keys, because one would make the kernel reject all peers.
-    for (subnet, peer) in
-        peers.iter().filter(|(_, peer)| base64.decode(&peer.wireguard_key).is_ok_and(|key| key.len() == 32))
-    {
+    for peer in peers.values().filter(|peer| base64.decode(&peer.wireguard_key).is_ok_and(|key| key.len() == 32)) {
         let entry = wanted.entry(&peer.wireguard_key).or_default();
         entry.public_key = Some(peer.wireguard_key.clone());
         entry.endpoint = Some((peer.machine, WIREGUARD_PORT).into());
         entry.flags = Some(vec![WireguardParsedPeerFlags::ReplaceAllowedIps]);
-        let allowed = WireguardIpAddress { ip_addr: subnet.network(), prefix_length: subnet.prefix_len(), flags: None };
-        entry.allowed_ips.get_or_insert_default().push(allowed);
+        for subnet in &peer.subnets {
+            let allowed =
+                WireguardIpAddress { ip_addr: subnet.network(), prefix_length: subnet.prefix_len(), flags: None };
+            entry.allowed_ips.get_or_insert_default().push(allowed);
+        }
     }
     for key in current.peers.iter().flatten().filter_map(|peer| peer.public_key.as_deref()) {
         wanted.entry(key).or_insert_with(|| WireguardPeerParsed::remove(key));

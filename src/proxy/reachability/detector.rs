@@ -121,7 +121,7 @@ impl Detector {
         }
 
         self.addresses =
-            nodes.iter().flat_map(|(id, node)| [(node.address, *id), (node.subnet.network(), *id)]).collect();
+            nodes.iter().flat_map(|(id, node)| node.ranges.iter().map(move |range| (range.network(), *id))).collect();
         self.verdicts = self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.verdict()?))).collect();
         self.has_changed = true;
     }
@@ -143,9 +143,9 @@ impl Detector {
 
     /// Requests a check of the node that has `address`, as its own or in its subnet.
     pub fn hint(&mut self, address: IpAddr, now: Instant) {
-        let Some(&(first, id)) = self.addresses.range(..=(address, NodeId::MAX)).next_back() else { return };
+        let Some(&(_, id)) = self.addresses.range(..=(address, NodeId::MAX)).next_back() else { return };
         let peer = &self.peers[&id];
-        let is_owner = first == address || peer.node.subnet.contains(&address);
+        let is_owner = peer.node.ranges.iter().any(|range| range.contains(&address));
         let is_useful = peer.verdict().is_none() && peer.due().is_none() && !peer.has_just_passed(now);
         if is_owner && is_useful {
             self.hinted.push(id);

@@ -4,6 +4,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
+use objects::ip::IpFamily;
 use tokio::sync::{mpsc, watch};
 
 use super::detector::{Detector, Nodes};
@@ -12,7 +14,7 @@ use super::transport::Transport;
 use super::{PORT, Suspects};
 use crate::channels::publish;
 use crate::digest::digest;
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::{NetworkState, node_address, node_subnet};
 use crate::problems::ProxyProblemReporter;
 use crate::{priority, sockets};
 
@@ -75,7 +77,13 @@ fn node_id(name: &str) -> NodeId {
 fn other_nodes(view: &NetworkState, own: &str) -> Nodes {
     let others = view.nodes("").filter(|(name, node)| !node.hollow && !view.share_machine(name, own));
     let parsed = others.filter_map(|(name, node)| {
-        Some(Node { name: name.to_owned(), address: node.address.parse().ok()?, subnet: node.subnet.parse().ok()? })
+        let addresses = IpFamily::ALL.into_iter().filter_map(|family| node_address(node, family));
+        let mut ranges = Vec::from_iter(addresses.map(IpNet::from));
+        if ranges.is_empty() {
+            return None;
+        }
+        ranges.extend(IpFamily::ALL.into_iter().filter_map(|family| node_subnet(node, family)));
+        Some(Node { name: name.to_owned(), ranges, subnet: node.subnet.parse().ok()? })
     });
     parsed.map(|node| (node_id(&node.name), node)).collect()
 }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::task::blocking;
+use objects::ip::IpFamily;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -42,27 +43,34 @@ pub async fn run(table: String, mut view: watch::Receiver<NetworkState>, hints: 
         }
 
         let table = table.clone();
-        match blocking(move || silent_nodes(&table)).await {
-            Ok(silent) => {
-                silent.difference(&reported).for_each(|address| hints.report(*address));
-                reported = silent;
-            }
-            // The table is not written yet, or is that of an older version.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                problems.report("", "DataplaneFailed", format!("failed to read the unanswered connections: {error}"));
+        let has_ipv6 = view.borrow().cluster().is_some_and(|cluster| !cluster.secondary_pods.is_empty());
+        let families = std::iter::once(IpFamily::V4).chain(has_ipv6.then_some(IpFamily::V6));
+        let results = blocking(move || Vec::from_iter(families.map(|family| silent_nodes(family, &table)))).await;
+
+        let mut silent = BTreeSet::<IpAddr>::new();
+        for result in results {
+            match result {
+                Ok(addresses) => silent.extend(addresses),
+                // The table is not written yet, or is that of an older version.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    let message = format!("failed to read the unanswered connections: {error}");
+                    problems.report("", "DataplaneFailed", message);
+                }
             }
         }
+        silent.difference(&reported).for_each(|address| hints.report(*address));
+        reported = silent;
     }
     // The dataplane is draining.
     std::future::pending().await
 }
 
 /// Returns an address of each node that was contacted and has not responded. Blocks.
-fn silent_nodes(table: &str) -> io::Result<BTreeSet<IpAddr>> {
-    let mut silent = BTreeSet::from_iter(netfilter::addresses(table, CONTACTED)?);
+fn silent_nodes(family: IpFamily, table: &str) -> io::Result<BTreeSet<IpAddr>> {
+    let mut silent = BTreeSet::from_iter(netfilter::addresses(family, table, CONTACTED)?);
     if !silent.is_empty() {
-        for address in netfilter::addresses(table, RESPONDED)? {
+        for address in netfilter::addresses(family, table, RESPONDED)? {
             silent.remove(&address);
         }
     }
@@ -110,10 +118,10 @@ mod tests {
             server.set_read_timeout(Some(Duration::from_secs(60)))?;
             client.send_to(b"request", "10.96.0.5:80")?;
             let (_, sender) = server.recv_from(&mut [0; 8])?;
-            assert_eq!(silent_nodes(&table)?, BTreeSet::from([IpAddr::from([10, 244, 1, 0])]));
+            assert_eq!(silent_nodes(IpFamily::V4, &table)?, BTreeSet::from([IpAddr::from([10, 244, 1, 0])]));
 
             server.send_to(b"response", sender)?;
-            assert!(silent_nodes(&table)?.is_empty());
+            assert!(silent_nodes(IpFamily::V4, &table)?.is_empty());
             Ok(())
         });
         ran.unwrap_or_else(|error| panic!("{error}"));

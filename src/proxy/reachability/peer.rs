@@ -2,7 +2,6 @@
 //!
 //! A check is a series of probes that ends with the first sign of health, or with a verdict.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -33,9 +32,9 @@ pub type NodeId = u64;
 pub struct Node {
     /// Name of the Node object.
     pub name: String,
-    /// The machine's address.
-    pub address: IpAddr,
-    /// The node's pod CIDR.
+    /// The machine's addresses and the node's pod CIDRs in all families, which hints may name.
+    pub ranges: Vec<IpNet>,
+    /// The node's IPv4 pod CIDR, whose gateway is probed.
     pub subnet: IpNet,
 }
 

@@ -35,7 +35,10 @@ fn index_of(address: IpAddr) -> usize {
 fn peers_of(own: usize, size: usize) -> Nodes {
     let node = |index: usize| Node {
         name: index.to_string(),
-        address: IpAddr::from([172, 16, (index / 256) as u8, index as u8]),
+        ranges: vec![
+            IpAddr::from([172, 16, (index / 256) as u8, index as u8]).into(),
+            IpNet::new(pod_address(index), 24).unwrap().trunc(),
+        ],
         subnet: IpNet::new(pod_address(index), 24).unwrap().trunc(),
     };
     (0..size).filter(|index| *index != own).map(|index| (index as NodeId, node(index))).collect()

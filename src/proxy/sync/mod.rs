@@ -1,10 +1,11 @@
 //! Keeps the kernel's nftables table equal to the rules that `tables` computes, after every change of the network state
-//! and after another program modifies the table.
+//! and after another program modifies the table. Each IP family has its own syncer, so neither waits for the other.
 //!
 //! **Invariant:** the kubelet is notified that NetworkPolicies are enforced only after the kernel has accepted them.
 
 pub(crate) mod quarantine;
 pub(crate) mod stale_flows;
+pub(crate) mod underlay;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 use base::health::{Progress, Stall};
 use base::task::blocking;
-use rpc::link::{LocalPods, PolicyAck, ProxyLink};
+use objects::ip::IpFamily;
+use rpc::link::{LocalPods, PodNetworkError, PolicyAck, ProxyLink};
 use rpc::node_problems::{NodeProblemType, watch_loop};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
@@ -26,13 +28,15 @@ use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
 use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
-use crate::kernel::{self, nft::NftRunner};
+use crate::kernel::{nft::NftRunner, sysctl};
 use crate::ports::{NodePorts, PortTracker};
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::HostConflicts;
-use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
+use crate::tables::{
+    DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, family_keyword, table_name,
+};
 
 /// Delay after a failed sync, between checks of ports that are in use, and between repairs, so that the proxy does not
 /// race with a program that keeps undoing them.
@@ -100,6 +104,8 @@ struct RepairRequest {
     pending: Notify,
     /// Whether another program is known to have changed the table. Otherwise the repair is a precaution.
     is_foreign: AtomicBool,
+    /// The result of [`must_block_transit`] for which the table was written.
+    blocks_transit: AtomicBool,
 }
 
 /// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
@@ -141,6 +147,7 @@ impl NftablesSyncer {
             channels.node_ports.clone(),
             channels.problems.clone(),
             network.node.clone(),
+            network.family(),
         );
         let now = Instant::now();
         Self {
@@ -220,12 +227,16 @@ impl NftablesSyncer {
 
     fn watch_syncs(&self) -> Progress {
         let problems = &self.channels.link.problems;
-        let syncs = watch_loop(problems, "proxy-rules", STALL_LIMIT);
+        // Without IPv6 rules the node can still run pods, so their loop is only reported as delayed.
+        let (name, syncs) = match self.network.family() {
+            IpFamily::V4 => ("rule updates", watch_loop(problems, "proxy-rules", STALL_LIMIT)),
+            IpFamily::V6 => ("IPv6 rule updates", Progress::default()),
+        };
 
         let seconds = DELAY_LIMIT.as_secs();
         let message = format!("an update of the rules for Services and NetworkPolicies takes more than {seconds} s");
         let stall = Stall { limit: DELAY_LIMIT, kind: NodeProblemType::Loop, reason: "RulesDelayed", message };
-        problems.watch("rule updates", &syncs, stall);
+        problems.watch(name, &syncs, stall);
         syncs
     }
 
@@ -245,10 +256,21 @@ impl NftablesSyncer {
     /// When `nft` fails for another reason, or rejects an incremental transaction. The next call replaces the table.
     pub async fn step(&mut self) -> Result<(), Error> {
         let is_whole = self.rules.is_none();
-        let error = match self.apply().await {
-            Err(error) if is_whole => error,
+        let result = match self.apply().await {
+            Err(error) if is_whole => self.apply_with_quarantine(error).await,
             other => return other,
         };
+        if let Err(error) = &result
+            && self.network.family() == IpFamily::V6
+        {
+            let error: PodNetworkError = Arc::new(error.clone());
+            self.channels.link.secondary_enforced.send_replace(Some(Err(error)));
+        }
+        result
+    }
+
+    /// Applies the table without the namespaces that have caused `error`. Returns that error if there are none.
+    async fn apply_with_quarantine(&mut self, error: Error) -> Result<(), Error> {
         let view = self.channels.view.borrow().clone();
         let pods = self.channels.link.pods.borrow().clone();
         let inputs = NftablesRuleInputs { view, pods, ..Default::default() };
@@ -278,12 +300,13 @@ impl NftablesSyncer {
         let pods = self.channels.link.pods.borrow().clone();
         let enforced = PolicyAck { revision: view.position.revision, pods: pods.clone() };
         let is_routed = |address| view.endpoints_at(address).any(|(_, endpoint)| endpoint.ready && !endpoint.draining);
-        let routed = pods.iter().filter(|(_, pod)| is_routed(pod.address)).map(|(uid, _)| uid.clone()).collect();
+        let routed =
+            pods.iter().filter(|(_, pod)| pod.addresses().any(is_routed)).map(|(uid, _)| uid.clone()).collect();
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }
         self.record_pods(&pods);
-        let addresses = self.channels.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
+        let addresses = self.channels.floating.borrow().rejected.keys().copied().collect();
         let taken = HostConflicts { ports: self.ports.reconcile(&view), addresses };
         let suspects = self.channels.suspects.borrow_and_update().clone();
         let inputs = NftablesRuleInputs { view, pods, taken, suspects };
@@ -293,24 +316,43 @@ impl NftablesSyncer {
             None => {
                 let mut rules = NftablesRuleSet::new(self.network.clone(), self.dataplane_ports);
                 rules.quarantined.clone_from(&self.quarantined);
+                rules.blocks_transit = must_block_transit(self.network.family()).await;
+                self.repair.blocks_transit.store(rules.blocks_transit, Ordering::Relaxed);
                 self.cleanup.complete = true;
-                let probe = self.nft.apply(&dns_fallback::zone_probe(&table)).await;
+                let probe = self.nft.apply(&dns_fallback::zone_probe(self.network.family(), &table)).await;
                 rules.conntrack_zones = probe.inspect_err(|error| tracing::info!(%error, "no conntrack zones")).is_ok();
                 rules
             }
         };
         let has_changed = self.commit(rules, inputs).await?;
-        publish(&self.channels.link.routed_pods, routed);
+        // The channel has one writer, which looks at the addresses of both families.
+        if self.network.family() == IpFamily::V4 {
+            publish(&self.channels.link.routed_pods, routed);
+        }
         // Later, the connections of the address's new owner would be deleted too.
         if self.cleanup.has_reused_address(&enforced.pods) {
             self.clean_conntrack().await;
         }
-        publish(&self.channels.link.enforced, enforced);
+        self.acknowledge(enforced);
         if has_changed {
             self.changed_at = started;
             metrics::histogram!("hactl_proxy_sync_seconds").record(started.elapsed().as_secs_f64());
         }
         Ok(())
+    }
+
+    /// Tells the kubelet which pods and policies this family's table covers.
+    fn acknowledge(&self, enforced: PolicyAck) {
+        let link = &self.channels.link;
+        if self.network.family() == IpFamily::V4 {
+            publish(&link.enforced, enforced);
+            return;
+        }
+        link.secondary_enforced.send_if_modified(|current| {
+            let is_same = matches!(&*current, Some(Ok(old)) if *old == enforced);
+            *current = Some(Ok(enforced));
+            !is_same
+        });
     }
 
     /// Brings `rules` and the kernel up to date with `inputs`, and returns whether the table changed.
@@ -371,9 +413,9 @@ impl NftablesSyncer {
     fn record_pods(&mut self, pods: &LocalPods) {
         let published = *self.channels.link.published_sandboxes.borrow();
         let (old_pods, old_published) = std::mem::replace(&mut self.recorded, (pods.clone(), published));
-        self.cleanup.add_pods(&old_pods, pods);
+        self.cleanup.add_pods(self.network.family(), &old_pods, pods);
         if published != old_published || self.rules.is_none() {
-            self.cleanup.add_host_ports(pods);
+            self.cleanup.add_host_ports(self.network.family(), pods);
         }
     }
 
@@ -401,7 +443,7 @@ impl NftablesSyncer {
         }
     }
 
-    /// Returns a task that detects changes by other programs to the nftables table, the host firewall and sysctls, and
+    /// Returns a task that detects changes by other programs to the nftables table and the host firewall, and
     /// triggers their repair.
     pub fn watch_for_external_changes(&self, mut monitor: NftablesMonitor) -> impl Future<Output = ()> + use<> {
         let channels = self.channels.clone();
@@ -430,34 +472,47 @@ impl NftablesSyncer {
                     }
                 }
             };
-            let sysctls = async {
-                let tunnel = kernel::links::tunnel_name(&network.prefix);
-                loop {
-                    let mut result = kernel::prepare().await;
-                    for interface in [&network.bridge, &tunnel] {
-                        result = result.and(kernel::enable_forwarding(interface).await);
-                    }
-                    if let Err(error) = result {
-                        channels.problems.report("", "RulesNotApplied", error);
-                    }
-                    tokio::time::sleep(SYSCTL_INTERVAL).await;
-                }
-            };
-            tokio::join!(listen, sysctls, crate::firewall::run(&network, &firewall_changed, &channels.link.problems));
+            tokio::join!(listen, crate::firewall::run(&network, &firewall_changed, &channels.link.problems));
         }
     }
+
+    /// Returns a task that keeps the sysctls set. It enables forwarding, so it must run only after [`Self::start`].
+    pub fn repair_sysctls(&self) -> impl Future<Output = ()> + use<> {
+        let problems = self.channels.problems.clone();
+        let repair = self.repair.clone();
+        let network = self.network.clone();
+        async move {
+            loop {
+                if must_block_transit(network.family()).await != repair.blocks_transit.load(Ordering::Relaxed) {
+                    repair.pending.notify_one();
+                }
+                let prepared = sysctl::prepare(network.family()).await;
+                let enabled = sysctl::enable_forwarding(&network).await;
+                if let Err(error) = prepared.and(enabled) {
+                    problems.report("", "RulesNotApplied", error);
+                }
+                tokio::time::sleep(SYSCTL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Returns whether the machine forwards this family only because of hactl.
+async fn must_block_transit(family: IpFamily) -> bool {
+    family == IpFamily::V6 && !sysctl::is_ipv6_router().await
 }
 
 /// Returns the next transaction. One that replaces the whole table, as the first after a restart does, carries over
 /// which client sticks to which endpoint (`sessionAffinity: ClientIP`). Blocks.
 pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) -> String {
+    let ip = family_keyword(rules.family());
     let mut restore = String::new();
     for set in rules.replaced_affinity_sets() {
-        match netfilter::addresses(table, &set) {
+        match netfilter::addresses(rules.family(), table, &set) {
             Ok(clients) if clients.is_empty() => {}
             Ok(clients) => {
                 let clients = Vec::from_iter(clients.iter().map(ToString::to_string)).join(", ");
-                restore += &format!("add element ip {table} {set} {{ {clients} }}\n");
+                restore += &format!("add element {ip} {table} {set} {{ {clients} }}\n");
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, set, "failed to read the session affinity of an endpoint"),
@@ -490,10 +545,13 @@ fn delete_stale_flows(
     view: &NetworkState,
     deadline: Instant,
 ) -> std::io::Result<usize> {
-    let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
-    let local = BTreeSet::from_iter(local);
+    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address);
+    let local = BTreeSet::from_iter(addresses.filter_map(|address| match network.family() {
+        IpFamily::V4 => address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip())),
+        IpFamily::V6 => address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())),
+    }));
     let is_stale = pending.matcher(network, view, &local);
-    conntrack::delete_flows(|flow| is_stale(flow) && Instant::now() < deadline)
+    conntrack::delete_flows(network.family(), |flow| is_stale(flow) && Instant::now() < deadline)
 }
 
 #[cfg(test)]

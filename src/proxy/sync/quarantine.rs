@@ -83,7 +83,13 @@ mod tests {
                 view.set(&format!("service/{namespace}/s"), Some(Item::Service(service(&format!("10.96.1.{index}")))));
                 let address = format!("10.244.0.1{index}").parse()?;
                 let (labels, host_ports) = Default::default();
-                let pod = rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports };
+                let pod = rpc::link::LocalPod {
+                    namespace: namespace.into(),
+                    labels,
+                    address,
+                    secondary_address: None,
+                    host_ports,
+                };
                 pods.insert(namespace.into(), pod.into());
             }
             let (problems, mut reported) = ProxyProblemReporter::new();

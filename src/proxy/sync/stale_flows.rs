@@ -11,14 +11,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::link::LocalPods;
 use rpc::pb::{Endpoint, Protocol};
 
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::{NetworkState, node_subnet};
 use crate::reachability::Suspects;
 use crate::tables::services::ServiceFrontend;
-use crate::tables::{NodeNetworkConfig, gateway};
+use crate::tables::{NodeNetworkConfig, gateway, pod_address};
 
 /// The connection marks `SERVICE` and `MASQUERADE` of the rules, as numbers.
 const SERVICE_MARK: u32 = 0x2000;
@@ -90,11 +90,13 @@ impl PendingConntrackCleanup {
     }
 
     /// Records the pod addresses and host ports that differ between `old` and `new`.
-    pub fn add_pods(&mut self, old: &LocalPods, new: &LocalPods) {
-        let staying = old.iter().filter(|(uid, pod)| new.get(*uid).is_some_and(|now| now.address == pod.address));
-        let kept = BTreeSet::from_iter(staying.map(|(_, pod)| pod.address));
-        self.released.extend(old.values().map(|pod| pod.address).filter(|address| !kept.contains(address)));
-        let [old, new] = [old, new].map(host_port_frontends);
+    pub fn add_pods(&mut self, family: IpFamily, old: &LocalPods, new: &LocalPods) {
+        let address = |pods: &LocalPods, uid: &str| pod_address(pods.get(uid)?, family);
+        let staying = old.keys().filter(|uid| address(new, uid) == address(old, uid));
+        let kept = BTreeSet::from_iter(staying.filter_map(|uid| address(old, uid)));
+        self.released.extend(old.keys().filter_map(|uid| address(old, uid)).filter(|address| !kept.contains(address)));
+
+        let [old, new] = [old, new].map(|pods| host_port_frontends(family, pods));
         if old != new {
             let emptied = old.into_iter().map(|frontend| ServiceFrontend { backends: BTreeSet::new(), ..frontend });
             self.add_frontends(emptied.chain(new));
@@ -102,13 +104,13 @@ impl PendingConntrackCleanup {
     }
 
     /// Records all host ports. The container runtime has just published one, later than the proxy learned of it.
-    pub fn add_host_ports(&mut self, pods: &LocalPods) {
-        self.add_frontends(host_port_frontends(pods));
+    pub fn add_host_ports(&mut self, family: IpFamily, pods: &LocalPods) {
+        self.add_frontends(host_port_frontends(family, pods));
     }
 
     /// Returns true when one of `pods` has an address whose previous owner may still have entries.
     pub fn has_reused_address(&self, pods: &LocalPods) -> bool {
-        pods.values().any(|pod| self.released.contains(&pod.address))
+        pods.values().flat_map(|pod| pod.addresses()).any(|address| self.released.contains(&address))
     }
 
     /// Takes back the changes of an earlier cleanup that failed, except its released addresses: a retry must not delete
@@ -130,7 +132,7 @@ impl PendingConntrackCleanup {
     ) -> impl Fn(&ConntrackFlow) -> bool + 'a {
         let siblings =
             view.nodes("").filter(|(name, _)| *name != network.node && view.share_machine(name, &network.node));
-        let siblings = Vec::from_iter(siblings.filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok()));
+        let siblings = Vec::from_iter(siblings.filter_map(|(_, node)| node_subnet(node, network.family())));
         move |flow| {
             let address = flow.frontend.ip();
             let backend = flow.backend.ip();
@@ -173,9 +175,10 @@ impl PendingConntrackCleanup {
     }
 }
 
-fn host_port_frontends(pods: &LocalPods) -> Vec<ServiceFrontend> {
+fn host_port_frontends(family: IpFamily, pods: &LocalPods) -> Vec<ServiceFrontend> {
     let mut frontends = Vec::new();
     for pod in pods.values() {
+        let Some(target) = pod_address(pod, family) else { continue };
         for port in &pod.host_ports {
             let protocol = match port.protocol.as_str() {
                 "udp" => Protocol::Udp,
@@ -187,7 +190,7 @@ fn host_port_frontends(pods: &LocalPods) -> Vec<ServiceFrontend> {
                 address: port.address,
                 protocol,
                 port: port.host,
-                backends: BTreeSet::from([SocketAddr::new(pod.address, port.container)]),
+                backends: BTreeSet::from([SocketAddr::new(target, port.container)]),
                 suspected: BTreeSet::new(),
                 local: false,
                 restricted: false,
@@ -365,15 +368,21 @@ mod tests {
                 is_bound: true,
             }];
             let address = address.parse().expect("an address");
-            let pod = LocalPod { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
+            let pod = LocalPod {
+                namespace: "a".into(),
+                labels: BTreeMap::new(),
+                address,
+                secondary_address: None,
+                host_ports,
+            };
             LocalPods::from([(uid.to_owned(), Arc::new(pod))])
         };
         let old = pods("old", "10.244.0.2");
         let new = pods("new", "10.244.0.3");
         let mut pending = PendingConntrackCleanup::default();
-        pending.add_pods(&old, &old);
+        pending.add_pods(IpFamily::V4, &old, &old);
         assert!(pending.is_empty() && !pending.is_urgent());
-        pending.add_pods(&old, &new);
+        pending.add_pods(IpFamily::V4, &old, &new);
         assert!(pending.is_urgent());
         let cases = [
             ("udp 10.244.0.9 192.0.2.1:8125 10.244.0.2:9125", true),

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use objects::ip::IpFamily;
+
 use super::base::{ADMITTED, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NodeNetworkConfig, gateway};
@@ -33,9 +35,18 @@ pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) ->
         dataplane_ports.gateway,
     ]);
     let tcp_ports = Vec::from_iter(tcp_ports.iter().map(ToString::to_string)).join(", ");
+    // An IPv6 gateway may be reachable from the Internet, so its servers accept only translated connections.
+    let direct = format!(r#"iifname != "lo" ip6 daddr {gateway} ct state new ct status & dnat == 0"#);
+    let drop_direct = match network.family() {
+        IpFamily::V4 => String::new(),
+        IpFamily::V6 => {
+            format!("{direct} tcp dport {{ {tcp_ports} }} drop\n{direct} udp dport {} drop", dataplane_ports.dns_udp)
+        }
+    };
     let input = format!(
         r#"type filter hook input priority -160
            ct mark & {ADMITTED} != 0 accept
+           {drop_direct}
            {detector} ct original {ip} daddr {gateway} iifname != "{prefix}n*" {ip} saddr @node-addresses {admit} accept
            {detector} {ip} daddr {gateway} drop
            {dataplane} tcp dport {{ {tcp_ports} }} {admit}

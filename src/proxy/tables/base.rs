@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::link::LocalPods;
 use rpc::pb;
 
 use super::table::NftablesFragment;
-use super::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
+use super::{
+    MAX_POD_ADDRESSES, NodeNetworkConfig, PROBE_PORT, family_keyword, gateway, link, pod_address, probe_address,
+};
+use crate::feed::network_state::{node_address, node_subnet};
 use crate::mesh::{self, PodNetworkMode, VXLAN_PORT};
 use crate::reachability::{PORT as DETECTOR_PORT, TRANSLATED_PORT};
 
@@ -34,8 +37,8 @@ pub const RESPONDED: &str = "responded";
 const CONTACT_TIMEOUT: &str = "400ms";
 /// Conntrack marks a connection as assured after its handshake, so later packets skip the chain.
 const RECORD_CONTACT: &str = "ct status & (assured | dnat) == dnat jump contacts";
-/// Maximum number of pod addresses on one node.
-const MAX_POD_ADDRESSES: usize = 256;
+/// The IPv6 addresses that the edge must not reach: loopback, link-local, and the metadata of AWS and Google Cloud.
+const PRIVATE_IPV6: &str = "{ ::1, fe80::/10, fd00:ec2::254, fd20:ce::254 }";
 
 /// Returns the node's base chains and sets. `dead_siblings` is the number of dead nodes on this machine, whose tables
 /// must be evaluated later. Without `counts_bytes`, only the first packets of a connection visit the counters.
@@ -61,13 +64,14 @@ pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize, counts_bytes:
 fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mut NftablesFragment) {
     let NodeNetworkConfig { bridge, prefix, subnet, pods, .. } = network;
     let (ip, address) = network.family_keywords();
-    let loopback = if ip == "ip" { "127.0.0.0/8" } else { "::1" };
+    // The kernel does not forward the packets of these addresses' clients.
+    let unroutable = if ip == "ip" { "127.0.0.0/8" } else { "{ ::1, fe80::/10 }" };
     for side in ["inside", "outside"] {
         out.set(side, &format!("type {address} . inet_proto . inet_service : verdict"));
         out.set(&format!("{side}-ports"), "type inet_proto . inet_service : verdict");
         let rules = format!(
             "{ip} daddr . meta l4proto . th dport vmap @{side}
-             {ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @{side}-ports"
+             {ip} daddr != {unroutable} fib daddr type local meta l4proto . th dport vmap @{side}-ports"
         );
         out.chain(side, &rules);
     }
@@ -89,12 +93,21 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
     out.chain("nat-prerouting", &prerouting);
     // This follows Docker's translation of host ports, and stands in for it where Docker has no rules or has lost them.
     out.set("bound-host-ports", "type inet_proto . inet_service : verdict");
+    let to_host_port =
+        format!("{ip} daddr != {unroutable} fib daddr type local meta l4proto . th dport vmap @bound-host-ports");
     let host_ports = format!(
         r#"type nat hook prerouting priority -95
-           iifname != "{prefix}n*" {ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @bound-host-ports"#
+           iifname != "{prefix}n*" {to_host_port}"#
     );
     out.chain("nat-host-ports", &host_ports);
+    // Docker translates the machine's own connections only for IPv4.
+    if network.family() == IpFamily::V6 {
+        out.chain("nat-output-host-ports", &format!("type nat hook output priority -95\n{to_host_port}"));
+    }
     out.chain("nat-output", &format!("type nat hook output priority -{negated_priority}\ngoto inside"));
+    // A public range needs no translation, except towards machines, which would respond through the tunnel.
+    let is_public = matches!(pods.addr(), IpAddr::V6(first) if !first.is_unique_local());
+    let destinations = if is_public { "ip6 daddr @machines " } else { "" };
     // A connection is translated only once. Translating pod traffic to its own source address keeps Docker from
     // masquerading it.
     let postrouting = format!(
@@ -104,7 +117,7 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
            {ip} saddr != {subnet} return
            {ip} saddr . {ip} daddr @hairpin masquerade fully-random
            {ip} daddr {pods} snat to {ip} saddr
-           oifname != "{bridge}" masquerade"#
+           oifname != "{bridge}" {destinations}masquerade"#
     );
     out.chain("nat-postrouting", &postrouting);
 }
@@ -146,13 +159,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            oifname "{bridge}" iifname != "docker*" iifname != "br-*" ct mark set ct mark | {ADMITTED}"#
     );
     out.chain("admit", &admit);
-    // Broadcast and multicast packets are dropped, because they have no single destination that a NetworkPolicy could
-    // check.
-    let many = if ip == "ip" {
-        format!("{{ {}, 224.0.0.0/3 }}", subnet.broadcast())
-    } else {
-        "ff00::/8 meta l4proto udp".into()
-    };
+    let link_rules = link::forward_rules(network);
     let counted = format!("{}ct mark & {SERVICE} != 0", if counts_bytes { "" } else { "ct state new " });
     // Other clients of a failure detector are dropped here, before a Service could masquerade them as this node.
     let detectors =
@@ -162,7 +169,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
     // chain.
     let forward = format!(
         r#"type filter hook forward priority -160
-           oifname "{bridge}" {ip} daddr {many} drop
+           {link_rules}
            iifname "{bridge}" {ip} saddr != {subnet} drop
            iifname "{bridge}" oifname "{bridge}" ct state new fib daddr type local drop
            iifname "{bridge}" oifname "{bridge}" ct state new fib saddr type local drop
@@ -177,9 +184,12 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            goto admit"#
     );
     out.chain("filter-forward", &forward);
+    // Neighbour discovery has other sources, and `link` has checked all IPv6 packets.
+    let check_source =
+        if ip == "ip" { format!(r#"iifname "{bridge}" ip saddr != {subnet} drop"#) } else { String::new() };
     let input = format!(
         r#"type filter hook input priority -1
-           iifname "{bridge}" {ip} saddr != {subnet} drop
+           {check_source}
            iifname "{bridge}" ct direction original jump police
            {RECORD_CONTACT}
            {counted} iifname != "lo" jump tally"#
@@ -188,7 +198,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
     // Unlike other packets of the node itself, those of the edge are subject to NetworkPolicies. It must not reach the
     // node's private services or a cloud's metadata either.
     let edge = format!("meta skuid {}", edge::USER_ID);
-    let private = if ip == "ip" { "{ 127.0.0.0/8, 169.254.0.0/16 }" } else { "{ ::1, fe80::/10 }" };
+    let private = if ip == "ip" { "{ 127.0.0.0/8, 169.254.0.0/16 }" } else { PRIVATE_IPV6 };
     let output = format!(
         r#"type filter hook output priority -1
            ct state new {edge} {ip} daddr {private} goto refuse
@@ -245,9 +255,9 @@ pub fn contacts(network: &NodeNetworkConfig, is_needed: bool) -> NftablesFragmen
 }
 
 /// Adds the rules that let only nodes send through the VXLAN tunnel or, with WireGuard, drop pod traffic that bypasses
-/// the tunnel.
+/// the tunnel. `underlay` guards VXLAN over IPv6.
 fn add_tunnel_guard(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
-    let NodeNetworkConfig { bridge, prefix, pods, .. } = network;
+    let NodeNetworkConfig { prefix, pods, .. } = network;
     let (ip, _) = network.family_keywords();
     let hook = |hook: &str| format!("type filter hook {hook} priority 0");
     if network.mode == PodNetworkMode::WireGuard {
@@ -255,14 +265,22 @@ fn add_tunnel_guard(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
         let leaving = format!(r#"{ip} daddr {pods} oifname != "{prefix}*" oifname != "lo" drop"#);
         out.chain("guard-in", &format!("{}\n{arriving}", hook("prerouting")));
         out.chain("guard-out", &format!("{}\n{leaving}", hook("postrouting")));
-        return;
+    } else if network.family() == IpFamily::V4 {
+        add_vxlan_guard(network, IpFamily::V4, out);
     }
+}
+
+/// Adds the chain that drops the cluster's VXLAN packets of one family, unless they come from the set `machines`.
+pub fn add_vxlan_guard(network: &NodeNetworkConfig, family: IpFamily, out: &mut NftablesFragment) {
+    let NodeNetworkConfig { bridge, prefix, .. } = network;
+    let ip = family_keyword(family);
     let tunnelled = format!("udp dport {VXLAN_PORT} @th,96,24 {}", mesh::vni(prefix));
     let rules = format!(
-        r#"{tunnelled} iifname "{bridge}" drop
+        r#"type filter hook prerouting priority 0
+           {tunnelled} iifname "{bridge}" drop
            {tunnelled} {ip} saddr != @machines drop"#
     );
-    out.chain("guard-in", &format!("{}\n{rules}", hook("prerouting")));
+    out.chain("guard-in", &rules);
 }
 
 /// Returns the rules that translate host ports. They serve the node's own pods, whose traffic Docker would relay from
@@ -271,17 +289,19 @@ pub fn host_ports(network: &NodeNetworkConfig, pods: &LocalPods) -> NftablesFrag
     let mut out = NftablesFragment::default();
     let mut chains = BTreeMap::<_, String>::new();
     let (ip, _) = network.family_keywords();
-    for pod in pods.values().filter(|pod| network.is_same_family(pod.address)) {
+    for pod in pods.values() {
+        let target = pod_address(pod, network.family());
         for port in
             pod.host_ports.iter().filter(|port| port.address.is_none_or(|address| network.is_same_family(address)))
         {
             let only = port.address.map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
-            let rule = format!(
-                "{only}meta l4proto {} dnat to {}\n",
-                port.protocol,
-                SocketAddr::new(pod.address, port.container)
-            );
-            for map in std::iter::once("host-ports").chain(port.is_bound.then_some("bound-host-ports")) {
+            let rule = match target.map(|target| SocketAddr::new(target, port.container)) {
+                Some(target) => format!("{only}meta l4proto {} dnat to {target}\n", port.protocol),
+                // Docker would also relay between the families.
+                None => format!("{only}goto no-endpoints\n"),
+            };
+            let serves_others = port.is_bound && target.is_some();
+            for map in std::iter::once("host-ports").chain(serves_others.then_some("bound-host-ports")) {
                 chains.entry((map, format!("{} . {}", port.protocol, port.host))).or_default().push_str(&rule);
             }
         }
@@ -297,15 +317,16 @@ pub fn host_ports(network: &NodeNetworkConfig, pods: &LocalPods) -> NftablesFrag
 pub fn node(network: &NodeNetworkConfig, node: Option<&pb::NodeNetwork>) -> NftablesFragment {
     let mut out = NftablesFragment::default();
     let Some(node) = node else { return out };
-    let addresses = [node.address.parse::<IpAddr>().ok(), node.subnet.parse::<IpNet>().ok().map(gateway)];
+    let subnet = node_subnet(node, network.family());
+    let addresses = [node_address(node, network.family()), subnet.map(gateway)];
     for (set, address) in ["machines", "gateways"].into_iter().zip(addresses) {
-        if let Some(address) = address.filter(|address| network.is_same_family(*address)) {
+        if let Some(address) = address {
             out.element(set, address);
         }
     }
     // Packets that a machine sends through the tunnel come from the first address of its range.
-    let tunnel = node.subnet.parse::<IpNet>().ok().map(|subnet| subnet.network());
-    for address in addresses.into_iter().chain([tunnel]).flatten().filter(|address| network.is_same_family(*address)) {
+    let tunnel = subnet.map(|subnet| subnet.network());
+    for address in addresses.into_iter().chain([tunnel]).flatten() {
         out.element("node-addresses", address);
     }
     out

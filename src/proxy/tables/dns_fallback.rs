@@ -9,13 +9,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rpc::pb::Builtin;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway};
-use crate::feed::network_state::{NetworkState, parse_valid};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, family_keyword, gateway};
+use crate::feed::network_state::{NetworkState, node_subnet, parse_valid};
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -28,10 +28,11 @@ const DOWN_TIMEOUT: &str = "10m";
 const FALLBACK_ZONE: u16 = 53;
 
 /// Returns a script that changes nothing, and fails on a kernel without conntrack zones.
-pub fn zone_probe(table: &str) -> String {
-    let chain = format!("ip {table} zone-probe");
+pub fn zone_probe(family: IpFamily, table: &str) -> String {
+    let ip = family_keyword(family);
+    let chain = format!("{ip} {table} zone-probe");
     format!(
-        "add table ip {table}\nadd chain {chain}\nadd rule {chain} ct original zone set {FALLBACK_ZONE}\n\
+        "add table {ip} {table}\nadd chain {chain}\nadd rule {chain} ct original zone set {FALLBACK_ZONE}\n\
          flush chain {chain}\ndelete chain {chain}"
     )
 }
@@ -44,15 +45,11 @@ fn peers(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs) -> Vec<IpAddr
     let others =
         view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
     let ready = others.filter(|(name, node)| node.ready && !node.hollow && !view.share_machine(name, dataplane_ports));
-    let mut candidates = Vec::from_iter(ready.take(MAX_PEERS + inputs.suspects.iter().count()));
+    let gateways = ready.filter_map(|(name, node)| Some((name, gateway(node_subnet(node, network.family())?))));
+    let mut candidates = Vec::from_iter(gateways.take(MAX_PEERS + inputs.suspects.iter().count()));
     inputs.suspects.avoid(&mut candidates, |(name, _)| name);
 
-    candidates
-        .into_iter()
-        .filter_map(|(_, node)| node.subnet.parse::<IpNet>().ok().map(gateway))
-        .filter(|address| network.is_same_family(*address))
-        .take(MAX_PEERS)
-        .collect()
+    candidates.into_iter().map(|(_, address)| address).take(MAX_PEERS).collect()
 }
 
 /// Returns the ClusterIP of the DNS Service, or `None` unless the dataplane serves it.

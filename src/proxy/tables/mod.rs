@@ -1,4 +1,4 @@
-//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure;
+//! Computes the node's nftables table for one IP family from Services, endpoints and NetworkPolicies. Pure;
 //! `docs/internals/networking.md` shows a packet's path through the table.
 //!
 //! Endpoints are map elements, not chains. A connection therefore costs two lookups for any number of Services, and
@@ -10,18 +10,22 @@ mod admission;
 mod base;
 mod builtin_peers;
 pub mod dns_fallback;
+mod link;
 mod policies;
 pub mod services;
 mod table;
 #[cfg(test)]
 mod tests;
+mod transit;
+pub mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use rpc::link::LocalPods;
+use objects::ip::{IpFamily, nth};
+use rpc::link::{LocalPod, LocalPods};
 use rpc::pb::{Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
@@ -36,6 +40,9 @@ use table::DesiredNftablesTable;
 
 /// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
 pub const PROBE_PORT: u16 = 8473;
+/// The number of addresses at the start of a node's range that can be in use. A pod has the same offset in both
+/// families, and the IPv4 range is at most a /24.
+const MAX_POD_ADDRESSES: usize = 256;
 /// Once the changed Services of a namespace reach this many entries, its others wait for the next transaction. Pods
 /// start only after a transaction, and so do not wait for all that another namespace has changed.
 const MAX_NAMESPACE_BATCH_ENTRIES: usize = 20_000;
@@ -99,14 +106,40 @@ pub fn table_name(bridge: &str) -> String {
     format!("hactl-{bridge}")
 }
 
-/// Returns a node's own address in its pod CIDR, which is the pods' default gateway.
-pub fn gateway(subnet: IpNet) -> IpAddr {
-    subnet.hosts().find(|host| *host != subnet.network()).unwrap_or(subnet.network())
+/// Returns the nftables keyword for the tables and the packet headers of a family.
+pub fn family_keyword(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "ip",
+        IpFamily::V6 => "ip6",
+    }
 }
 
-/// Returns the address of a node's probe: the last host address of its pod range, which no pod gets.
+/// Returns `127.0.0.1` or `::1`.
+pub fn loopback(family: IpFamily) -> IpAddr {
+    match family {
+        IpFamily::V4 => Ipv4Addr::LOCALHOST.into(),
+        IpFamily::V6 => Ipv6Addr::LOCALHOST.into(),
+    }
+}
+
+/// Returns a pod's address in one family. A pod that is older than the cluster's IPv6 range has none in it.
+pub fn pod_address(pod: &LocalPod, family: IpFamily) -> Option<IpAddr> {
+    pod.addresses().find(|address| IpFamily::of(*address) == family)
+}
+
+/// Returns a node's own address in its pod CIDR, which is the pods' default gateway.
+pub fn gateway(subnet: IpNet) -> IpAddr {
+    nth(subnet, 1).unwrap_or(subnet.network())
+}
+
+/// Returns the address of a node's probe: the last host address of its IPv4 pod range, which no pod gets, or the
+/// same offset in its IPv6 range.
 pub fn probe_address(subnet: IpNet) -> IpAddr {
-    subnet.hosts().next_back().unwrap_or(subnet.network())
+    let address = match subnet {
+        IpNet::V4(_) => subnet.hosts().next_back(),
+        IpNet::V6(_) => nth(subnet, MAX_POD_ADDRESSES as u128 - 2),
+    };
+    address.unwrap_or(subnet.network())
 }
 
 /// Returns the lower-case name of a protocol, as nftables and DNS SRV records use it.
@@ -119,14 +152,20 @@ pub fn protocol_name(protocol: Protocol) -> &'static str {
 }
 
 impl NodeNetworkConfig {
+    /// Returns the family of the ranges.
+    pub fn family(&self) -> IpFamily {
+        IpFamily::of(self.subnet.addr())
+    }
+
     /// Returns the nftables keywords for the node's address family and its address type.
     fn family_keywords(&self) -> (&'static str, &'static str) {
-        if self.subnet.addr().is_ipv4() { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") }
+        let family = self.family();
+        (family_keyword(family), if family == IpFamily::V4 { "ipv4_addr" } else { "ipv6_addr" })
     }
 
     /// Returns true if `address` has the same IP family as the node's pod CIDR.
     pub fn is_same_family(&self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.subnet.addr().is_ipv4()
+        IpFamily::of(address) == self.family()
     }
 
     /// Formats the CIDRs of the node's address family as an nftables set literal, merging those that overlap. Returns
@@ -200,6 +239,8 @@ pub struct NftablesRuleSet {
     pub has_rerouted: bool,
     /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `update`.
     pub conntrack_zones: bool,
+    /// Whether to drop what the machine would route between its other networks. Set it before the first `update`.
+    pub blocks_transit: bool,
 }
 
 impl NftablesRuleSet {
@@ -220,6 +261,7 @@ impl NftablesRuleSet {
             problems: RuleProblems::new(),
             has_rerouted: false,
             conntrack_zones: false,
+            blocks_transit: false,
         }
     }
 
@@ -250,6 +292,7 @@ impl NftablesRuleSet {
         }
         if inputs.pods != old.pods {
             self.table.set_fragment("host-ports", base::host_ports(&self.network, &inputs.pods));
+            self.table.set_fragment("local-pods", link::pods(&self.network, &inputs.pods));
         }
         let has_builtin_changed = changed.contains("default/kubernetes") || changed.contains(dns_fallback::DNS_SERVICE);
         self.update_policies(inputs, &old, &changes, has_builtin_changed);
@@ -261,6 +304,11 @@ impl NftablesRuleSet {
         }
         self.deferred.extend(changed.into_iter().map(|name| (name.to_owned(), old.clone())));
         self.update_services(inputs)
+    }
+
+    /// Returns the family of the table.
+    pub fn family(&self) -> IpFamily {
+        self.network.family()
     }
 
     /// Returns the inputs of the last `update`.
@@ -385,6 +433,10 @@ impl NftablesRuleSet {
         if self.dead_siblings.replace(dead) != Some(dead) {
             self.table.set_fragment("base", base::fragment(&self.network, dead, self.counts_bytes));
             self.table.set_fragment("admission", admission::fragment(&self.network, self.dataplane_ports));
+            self.table.set_fragment("link", link::fragment(&self.network));
+            if self.blocks_transit {
+                self.table.set_fragment("transit", transit::fragment(&self.network));
+            }
             self.table.force_replace();
         }
     }

@@ -5,15 +5,16 @@
 //! translation, is `ct reply saddr`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
+use objects::ip::IpFamily;
 use objects::selector::LabelSelector;
 use rpc::pb::{self, Protocol};
 
 use super::builtin_peers::{self, BuiltinPeer};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, pod_address, protocol_name};
 use crate::feed::network_state::parse_valid;
 
 fn group_set(id: u64) -> String {
@@ -116,21 +117,20 @@ fn isolated_pods<'a>(
     inputs: &'a NftablesRuleInputs,
     namespace: &str,
 ) -> (Vec<(&'a str, &'a pb::Policy)>, IsolatedPods) {
-    let pods = Vec::from_iter(
-        inputs.pods.values().filter(|pod| pod.namespace == namespace && network.is_same_family(pod.address)),
-    );
+    let pods = inputs.pods.values().filter(|pod| pod.namespace == namespace);
+    let pods = Vec::from_iter(pods.filter_map(|pod| Some((pod, pod_address(pod, network.family())?))));
     let policies = Vec::from_iter(inputs.view.policies(&format!("{namespace}/")).take_while(|_| !pods.is_empty()));
     // A policy whose selector cannot be read isolates every pod.
     let selectors = policies.iter().map(|(_, policy)| LabelSelector::parse(&policy.selector).unwrap_or_default());
     let selectors = Vec::from_iter(selectors);
     let mut isolated = IsolatedPods::new();
-    for pod in pods {
+    for (pod, address) in pods {
         let selecting = Vec::from_iter((0..policies.len()).filter(|index| selectors[*index].matches(&pod.labels)));
         for direction in [NetworkPolicyDirection::Ingress, NetworkPolicyDirection::Egress] {
             let indexes = selecting.iter().copied().filter(|index| direction.rules(policies[*index].1).is_some());
             let indexes = Vec::from_iter(indexes);
             if !indexes.is_empty() {
-                isolated.entry((direction, indexes)).or_default().push(pod.address);
+                isolated.entry((direction, indexes)).or_default().push(address);
             }
         }
     }
@@ -247,7 +247,10 @@ fn peer_matches(
             .then(|| RuleMatch::from(format!("{peer} @gateways"))),
     );
     let blocks = rule.blocks.iter().flat_map(|block| subtract_exceptions(network, block)).collect();
-    let blocks = range_set_literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
+    let blocks = range_set_literal(blocks, |number| match network.family() {
+        IpFamily::V4 => Ipv6Addr::from_bits(number).to_canonical().to_string(),
+        IpFamily::V6 => Ipv6Addr::from_bits(number).to_string(),
+    });
     peers.extend(blocks.map(|blocks| RuleMatch::from(format!("{peer} {blocks}"))));
     peers
 }

@@ -2,14 +2,14 @@
 //! kube-proxy.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use rpc::pb::{self, Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, loopback, protocol_name};
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
 use crate::forward::published_address;
@@ -104,7 +104,7 @@ fn preferred<'a>(
     targets
 }
 
-/// Computes all frontends of the Service `name` on this node. A headless or missing Service has none.
+/// Computes all frontends of the Service `name` on this node. It has none without a cluster IP in the table's family.
 pub fn frontends(
     network: &NodeNetworkConfig,
     own: DataplanePorts,
@@ -112,7 +112,8 @@ pub fn frontends(
     name: &str,
 ) -> Vec<ServiceFrontend> {
     let mut all = Vec::new();
-    let Some(service) = view.service(name).filter(|one| !one.foreign && !one.cluster_ips.is_empty()) else {
+    let has_family = |one: &pb::Service| parse_valid(&one.cluster_ips).any(|ip| network.is_same_family(ip));
+    let Some(service) = view.service(name).filter(|one| !one.foreign && has_family(one)) else {
         return all;
     };
     let is_free = |ip: &IpAddr| {
@@ -121,7 +122,7 @@ pub fn frontends(
             || ip.is_loopback()
             || taken.addresses.contains(ip))
     };
-    let index = view.port_index(name);
+    let index = view.port_index(name).in_family(network.family());
     let max_endpoints = ServiceCost::estimate(service).max_endpoints();
     // Only a master of an older version sends such a Service.
     if max_endpoints == 0 {
@@ -186,7 +187,7 @@ pub fn frontends(
                 // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is
                 // local.
                 if service.builtin() == Builtin::Ingress && port == number && !side.outside {
-                    all.push(ServiceFrontend { address: Some(Ipv4Addr::LOCALHOST.into()), ..side.clone() });
+                    all.push(ServiceFrontend { address: Some(loopback(network.family())), ..side.clone() });
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Tests of starting, joining, replacing and recovering masters.
 
 pub(crate) mod interrupted_recovery;
+pub(crate) mod ipv6;
 pub(crate) mod members;
 pub(crate) mod peer_port;
 pub(crate) mod preflight;

@@ -300,6 +300,9 @@ async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result
             let Ok(slice) = control::object::record::parse(slice) else { continue };
             ready.extend(ready_endpoints(&slice, &port));
         }
+        // A pod is listed once for each IP family.
+        let mut seen = std::collections::BTreeSet::new();
+        ready.retain(|endpoint| seen.insert(endpoint.clone()));
     };
     call.work.run(bytes, collect).await;
     if ready.is_empty() {

@@ -223,7 +223,8 @@ impl ReplaceMasterArgs {
 
         let progress = ProgressLine::start(format!("replacing {}", self.dead.as_deref().unwrap_or(&current.name)));
         let checked_join = async {
-            master::check_peer_ports(&join, &settings.listen_peer.to_string()).await?;
+            let listen = advertise::listen_addresses(&settings, &advertise_api);
+            master::check_peer_ports(&join, &listen.peer.to_string()).await?;
             anyhow::Ok(master::join(&join).await?)
         };
         let joined = match checked_join.await {

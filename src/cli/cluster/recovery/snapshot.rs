@@ -334,7 +334,8 @@ impl SnapshotRestoreArgs {
         });
 
         let mut flags = self.flags.clone();
-        flags.add_from_snapshot(&opened.manifest.settings)?;
+        let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();
+        flags.add_from_snapshot(&opened.manifest.settings, &recorded)?;
         if self.node && current.as_ref().is_none_or(|current| current.node.is_none()) {
             flags::select_docker_host(&mut flags)?;
         }
@@ -345,7 +346,6 @@ impl SnapshotRestoreArgs {
                 }
             }
         }
-        let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();
         let settings = flags.resolve(&recorded)?;
         config::check_snapshot_dir(&data_dir, &settings)?;
         recorded.extend(flags.given());

@@ -118,6 +118,9 @@ fn tls_san_line(mut names: Vec<String>, host: &str) -> String {
 /// Whether a certificate with these subject alternative names is valid for the host of a URL.
 fn is_covered(host: &str, names: &[String]) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
+    if let Ok(address) = host.parse::<std::net::IpAddr>() {
+        return names.contains(&address.to_string());
+    }
     let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
     let matches = |host: &str| names.iter().any(|name| name.eq_ignore_ascii_case(host));
     matches(host) || wildcard.is_some_and(|wildcard| matches(&wildcard))

@@ -117,7 +117,7 @@ impl CreateArgs {
             (true, false) => "--master",
             _ => "--node",
         };
-        println!("hactl cluster join {address} {roles} --token {token}");
+        println!("hactl cluster join {} {roles} --token {token}", daemon::advertise::shell_word(address));
         Ok(())
     }
 }

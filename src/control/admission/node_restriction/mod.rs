@@ -168,18 +168,20 @@ fn check_pod(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resul
     }
 }
 
-/// Returns whether a pod on `node` may have the address `ip`: the Node's InternalIP with `host_network`, otherwise an
-/// address in the node's pod CIDR.
+/// Returns whether a pod on `node` may have the address `ip`: one of the Node's InternalIPs with `host_network`,
+/// otherwise an address in one of the node's pod CIDRs.
 pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str) -> bool {
     let (Some(node), Ok(parsed)) = (state.get(&Key::node(node)), ip.parse::<IpAddr>()) else { return false };
     if host_network {
-        return record::parse(node).is_ok_and(|node| network::internal_ip(&node) == ip);
+        return record::parse(node).is_ok_and(|node| network::internal_ips(&node).any(|own| own == ip));
     }
     is_in_pod_cidr(node, parsed) || (IpNet::V4(HOLLOW_POD_RANGE).contains(&parsed) && is_hollow(node))
 }
 
 fn is_in_pod_cidr(node: &Record, ip: IpAddr) -> bool {
-    NodeHeader::new(node).pod_cidr().parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&ip))
+    let node = NodeHeader::new(node);
+    let cidrs = [node.pod_cidr(), node.secondary_pod_cidr()];
+    cidrs.into_iter().any(|cidr| cidr.parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&ip)))
 }
 
 fn is_hollow(node: &Record) -> bool {
@@ -370,6 +372,10 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
             Ok(ip) if objects::kinds::is_endpoint_address(address) && !ip.is_multicast() => ip,
             _ => return reject("is not a routable unicast address".to_owned()),
         };
+        // Addresses are compared as text, so another spelling would hide a duplicate.
+        if ip.to_string() != address {
+            return reject(format!("must be in canonical form (\"{ip}\")"));
+        }
         if is_hollow_itself {
             continue;
         }
@@ -386,7 +392,7 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
                 return reject(format!("may belong to node {:?}, which cannot be read", key.name));
             };
             let is_same_machine = views::stored_status::<NodeMachine>(&other).boot_id() == reported.boot_id();
-            if network::internal_ip(&other) == address && !is_same_machine {
+            if network::internal_ips(&other).any(|theirs| theirs == address) && !is_same_machine {
                 return reject(format!(
                     "belongs to node {:?}, which is another machine: give each machine its own --node-ip",
                     key.name

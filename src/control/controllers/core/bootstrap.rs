@@ -16,6 +16,7 @@ use k8s_openapi::api::networking::v1::{IngressClass, IngressClassSpec};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::ip::IpFamily;
 use objects::kinds::SYSTEM_PRIORITIES;
 use objects::typed::{self, DecodeError, TypedJson as _, named};
 use state::{ChangeEvent, Key, State};
@@ -23,7 +24,7 @@ use state::{ChangeEvent, Key, State};
 use crate::controllers::network::endpoints::endpoint_port;
 use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::network::endpointslice_mirroring::SKIP_MIRROR;
-use crate::network::backends::ServiceBackendPort;
+use crate::network::backends::{self, ServiceBackendPort};
 use crate::object::{record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, network, storage};
 
@@ -35,6 +36,8 @@ const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to veri
     distributions of Kubernetes clusters.";
 /// The name of the Service in the namespace `default` that leads to the API.
 pub(crate) const SERVICE: &str = "kubernetes";
+/// The Services in `kube-system` that have every family of the cluster.
+const DUAL_STACK_SERVICES: [&str; 2] = [network::DNS_SERVICE, network::INGRESS_SERVICE];
 const PRIORITIES: (&str, &str) = ("scheduling.k8s.io", "priorityclasses");
 /// Interval at which the endpoints of the Service `kubernetes` are compared with the masters' addresses, which are not
 /// in the state and cannot be watched.
@@ -59,6 +62,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| {
         let mut keys = vec![Key::namespace("")];
         keys.extend(crate::controllers::keys_of(state, "", "namespaces"));
+        keys.extend(DUAL_STACK_SERVICES.map(|name| Key::new("", "services", network::SYSTEM_NAMESPACE, name)));
         keys
     },
 };
@@ -67,7 +71,11 @@ fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
-        "services" if key.name == network::DNS_SERVICE => vec![Key::namespace(network::SYSTEM_NAMESPACE)],
+        "services"
+            if key.namespace == network::SYSTEM_NAMESPACE && DUAL_STACK_SERVICES.contains(&key.name.as_str()) =>
+        {
+            vec![Key::namespace(network::SYSTEM_NAMESPACE), key.clone()]
+        }
         "priorityclasses" | "ingressclasses" | "storageclasses" if event.new.is_none() => vec![Key::namespace("")],
         "namespaces" => vec![key.clone()],
         "serviceaccounts" if key.name == "default" => vec![Key::namespace(&key.namespace)],
@@ -80,6 +88,10 @@ fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    if key.resource == "services" {
+        return sync_families(state, key, cx);
+    }
+
     let mut plan = ReconcilePlan::default();
     if key.name.is_empty() {
         for name in NAMESPACES.into_iter().filter(|name| state.get(&Key::namespace(*name)).is_none()) {
@@ -109,6 +121,21 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         sync_api_endpoints(state, cx, &mut plan)?;
         plan.requeue_after(RESYNC_INTERVAL);
     }
+    Ok(plan)
+}
+
+/// Gives a built-in Service both families. It has a plan of its own, so that a rejection delays nothing else.
+fn sync_families(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let service_cidr = cx.settings.service_cidr;
+    let Some(current) = state.get(key).filter(|_| service_cidr.secondary.is_some()) else { return Ok(plan) };
+    let mut service = record::read::<Service>(current)?;
+    // With a selector or an external name, it leads to the operator's own servers.
+    let has_address = service.spec.as_ref().is_some_and(|spec| spec.cluster_ip.is_some());
+    if has_address && backends::selector_of(&service).is_none() {
+        network::prefer_dual_stack(service.edit(), service_cidr);
+    }
+    plan.writes.extend(service.changed().and_then(|service| write::update(key, current, &service, cx)));
     Ok(plan)
 }
 
@@ -175,7 +202,7 @@ fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     if state.get(&Key::new("", "services", network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
         return;
     }
-    let tenth = cx.settings.service_cidr.hosts().nth(9).map(|address| address.to_string());
+    let tenth = cx.settings.service_cidr.primary.hosts().nth(9).map(|address| address.to_string());
     let spec = ServiceSpec {
         cluster_ip: tenth.filter(|address| state.allocation_holder(&format!("clusterip/{address}")).is_none()),
         ports: Some(vec![service_port("dns", "UDP", 53), service_port("dns-tcp", "TCP", 53)]),
@@ -216,7 +243,7 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     if state.get(&Key::new("", "services", "default", SERVICE)).is_some() {
         return;
     }
-    let Some(address) = cx.settings.service_cidr.hosts().next() else { return };
+    let Some(address) = cx.settings.service_cidr.primary.hosts().next() else { return };
     let target_port = Some(IntOrString::Int(cx.settings.masters.first().map_or(6443, SocketAddr::port).into()));
     let spec = ServiceSpec {
         type_: Some("ClusterIP".into()),
@@ -231,23 +258,29 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
-/// The masters' IP addresses and readiness by API port. Ports differ when several masters run on one machine.
-type AddressesByPort = BTreeMap<u16, BTreeMap<String, bool>>;
+/// The masters' IP addresses and readiness by family and API port. Masters on one machine have different ports.
+type AddressesByPort = BTreeMap<(IpFamily, u16), BTreeMap<String, bool>>;
 
-/// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per port.
+/// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per family and port. The Service has
+/// only IPv4, but the nodes forward its connections to masters of either family.
 fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) -> Result<(), DecodeError> {
     let mut by_port = AddressesByPort::new();
     for master in &cx.settings.masters {
         let is_ready = !cx.settings.unready_masters.contains(master);
         let address = network::api_endpoints::published_address(state, cx.settings.service_cidr, master.ip());
-        by_port.entry(master.port()).or_default().insert(address.to_string(), is_ready);
+        by_port.entry((IpFamily::of(address), master.port())).or_default().insert(address.to_string(), is_ready);
     }
     if by_port.is_empty() {
         return Ok(());
     }
     sync_endpoints_object(state, &by_port, cx, plan)?;
-    let desired = BTreeMap::from_iter(by_port.into_iter().enumerate().map(|(index, (port, addresses))| {
-        (if index == 0 { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") }, (port, addresses))
+    let desired = BTreeMap::from_iter(by_port.into_iter().enumerate().map(|(index, (group, addresses))| {
+        let name = match group {
+            _ if index == 0 => SERVICE.to_owned(),
+            (IpFamily::V4, port) => format!("{SERVICE}-{port}"),
+            (IpFamily::V6, port) => format!("{SERVICE}-ipv6-{port}"),
+        };
+        (name, (group, addresses))
     }));
     for (key, slice) in state.list(endpointslice::GROUP, "endpointslices", Some("default")) {
         let labels = &slice.header.labels;
@@ -256,17 +289,18 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
             plan.writes.push(write::remove(key, slice));
         }
     }
-    for (name, (port, addresses)) in desired {
+    for (name, ((family, port), addresses)) in desired {
         let endpoints = addresses.into_iter().map(|(address, is_ready)| Endpoint {
             addresses: vec![address],
             conditions: Some(EndpointConditions { ready: Some(is_ready), ..EndpointConditions::default() }),
             ..Endpoint::default()
         });
-        let mut slice = endpointslice::new_slice("IPv4", &[api_port(port)], endpoints.collect());
+        let mut slice = endpointslice::new_slice(family.name(), &[api_port(port)], endpoints.collect());
         let key = Key::new(endpointslice::GROUP, "endpointslices", "default", &name);
         if let Some(current) = state.get(&key) {
             let mut stored = record::read::<EndpointSlice>(current)?;
             stored.edit().endpoints = slice.endpoints;
+            stored.edit().address_type = slice.address_type;
             stored.edit().ports = slice.ports;
             plan.writes
                 .extend(stored.changed().and_then(|mut slice| write::update_spec(&key, current, &mut slice, cx)));
@@ -290,7 +324,7 @@ fn sync_endpoints_object(
         let addresses = Vec::from_iter(ips.map(|(ip, _)| EndpointAddress { ip: ip.clone(), ..Default::default() }));
         (!addresses.is_empty()).then_some(addresses)
     };
-    let subset = |(port, ips): (&u16, &BTreeMap<String, bool>)| EndpointSubset {
+    let subset = |((_, port), ips): (&(IpFamily, u16), &BTreeMap<String, bool>)| EndpointSubset {
         addresses: addresses(ips, true),
         ports: Some(vec![endpoint_port(api_port(*port))]),
         not_ready_addresses: addresses(ips, false),

@@ -204,7 +204,7 @@ pub(crate) fn endpoint_port(
 /// the Service has no ports.
 fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: bool) -> Vec<EndpointsSubsetAddresses> {
     let mut order: Vec<&ServiceEndpointPod<'_>> = backends.iter().collect();
-    order.sort_unstable_by_key(|backend| (backend.address, backend.uid));
+    order.sort_unstable_by_key(|&backend| (backend.address.as_str(), backend.uid));
     // For each port, the indexes of the pods that serve it.
     let mut pods_by_port = BTreeMap::<Option<&ServiceBackendPort>, Vec<usize>>::new();
     for (index, backend) in order.iter().enumerate() {
@@ -225,7 +225,7 @@ fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: boo
         for backend in pod_indexes.into_iter().map(|index| order[index]) {
             let list = if publish_all || backend.ready { &mut group.addresses } else { &mut group.not_ready };
             list.push(EndpointAddress {
-                ip: backend.address.into(),
+                ip: backend.address.clone(),
                 hostname: backend.hostname.clone(),
                 node_name: Some(backend.node.into()),
                 target_ref: Some(backend.target_ref()),

@@ -4,8 +4,8 @@
 //! Users manage the slices of Services without a selector, and the bootstrap controller those of `default/kubernetes`.
 //! The proxy turns slices into forwarding rules.
 //!
-//! **Invariant:** an endpoint never moves to another slice, so a change to one pod writes one slice. Only that slice
-//! and its pods are read; see `settled_slices`.
+//! **Invariant:** an endpoint never moves to another slice, so a change to one pod writes one slice per IP family.
+//! Only those slices and their pods are read; see `settled_slices`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +16,17 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use md5::{Digest as _, Md5};
+use objects::ip::{IpFamily, PerFamily};
 use objects::meta;
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use super::endpoints::set_last_change_time;
-use super::settled_slices::SettledSlices;
+use super::settled_slices::{ServiceVersion, SettledSlices};
 use crate::controllers::keys_of;
 use crate::index_cache::PodIndexReader;
 use crate::network::backends::{self, ServiceBackendPort};
+use crate::network::service_families;
 use crate::node::placement;
 use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
@@ -83,34 +85,19 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut labels = backends::inherited_labels(&service);
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
     let limit = backends::max_backends(backends::ports_of(&service).len());
-    let sources = EndpointSliceSources { state, key, service: &service, labels: &labels, slices: &slices };
-    let indexes = PodIndexReader::new(state, key, cx);
+    let families = service_families(&service);
+    let version = ServiceVersion { revision: current.revision, selector, families: families.clone() };
+    let sources = EndpointSliceSources { state, key, service: &service, labels: &labels, slices: &slices, families };
     // Which pods are within a limit depends on all of them, so no slice of such a Service is settled.
-    let EndpointAssignment { groups, mut obsolete, backend_count, .. } = indexes
-        .read::<SettledSlices, _>((current.revision, selector), |index, _| {
-            sources.assign(index, limit == usize::MAX)
-        })?;
-    if backend_count >= limit {
+    let assignments = PodIndexReader::new(state, key, cx)
+        .read::<PerFamily<SettledSlices>, _>(version, |indexes, _| sources.assign_all(indexes, limit == usize::MAX))?;
+    if assignments.iter().any(|assignment| assignment.backend_count >= limit) {
         let message = format!("spec.ports has so many items that at most {limit} pods become endpoints");
         plan.writes.extend(event::warn_once(state, service.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
     }
-    for (ports, group) in groups {
-        for endpoints in group.sync_existing(&labels, &mut plan, cx)? {
-            if plan.writes.is_full() {
-                return Ok(plan);
-            }
-            let mut slice = new_slice("IPv4", &ports, endpoints);
-            slice.metadata.labels = Some(labels.clone());
-            // Reusing an obsolete slice takes one write instead of two.
-            if let Some((key, record)) = obsolete.pop() {
-                plan.writes.extend(update_slice(key, record, slice, cx)?);
-            } else {
-                set_last_change_time(&mut slice.metadata, Some(cx.micro_time()));
-                plan.writes.push(create_slice(key, typed::controller_reference(&*service), slice, cx));
-            }
-        }
+    for assignment in assignments {
+        sources.sync(assignment, &mut plan, cx)?;
     }
-    plan.writes.extend(obsolete.into_iter().map(|(key, slice)| write::remove(key, slice)));
     Ok(plan)
 }
 
@@ -122,13 +109,18 @@ struct EndpointSliceSources<'a> {
     /// The labels that every slice should have.
     labels: &'a BTreeMap<String, String>,
     slices: &'a [(&'a Key, &'a Arc<Record>)],
+    /// The Service's families, the primary one first.
+    families: Vec<IpFamily>,
 }
 
-/// The distribution of a Service's open pods over its open slices.
+/// The distribution of a Service's open pods over its open slices, in one family.
 struct EndpointAssignment<'a> {
+    family: IpFamily,
     groups: BTreeMap<Vec<ServiceBackendPort>, PortGroup<'a>>,
     /// The slices whose ports no pod has.
     obsolete: Vec<(&'a Key, &'a Arc<Record>)>,
+    /// The slices of families that the Service does not have. Only the primary family's assignment lists them.
+    unused: Vec<(&'a Key, &'a Arc<Record>)>,
     /// The number of open pods that are backends.
     backend_count: usize,
     /// Whether a settled slice has been reopened, which this assignment does not include yet.
@@ -136,17 +128,70 @@ struct EndpointAssignment<'a> {
 }
 
 impl<'a> EndpointSliceSources<'a> {
+    /// Plans the writes that make the stored slices match an assignment.
+    fn sync(
+        &self,
+        assignment: EndpointAssignment<'_>,
+        plan: &mut ReconcilePlan,
+        cx: &mut ReconcileContext,
+    ) -> Result<(), DecodeError> {
+        let EndpointAssignment { family, groups, mut obsolete, unused, .. } = assignment;
+        for (ports, group) in groups {
+            for endpoints in group.sync_existing(self.labels, plan, cx)? {
+                if plan.writes.is_full() {
+                    return Ok(());
+                }
+                let mut slice = new_slice(family.name(), &ports, endpoints);
+                slice.metadata.labels = Some(self.labels.clone());
+                // Reusing an obsolete slice takes one write instead of two.
+                if let Some((key, record)) = obsolete.pop() {
+                    plan.writes.extend(update_slice(key, record, slice, cx)?);
+                } else {
+                    set_last_change_time(&mut slice.metadata, Some(cx.micro_time()));
+                    plan.writes.push(create_slice(self.key, typed::controller_reference(self.service), slice, cx));
+                }
+            }
+        }
+        plan.writes.extend(obsolete.into_iter().chain(unused).map(|(key, slice)| write::remove(key, slice)));
+        Ok(())
+    }
+
+    /// Returns the result of [`Self::assign`] for each of the Service's families.
+    fn assign_all(
+        &self,
+        indexes: &mut PerFamily<SettledSlices>,
+        settles: bool,
+    ) -> Result<Vec<EndpointAssignment<'a>>, DecodeError> {
+        indexes.values_mut().for_each(|index| index.reopen_changed(self.state, self.slices));
+
+        let mut assignments = Vec::new();
+        for &family in &self.families {
+            let mut slices = self.slices.to_vec();
+            slices.retain(|(key, _)| {
+                indexes.iter().all(|(other, index)| other == family || !index.is_settled(&key.name))
+            });
+            let index = indexes.slot(family).get_or_insert_default();
+            assignments.push(self.assign(family, &slices, index, settles)?);
+        }
+        Ok(assignments)
+    }
+
     /// Assigns the open pods to slices, after reopening the slices that this may change. If `settles` is set, then
     /// settles the slices that are correct.
-    fn assign(&self, index: &mut SettledSlices, settles: bool) -> Result<EndpointAssignment<'a>, DecodeError> {
-        index.reopen_changed(self.state, self.slices);
-        let mut assignment = self.assign_open_pods(index)?;
+    fn assign(
+        &self,
+        family: IpFamily,
+        slices: &[(&'a Key, &'a Arc<Record>)],
+        index: &mut SettledSlices,
+        settles: bool,
+    ) -> Result<EndpointAssignment<'a>, DecodeError> {
+        let mut assignment = self.assign_open_pods(family, slices, index)?;
         for (ports, group) in &assignment.groups {
             assignment.is_incomplete |= index.reopen_room_for(ports, group.unassigned.len());
         }
         // A reopened slice lists only its own pods, so a second pass finds nothing more to reopen.
         if assignment.is_incomplete {
-            assignment = self.assign_open_pods(index)?;
+            assignment = self.assign_open_pods(family, slices, index)?;
         }
         for (ports, group) in &assignment.groups {
             for slice in group.slices.iter().filter(|slice| settles && slice.is_current && !slice.endpoints.is_empty())
@@ -157,8 +202,14 @@ impl<'a> EndpointSliceSources<'a> {
         Ok(assignment)
     }
 
-    fn assign_open_pods(&self, index: &mut SettledSlices) -> Result<EndpointAssignment<'a>, DecodeError> {
-        let mut groups = groups_by_ports(self.state, self.key, self.service, &index.open_pods(&self.key.namespace));
+    fn assign_open_pods(
+        &self,
+        family: IpFamily,
+        slices: &[(&'a Key, &'a Arc<Record>)],
+        index: &mut SettledSlices,
+    ) -> Result<EndpointAssignment<'a>, DecodeError> {
+        let mut groups =
+            groups_by_ports(self.state, self.key, self.service, family, &index.open_pods(&self.key.namespace));
         let backend_count = groups.values().map(|group| group.unassigned.len()).sum();
         for ports in index.settled_ports() {
             groups.entry(ports.to_vec()).or_default().has_settled_slices = true;
@@ -167,12 +218,19 @@ impl<'a> EndpointSliceSources<'a> {
             // A placeholder slice without ports and endpoints shows that the Service has been reconciled.
             groups.insert(Vec::new(), PortGroup::default());
         }
-        let open = Vec::from_iter(self.slices.iter().copied().filter(|(key, _)| !index.is_settled(&key.name)));
+        let open = Vec::from_iter(slices.iter().copied().filter(|(key, _)| !index.is_settled(&key.name)));
         let mut obsolete = Vec::new();
+        let mut unused = Vec::new();
         let mut is_incomplete = false;
         // Only one slice at a time is kept decoded, because a Service can own any number of them.
         for (key, record) in open {
             let slice: EndpointSlice = record::decode(record)?;
+            if slice.address_type != family.name() {
+                if family == self.families[0] && self.families.iter().all(|own| slice.address_type != own.name()) {
+                    unused.push((key, record));
+                }
+                continue;
+            }
             let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
             let Some(group) = groups.get_mut(&ports) else {
                 obsolete.push((key, record));
@@ -188,12 +246,12 @@ impl<'a> EndpointSliceSources<'a> {
                 items(&slice.endpoints) == endpoints && slice.metadata.labels.as_ref() == Some(self.labels);
             group.slices.push(ExistingEndpointSlice { key, record, endpoints, is_current });
         }
-        Ok(EndpointAssignment { groups, obsolete, backend_count, is_incomplete })
+        Ok(EndpointAssignment { family, groups, obsolete, unused, backend_count, is_incomplete })
     }
 }
 
-/// Returns the intent to give a stored slice the labels and endpoints of `desired`, and its ports and address type
-/// unless its `ports` are `None`.
+/// Returns the intent to give a stored slice the labels and endpoints of `desired`, and its ports unless they are
+/// `None`.
 fn update_slice(
     key: &Key,
     current: &Record,
@@ -211,7 +269,7 @@ fn update_slice(
     let slice = stored.edit();
     (slice.endpoints, slice.metadata.labels) = (desired.endpoints, desired.metadata.labels);
     if desired.ports.is_some() {
-        (slice.ports, slice.address_type) = (desired.ports, desired.address_type);
+        slice.ports = desired.ports;
     }
     set_last_change_time(&mut slice.metadata, is_timed.then(|| cx.micro_time()));
     Ok(write::update_spec(key, current, &mut stored.to_json(), cx))
@@ -279,17 +337,18 @@ fn groups_by_ports<'a>(
     state: &'a State,
     key: &Key,
     service: &Service,
+    family: IpFamily,
     pods: &[Key],
 ) -> BTreeMap<Vec<ServiceBackendPort>, PortGroup<'a>> {
     let publish_all = backends::publishes_not_ready(service);
     let distribution = traffic_distribution(service);
     let mut groups = BTreeMap::<_, PortGroup<'a>>::new();
     let pods = pods.iter().filter_map(|pod| Some((pod, state.get(pod)?)));
-    for backend in backends::from_pods(key, service, pods.collect()) {
+    for backend in backends::from_pods(key, service, family, pods.collect()) {
         let is_ready = publish_all || (backend.ready && !backend.terminating);
         let zone = state.get(&Key::node(backend.node)).and_then(|node| zone_of(node));
         let endpoint = Endpoint {
-            addresses: vec![backend.address.into()],
+            addresses: vec![backend.address.clone()],
             zone: zone.map(str::to_owned),
             hints: if is_ready { hints(distribution, backend.node, zone) } else { None },
             conditions: Some(EndpointConditions {

@@ -5,10 +5,11 @@
 //! that Service is gone, its Endpoints are deleted too, as in Kubernetes.
 
 use std::collections::BTreeMap;
-use std::net::Ipv6Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{EndpointPort, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+use objects::ip::IpFamily;
 use objects::typed::{self, DecodeError, items, text};
 use state::{ChangeEvent, Key, State};
 
@@ -131,9 +132,10 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
         let mut by_address_type = BTreeMap::<&str, Vec<Endpoint>>::new();
         for (addresses, ready) in [(&subset.addresses, true), (&subset.not_ready_addresses, false)] {
             for address in items(addresses).iter().cloned() {
-                let address_type = if address.ip.parse::<Ipv6Addr>().is_ok() { "IPv6" } else { "IPv4" };
-                by_address_type.entry(address_type).or_default().push(Endpoint {
-                    addresses: vec![address.ip],
+                // Unlike Endpoints, a slice accepts only the canonical form of an address.
+                let Ok(ip) = address.ip.parse::<IpAddr>() else { continue };
+                by_address_type.entry(IpFamily::of(ip).name()).or_default().push(Endpoint {
+                    addresses: vec![ip.to_string()],
                     conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
                     hostname: address.hostname,
                     node_name: address.node_name,
@@ -199,7 +201,7 @@ mod tests {
             json!({ "addresses": list(ready), "notReadyAddresses": list(not), "ports": [{ "port": port }] })
         };
         let subsets =
-            json!([subset(&["192.0.2.1", "2001:db8::1"], &["192.0.2.2"], 5432), subset(&["192.0.2.3"], &[], 5433),]);
+            json!([subset(&["192.0.2.1", "2001:DB8:0::1"], &["192.0.2.2"], 5432), subset(&["192.0.2.3"], &[], 5433),]);
         let metadata = json!({ "name": "db", "namespace": "default" });
         // The Endpoints may be created before the Service.
         let endpoints = world.create("", "endpoints", json!({ "metadata": metadata, "subsets": subsets }));

@@ -2,9 +2,11 @@
 //! first Ingress appears, and publishes the addresses in each Ingress's status. The proxy serves the requests.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
+use objects::ip::PerFamily;
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{ChangeEvent, Key, Record, State};
 
@@ -14,8 +16,8 @@ use crate::object::header::NodeHeader;
 use crate::object::{conditions, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-/// Maximum number of node addresses in an Ingress's status, which are used if the Ingress Service has no load balancer
-/// address.
+/// Maximum number of node addresses in an Ingress's status for each family of the Ingress Service. They are used if
+/// it has no load balancer address.
 const MAX_NODE_ADDRESSES: usize = 8;
 
 /// The controller that maintains the status of Ingresses of hactl's class.
@@ -40,7 +42,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 /// A Ready node whose proxy listens on the HTTP port.
 #[derive(PartialEq)]
 struct IngressServingNode {
-    address: String,
+    addresses: PerFamily<IpAddr>,
     /// Whether the proxy has the HTTPS port too. A pod or a program on the node may have taken it.
     serves_tls: bool,
 }
@@ -54,11 +56,12 @@ impl IngressServingNode {
 
         let status = record::decode::<Node>(node).ok()?.status?;
         let problem = conditions::find(&status.conditions, "IngressPortProblem").filter(|one| one.status == "True");
-        let address = &items(&status.addresses).iter().find(|one| one.type_ == "InternalIP")?.address;
-        if address.is_empty() || problem.is_some_and(|problem| text(&problem.reason) != "HTTPSPortInUse") {
+        let internal = items(&status.addresses).iter().filter(|one| one.type_ == "InternalIP");
+        let addresses = internal.filter_map(|one| one.address.parse::<IpAddr>().ok()).collect();
+        if problem.is_some_and(|problem| text(&problem.reason) != "HTTPSPortInUse") {
             return None;
         }
-        Some(Self { address: address.clone(), serves_tls: problem.is_none() })
+        Some(Self { addresses, serves_tls: problem.is_none() })
     }
 }
 
@@ -79,8 +82,13 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         [] => {
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
             let nodes = state.list("", "nodes", None).filter_map(|(_, node)| IngressServingNode::read(node));
-            let addresses = nodes.filter(|node| node.serves_tls || !has_tls).map(|node| node.address);
-            let addresses = BTreeSet::from_iter(addresses.take(MAX_NODE_ADDRESSES));
+            let families = network::service_families(&service);
+            let nodes = nodes.filter(|node| node.serves_tls || !has_tls);
+            let addresses =
+                nodes.flat_map(|node| families.iter().filter_map(move |family| node.addresses.get(*family).copied()));
+            let addresses = BTreeSet::from_iter(
+                addresses.take(MAX_NODE_ADDRESSES * families.len()).map(|address| address.to_string()),
+            );
             addresses.into_iter().map(|ip| point(Some(ip), None)).collect()
         }
         balanced => balanced.iter().map(|one| point(one.ip.clone(), one.hostname.clone())).collect(),

@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** an IPAddress without the allocator's label is never changed or deleted.
 
+use objects::ip::IpFamily;
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
@@ -49,17 +50,39 @@ fn is_outdated(address: &Record, parent: Option<&Value>) -> bool {
         && record::parse(address).is_ok_and(|address| meta::at(&address, &["spec", "parentRef"]) != parent)
 }
 
+/// Creates the default ServiceCIDR, or appends a range that was added to the cluster. It never removes one.
+fn publish_ranges(
+    state: &State,
+    key: &Key,
+    plan: &mut ReconcilePlan,
+    cx: &mut ReconcileContext,
+) -> Result<(), DecodeError> {
+    let cidrs: Vec<Value> = cx.settings.service_cidr.iter().map(|range| range.trunc().to_string().into()).collect();
+    let Some(current) = state.get(key) else {
+        let ready = json!({
+            "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes Service CIDR is ready",
+            "lastTransitionTime": cx.time(),
+        });
+        let spec = json!({"cidrs": cidrs});
+        let range = json!({"metadata": {"name": DEFAULT_RANGE}, "spec": spec, "status": {"conditions": [ready]}});
+        plan.create(RANGES, range, cx);
+        return Ok(());
+    };
+
+    let mut range = record::parse(current)?;
+    let published = meta::list(&range, &["spec", "cidrs"]);
+    if published.len() < cidrs.len() && cidrs.starts_with(published) {
+        meta::set(&mut range, &["spec", "cidrs"], cidrs.into());
+        plan.update(key, current, &range, cx);
+    }
+    Ok(())
+}
+
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     if key.resource == RANGES.1 {
-        if key.name == DEFAULT_RANGE && state.get(key).is_none() {
-            let ready = json!({
-                "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes Service CIDR is ready",
-                "lastTransitionTime": cx.time(),
-            });
-            let spec = json!({"cidrs": [cx.settings.service_cidr.trunc().to_string()]});
-            let range = json!({"metadata": {"name": DEFAULT_RANGE}, "spec": spec, "status": {"conditions": [ready]}});
-            plan.create(RANGES, range, cx);
+        if key.name == DEFAULT_RANGE {
+            publish_ranges(state, key, &mut plan, cx)?;
         }
         return Ok(plan);
     }
@@ -70,7 +93,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         // The parent is immutable, so an address that another Service has taken over is created again.
         (Some(current), parent) if is_outdated(current, parent.as_ref()) => plan.delete(key, current, cx),
         (None, Some(parent)) => {
-            let labels = json!({MANAGED_BY.0: MANAGED_BY.1, "ipaddress.kubernetes.io/ip-family": "IPv4"});
+            let family = key.name.parse().map_or(IpFamily::V4, IpFamily::of);
+            let labels = json!({MANAGED_BY.0: MANAGED_BY.1, "ipaddress.kubernetes.io/ip-family": family.name()});
             let address = json!({"metadata": {"name": key.name, "labels": labels}, "spec": {"parentRef": parent}});
             plan.create(ADDRESSES, address, cx);
         }
@@ -114,5 +138,27 @@ mod tests {
             assert_eq!(parent, name.map(Into::into));
         }
         assert!(world.state.get(&foreign).is_some());
+    }
+
+    #[test]
+    fn an_added_family_is_published_and_never_withdrawn() {
+        let mut world = ControllerTestHarness::new();
+        world.become_leader();
+        world.settle_and_verify();
+        let single_stack = world.settings.service_cidr;
+        let dual_stack = "10.96.0.0/16,fd00::/112".parse().expect("ranges");
+        world.settings.service_cidr = dual_stack;
+        let spec = json!({"clusterIP": "FD00:0::77", "ports": [{"port": 80}]});
+        world.create("", "services", json!({"metadata": {"namespace": "default", "name": "a"}, "spec": spec}));
+
+        for ranges in [dual_stack, single_stack] {
+            world.settings.service_cidr = ranges;
+            world.become_leader();
+            world.settle_and_verify();
+            let range = world.object(&Key::new(GROUP, RANGES.1, "", DEFAULT_RANGE));
+            assert_eq!(range["spec"]["cidrs"], json!(["10.96.0.0/16", "fd00::/112"]));
+            let address = world.object(&Key::new(GROUP, ADDRESSES.1, "", "fd00::77"));
+            assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], "IPv6");
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::discovery::v1::Endpoint;
+use objects::ip::{IpFamily, PerFamily};
 use objects::selector::LabelSelector;
 use objects::typed::text;
 use state::{Key, Record, Revision, State};
@@ -23,7 +24,8 @@ struct SettledSlice {
     pods: Vec<(Arc<str>, String)>,
 }
 
-/// The settled slices and the open pods of one Service. [`Self::reopen_changed`] must be called before it is read.
+/// The settled slices and the open pods of one family of a Service. [`Self::reopen_changed`] must be called before it
+/// is read.
 #[derive(Default)]
 pub(super) struct SettledSlices {
     slices: BTreeMap<Arc<str>, SettledSlice>,
@@ -107,27 +109,40 @@ impl SettledSlices {
     }
 }
 
-impl PodIndex for SettledSlices {
-    /// The revision of the Service, and its selector.
-    type Inputs = (Revision, LabelSelector);
+/// What the slices of a Service depend on, besides pods and Nodes.
+#[derive(PartialEq)]
+pub(super) struct ServiceVersion {
+    /// The revision of the Service.
+    pub revision: Revision,
+    /// Its pod selector.
+    pub selector: LabelSelector,
+    /// Its IP families.
+    pub families: Vec<IpFamily>,
+}
+
+impl PodIndex for PerFamily<SettledSlices> {
+    type Inputs = ServiceVersion;
     const SCOPE: IndexScope = IndexScope::PodsAndNodes;
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        query::candidates(state, ("", "pods"), namespace, &inputs.1)
+        query::candidates(state, ("", "pods"), namespace, &inputs.selector)
     }
 
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool {
         if key.resource == "nodes" {
             let zone = if change == IndexChange::Remove { zone_of(record) } else { None };
-            self.earlier_zones.entry(key.name.clone()).or_insert_with(|| zone.map(str::to_owned));
+            for index in self.values_mut() {
+                index.earlier_zones.entry(key.name.clone()).or_insert_with(|| zone.map(str::to_owned));
+            }
             return false;
         }
-        if !query::is_selected(&inputs.1, record) {
+        if !query::is_selected(&inputs.selector, record) {
             return false;
         }
-        if backends::may_be_backend(record) {
-            self.reopen_slice_of(&record.header.uid);
-            change.update_set(&mut self.open_pods, key.name.clone());
+        for &family in inputs.families.iter().filter(|family| backends::is_backend_in(record, **family)) {
+            let index = self.slot(family).get_or_insert_default();
+            index.reopen_slice_of(&record.header.uid);
+            change.update_set(&mut index.open_pods, key.name.clone());
         }
         true
     }

@@ -1,12 +1,15 @@
-//! Allocates a /24 of the cluster CIDR to each Node. The state machine tracks the allocation, so no two nodes get the
-//! same range. Counterpart of `pkg/controller/nodeipam`.
+//! Allocates a part of each of the cluster's pod ranges to each Node. The state machine tracks the allocations, so no
+//! two nodes get the same range. Counterpart of `pkg/controller/nodeipam`.
 //!
 //! All nodes are reconciled under one key, because two separate reconciliations would pick the same CIDR and one would
 //! be rejected.
+//!
+//! **Invariant:** a Node never loses a range, and gets its IPv4 range whether or not an IPv6 range is free.
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, IpSubnets};
 use k8s_openapi::api::core::v1::Node;
 use objects::typed::DecodeError;
+use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::event::{self, EventSpec};
@@ -14,21 +17,11 @@ use crate::object::header::{EventHeader, NodeHeader};
 use crate::object::{record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-const NODE_PREFIX_LEN: u8 = 24;
-
 /// The controller that allocates pod CIDRs to Nodes.
 pub const CONTROLLER: Controller = Controller {
     name: "nodecidr",
     watches: &[("", "nodes")],
-    keys: |state, event: &ChangeEvent| {
-        // A deleted node frees its CIDR for a node that is waiting for one.
-        let waits = |node: &Record| !has_cidr(node);
-        let concerned = match &event.new {
-            Some(node) => waits(node),
-            None => state.list("", "nodes", None).any(|(_, node)| waits(node)),
-        };
-        if concerned { vec![singleton_key()] } else { Vec::new() }
-    },
+    keys: |_, event| if is_relevant(event) { vec![singleton_key()] } else { Vec::new() },
     reconcile,
     resync: |_| vec![singleton_key()],
 };
@@ -37,47 +30,103 @@ fn singleton_key() -> Key {
     Key::node("")
 }
 
+fn is_relevant(event: &ChangeEvent) -> bool {
+    match (&event.old, &event.new) {
+        (Some(_), Some(node)) => !has_cidr(node),
+        // A new node may bring only one range, and a deleted node frees its ranges for a node that is waiting.
+        _ => true,
+    }
+}
+
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let cluster = cx.settings.cluster_cidr;
-    let subnets = cluster.subnets(NODE_PREFIX_LEN.max(cluster.prefix_len()));
-    let mut free =
-        subnets.into_iter().flatten().filter(|cidr| state.allocation_holder(&allocation_name(cidr)).is_none());
-    for (key, current) in state.list("", "nodes", None).filter(|(_, node)| !has_cidr(node)) {
+    let mut primaries = FreeCidrs::new(state, Some(cluster.primary), "CIDRNotAvailable");
+    let mut secondaries = FreeCidrs::new(state, cluster.secondary, "SecondaryCIDRNotAvailable");
+    for (key, current) in state.list("", "nodes", None) {
+        if plan.writes.is_full() {
+            break;
+        }
+        let can_allocate = match has_cidr(current) {
+            true => secondaries.range.is_some() && lacks_secondary(current),
+            false => primaries.range.is_some(),
+        };
+        if !can_allocate {
+            continue;
+        }
+
         // One damaged Node must not stop the others. The node lifecycle controller reports it.
         let Ok(mut node) = record::read::<Node>(current) else { continue };
-        let Some(cidr) = free.next() else {
-            let message = format!(
-                "No free /{NODE_PREFIX_LEN} is left in the cluster's {cluster}: start with a wider --cluster-cidr"
-            );
-            let spec = EventSpec {
-                component: "node-controller",
-                event_type: "Warning",
-                reason: "CIDRNotAvailable",
-                message: &message,
-            };
-            // The warning is recorded only if no Event with this reason exists yet.
-            if state
-                .list("", "events", Some("default"))
-                .all(|(_, event)| EventHeader::new(event).reason() != spec.reason)
-            {
-                plan.writes.extend(event::record_event(state, node.raw(), &spec, cx));
-            }
-            break;
-        };
+        let mut cidrs = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
+        if cidrs.is_empty() {
+            let own = has_cidr(current).then(|| NodeHeader::new(current).pod_cidr().to_owned());
+            cidrs.extend(own.or_else(|| primaries.take(node.raw(), &mut plan, cx)));
+        }
+        if cidrs.len() == 1 {
+            cidrs.extend(secondaries.take(node.raw(), &mut plan, cx));
+        }
+
+        let Some(primary) = cidrs.first().cloned() else { continue };
         let spec = node.edit().spec.get_or_insert_default();
-        (spec.pod_cidr, spec.pod_cidrs) = (Some(cidr.to_string()), Some(vec![cidr.to_string()]));
+        spec.pod_cidr = Some(primary);
+        spec.pod_cidrs = Some(cidrs);
         plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
     }
     Ok(plan)
+}
+
+/// The parts of one of the cluster's pod ranges that no Node has.
+struct FreeCidrs<'a> {
+    state: &'a State,
+    /// The range and its parts that were not visited yet. `None` if the cluster has no such range, or it is exhausted.
+    range: Option<(IpNet, IpSubnets)>,
+    /// The reason of the Event about an exhausted range.
+    reason: &'static str,
+}
+
+impl<'a> FreeCidrs<'a> {
+    fn new(state: &'a State, range: Option<IpNet>, reason: &'static str) -> Self {
+        let range = range.and_then(|range| Some((range, range.subnets(node_prefix_len(range)).ok()?)));
+        Self { state, range, reason }
+    }
+
+    /// Returns the next free part for `node`. If there is none, plans a warning, unless the cluster has one already.
+    fn take(&mut self, node: &Value, plan: &mut ReconcilePlan, cx: &mut ReconcileContext) -> Option<String> {
+        let state = self.state;
+        let (range, parts) = self.range.as_mut()?;
+        if let Some(free) = parts.find(|cidr| state.allocation_holder(&format!("podcidr/{cidr}")).is_none()) {
+            return Some(free.to_string());
+        }
+
+        let length = node_prefix_len(*range);
+        let message = format!("No free /{length} is left in the cluster's {range}: start with a wider --cluster-cidr");
+        let reason = self.reason;
+        let spec = EventSpec { component: "node-controller", event_type: "Warning", reason, message: &message };
+        if state.list("", "events", Some("default")).all(|(_, event)| EventHeader::new(event).reason() != reason) {
+            plan.writes.extend(event::record_event(state, node, &spec, cx));
+        }
+        self.range = None;
+        None
+    }
+}
+
+/// Returns the prefix length of a node's part of a range. A /120 has as many addresses as an IPv4 /24.
+fn node_prefix_len(range: IpNet) -> u8 {
+    let length = match range {
+        IpNet::V4(_) => 24,
+        IpNet::V6(_) if range.prefix_len() <= 60 => 64,
+        IpNet::V6(_) => 120,
+    };
+    range.prefix_len().max(length)
 }
 
 fn has_cidr(node: &Record) -> bool {
     !NodeHeader::new(node).pod_cidr().is_empty()
 }
 
-fn allocation_name(cidr: &Ipv4Net) -> String {
-    format!("podcidr/{cidr}")
+fn lacks_secondary(node: &Record) -> bool {
+    let header = NodeHeader::new(node);
+    header.secondary_pod_cidr().is_empty() && matches!(header.pod_cidr().parse::<IpNet>(), Ok(IpNet::V4(_)))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 mod budgets;
 #[cfg(test)]
 mod custom_kinds;
+mod dual_stack;
 #[cfg(test)]
 mod indexes;
 mod large_workloads;

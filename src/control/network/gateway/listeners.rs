@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use gateway_api::gateways::{GatewayAddresses, GatewayListeners};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
+use objects::ip::PerFamily;
 use objects::selector::LabelSelector;
 use routing::gateway::{self as model, ListenerProtocol};
 use routing::host;
@@ -38,8 +39,8 @@ pub struct Translation {
     pub model: Option<model::Gateway>,
     /// The ports of its Service. Without any, it needs no Service.
     pub ports: BTreeSet<u16>,
-    /// The last address of `spec.addresses`.
-    pub address: Option<IpAddr>,
+    /// The last address of each family in `spec.addresses`.
+    pub addresses: PerFamily<IpAddr>,
     /// The keys on which the translation [depends](super).
     pub dependencies: BTreeSet<Key>,
     is_builtin: bool,
@@ -131,7 +132,7 @@ pub fn translate_cached(
             service: service_name(text(gateway, "metadata.name")),
             listeners: served,
         }),
-        address: requested.last().copied(),
+        addresses: requested.iter().rev().copied().collect(),
         dependencies: resolver.dependencies,
         is_builtin: true,
         requested,
@@ -505,7 +506,7 @@ impl Translation {
 
         let is_assigned = |address: IpAddr| assigned.iter().any(|one| text(one, "value").parse() == Ok(address));
         let Some(missing) = self.requested.iter().find(|address| !is_assigned(**address)) else { return Ok(()) };
-        let message = format!("{missing} is not assigned; a Gateway gets one free address of the pool; {advice}");
+        let message = format!("{missing} is not assigned; a Gateway gets one pool address per IP family; {advice}");
         Err(Problem::new("AddressNotUsable", "spec.addresses", message))
     }
 

@@ -66,6 +66,11 @@ impl<'a> NodeHeader<'a> {
         text(self.0, node_fields::POD_CIDR)
     }
 
+    /// Returns the second entry of the Node's `spec.podCIDRs`, which is empty if it has none.
+    pub fn secondary_pod_cidr(self) -> &'a str {
+        text(self.0, node_fields::SECONDARY_POD_CIDR)
+    }
+
     /// Returns the Node's `spec.providerID`, which is empty outside a cloud.
     pub fn provider_id(self) -> &'a str {
         text(self.0, node_fields::PROVIDER_ID)

@@ -1,5 +1,8 @@
 //! The typed view of a pod's record header.
 
+use std::net::IpAddr;
+
+use objects::ip::IpFamily;
 use objects::kinds::pod_fields;
 use objects::{meta, quantity};
 
@@ -126,6 +129,17 @@ impl<'a> PodHeader<'a> {
     /// Returns the pod's `status.podIPs`, separated by commas.
     pub fn pod_ips(self) -> &'a str {
         text(self.0, pod_fields::POD_IPS)
+    }
+
+    /// Iterates over the pod's IP addresses, the primary one first.
+    pub fn addresses(self) -> impl Iterator<Item = &'a str> {
+        let secondary = self.pod_ips().split(',').skip(1);
+        std::iter::once(self.pod_ip()).chain(secondary).filter(|address| !address.is_empty())
+    }
+
+    /// Returns the pod's IP address in a family.
+    pub fn address_in(self, family: IpFamily) -> Option<IpAddr> {
+        self.addresses().filter_map(|address| address.parse().ok()).find(|address| IpFamily::of(*address) == family)
     }
 
     /// Returns whether the pod uses the network namespace of its node.

@@ -25,7 +25,7 @@ use crate::error::Result;
 use crate::installation::Installation;
 use crate::prepare::{self, MachineJoinOptions};
 use crate::settings::{ResolvedSettings, SettingFlags};
-use crate::{advertise, config, docker_host, systemd};
+use crate::{advertise, config, docker_host, routes, systemd};
 use observe::DaemonProcess;
 
 /// Timeout for one group of checks. All groups run at the same time.
@@ -336,6 +336,13 @@ fn local(machine: &ExaminedMachine, findings: &mut PreflightFindings) {
     }
     ports(machine, findings);
     let Some(installation) = &machine.installation else { return };
+    // IPv6 ranges that are added later have passed no preflight check.
+    if settings.cluster_cidr.secondary.is_some() {
+        let prefix = rpc::link::interface_prefix(&installation.cluster_id);
+        let checked =
+            routes::read().map(|routes| remote::ranges(&settings.immutable_values(), &routes, &prefix, findings));
+        findings.require(PreflightCheck::Ranges, checked);
+    }
     let now = rpc::pki::unix_now();
     evaluate::certificates(&observe::certificates(&options.data_dir, installation), now, findings);
     if *is_node {
@@ -416,6 +423,9 @@ async fn netfilter(machine: Arc<ExaminedMachine>) -> PreflightFindings {
             evaluate::nft_version(&version.stdout, &mut findings);
         }
         host::kernel_parameters(&mut findings).await;
+        if machine.settings.cluster_cidr.secondary.is_some() {
+            host::ipv6(&mut findings).await;
+        }
         host::tunnel_module(&machine.settings.pod_network, &mut findings).await;
         findings.otherwise_passed(PreflightCheck::Kernel, "the modules and parameters for pod traffic are available");
     }
@@ -432,7 +442,9 @@ async fn firewall(machine: Arc<ExaminedMachine>) -> PreflightFindings {
     if machine.is_node {
         ports.extend(proxy::tunnel_port(&machine.settings.pod_network).map(|port| (port, "udp")));
     }
-    host::firewall(ports, &mut findings).await;
+    let own = machine.installation.as_ref().and_then(|installation| installation.master.as_ref());
+    let address = own.map(|role| role.advertise_api.clone()).or_else(|| master_addresses(&machine).into_iter().next());
+    host::firewall(advertise::family_of(&address.unwrap_or_default()), ports, &mut findings).await;
     findings
 }
 

@@ -186,6 +186,10 @@ impl PodManager {
             self.context.proxy.session_opened(assignment.revision);
         }
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
+            // An older master omits the IPv6 range, so only a restore from a snapshot can take it away.
+            if !assignment.secondary_pod_cidr.is_empty() || checkpoint.epoch < assignment.epoch {
+                checkpoint.secondary_pod_cidr.clone_from(&assignment.secondary_pod_cidr);
+            }
             checkpoint.epoch = assignment.epoch;
             checkpoint.revision = assignment.revision;
             if !assignment.pod_cidr.is_empty() {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::future::pending;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ pub(super) struct SyncLoop {
     assignments: mpsc::Receiver<pb::Assignment>,
     static_pods: watch::Receiver<Vec<CachedObject>>,
     bridge: watch::Receiver<BridgeState>,
-    host_ip: watch::Receiver<String>,
+    host_ips: watch::Receiver<Vec<IpAddr>>,
     /// `None` while the container runtime is not connected.
     events: Option<EventStream>,
     /// Set while the checkpointed pods wait for an assignment.
@@ -72,7 +73,7 @@ impl SyncLoop {
             assignments,
             static_pods,
             bridge: manager.context.bridge.state.subscribe(),
-            host_ip: manager.context.host_ip.clone(),
+            host_ips: manager.context.host_ips.clone(),
             events: None,
             startup_timer: timer(startup_delay),
             subscribe_timer: timer(Duration::ZERO),
@@ -93,7 +94,7 @@ impl SyncLoop {
             tokio::select! {
                 Some(assignment) = self.assignments.recv() => self.on_assignment(assignment),
                 () = finish(&mut self.startup_timer) => self.on_startup_timeout(),
-                Ok(()) = self.host_ip.changed() => self.on_address_change(),
+                Ok(()) = self.host_ips.changed() => self.on_address_change(),
                 () = finish(&mut self.subscribe_timer) => self.subscribe(),
                 result = finish(&mut self.subscription) => self.on_subscribed(result),
                 event = next_event(&mut self.events) => self.on_runtime_event(event),

@@ -12,6 +12,7 @@ use super::grpc;
 use super::http_get::{self, HttpProbeRequest};
 use crate::node::health::is_machine_sick;
 use crate::runtime::{Error, RuntimeService};
+use crate::util::address::join_host_port;
 
 /// An exec probe that fails this long after its timeout has waited for the container runtime, and is repeated once.
 const MAX_EXEC_OVERRUN: Duration = Duration::from_secs(2);
@@ -98,7 +99,7 @@ impl ProbeAction {
             ProbeAction::Tcp { host, port } => match tokio::time::timeout(timeout, http_get::dial(host, *port)).await {
                 Ok(dialled) => dialled.map(drop),
                 Err(_) => Err(ProbeError::Dial {
-                    address: http_get::join_host_port(host, *port),
+                    address: join_host_port(host, *port),
                     cause: std::io::ErrorKind::TimedOut.into(),
                 }),
             },

@@ -9,6 +9,7 @@ use tonic_prost::ProstCodec;
 
 use super::error::ProbeError;
 use super::http_get;
+use crate::util::address::join_host_port;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const SERVING: i32 = 1;
@@ -30,7 +31,7 @@ struct HealthCheckResponse {
 /// # Errors
 /// Fails if the service cannot be reached or does not report `SERVING`.
 pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> Result<(), ProbeError> {
-    let address = format!("{host}:{port}");
+    let address = join_host_port(host, port);
     let seconds = timeout.as_secs();
     let call = async {
         let endpoint =

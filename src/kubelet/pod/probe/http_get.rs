@@ -14,6 +14,7 @@ use url::{Position, Url};
 
 use super::error::ProbeError;
 use super::exchange::{self, Request, Response};
+use crate::util::address::join_host_port;
 
 /// Maximum number of requests in a chain of redirects.
 const MAX_REQUESTS: usize = 10;
@@ -226,11 +227,6 @@ fn request_path(text: &str) -> String {
 fn escape(target: &str) -> String {
     let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
     utf8_percent_encode(path, ESCAPED_IN_PATH).chain(utf8_percent_encode(query, ESCAPED_IN_QUERY)).collect()
-}
-
-/// Returns `host:port`, with an IPv6 address in brackets.
-pub(super) fn join_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Opens a TCP connection to a pod.

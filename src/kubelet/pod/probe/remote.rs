@@ -52,7 +52,7 @@ pub async fn probe(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>
 async fn probe_node(target: &pb::PingTarget, routes: &Routes) -> Option<pb::PingResult> {
     // The pods are in the same subnet as the dataplane.
     let dataplane: Ipv4Addr = target.dataplane.parse().ok()?;
-    if !routes.lead_to(target, dataplane) {
+    if !routes.lead_to(target, dataplane.into()) {
         return None;
     }
 

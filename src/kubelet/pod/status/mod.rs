@@ -7,6 +7,7 @@ mod conditions;
 mod containers;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
@@ -38,10 +39,10 @@ pub struct PodStatusInputs<'a> {
     pub digests: &'a BTreeMap<String, String>,
     /// The previously generated status, from which times and terminal states are kept.
     pub previous: Option<&'a core::PodStatus>,
-    /// The pod's IP address, if it has one.
-    pub pod_ip: Option<String>,
-    /// The address that the node announces.
-    pub host_ip: String,
+    /// The pod's IP addresses, the primary one first.
+    pub pod_ips: Vec<IpAddr>,
+    /// The addresses that the node announces, the primary one first.
+    pub host_ips: Vec<IpAddr>,
     /// Names the container runtime in container and image IDs.
     pub runtime: &'a ContainerRuntimeConventions,
     /// The current wall-clock time.
@@ -66,9 +67,7 @@ pub fn generate_pod_status(inputs: &PodStatusInputs<'_>) -> core::PodStatus {
     let is_initialized = sandbox.is_some_and(|sandbox| plan::has_initialized(inputs.pod, sandbox, &newest));
     let (phase, reason_and_message) = phase(inputs, &inits, &mains, is_initialized);
     let sandbox_runs = sandbox.is_some_and(|sandbox| sandbox.state == RuntimeContainerState::Running);
-    // A finished pod still shows the address that it has released.
-    let released_ip = || inputs.previous.filter(|_| inputs.worker_state.finished)?.pod_ip.clone();
-    let ip = inputs.pod_ip.clone().filter(|_| sandbox.is_some()).or_else(released_ip);
+    let pod_ips = pod_ips(inputs, sandbox.is_some());
     let start =
         inputs.previous.and_then(|old| old.start_time.clone()).unwrap_or_else(|| Time(whole_seconds(inputs.now)));
     let facts = conditions::PodConditionInputs { phase: &phase, sandbox_runs, inits: &inits, mains: &mains };
@@ -78,10 +77,10 @@ pub fn generate_pod_status(inputs: &PodStatusInputs<'_>) -> core::PodStatus {
         container_statuses: Some(mains),
         init_container_statuses: (!inits.is_empty()).then_some(inits),
         ephemeral_container_statuses: (!ephemeral.is_empty()).then_some(ephemeral),
-        host_ip: Some(inputs.host_ip.clone()),
-        host_ips: Some(vec![core::HostIP { ip: inputs.host_ip.clone() }]),
-        pod_ips: ip.clone().map(|ip| vec![core::PodIP { ip }]),
-        pod_ip: ip,
+        host_ip: inputs.host_ips.first().map(ToString::to_string),
+        host_ips: Some(inputs.host_ips.iter().map(|ip| core::HostIP { ip: ip.to_string() }).collect()),
+        pod_ip: pod_ips.iter().flatten().next().map(|primary| primary.ip.clone()),
+        pod_ips,
         observed_generation: inputs.pod.metadata.generation,
         phase: Some(phase),
         reason,
@@ -90,6 +89,14 @@ pub fn generate_pod_status(inputs: &PodStatusInputs<'_>) -> core::PodStatus {
         start_time: Some(start),
         ..Default::default()
     }
+}
+
+/// Returns `status.podIPs`. A finished pod still shows the addresses that it has released.
+fn pod_ips(inputs: &PodStatusInputs<'_>, has_sandbox: bool) -> Option<Vec<core::PodIP>> {
+    if has_sandbox && !inputs.pod_ips.is_empty() {
+        return Some(inputs.pod_ips.iter().map(|ip| core::PodIP { ip: ip.to_string() }).collect());
+    }
+    if inputs.worker_state.finished { inputs.previous?.pod_ips.clone() } else { None }
 }
 
 fn whole_seconds(at: Timestamp) -> Timestamp {

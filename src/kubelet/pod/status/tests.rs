@@ -65,8 +65,8 @@ fn check(
         messages: &BTreeMap::new(),
         digests: &BTreeMap::new(),
         previous: None,
-        pod_ip: Some("10.1.0.2".to_owned()),
-        host_ip: "192.0.2.1".to_owned(),
+        pod_ips: vec![[10, 1, 0, 2].into()],
+        host_ips: vec![[192, 0, 2, 1].into()],
         now: at(NOW),
     });
     let conditions = status.conditions.unwrap_or_default();
@@ -165,8 +165,8 @@ fn an_ephemeral_container_has_a_status_of_its_own_and_changes_no_other() {
             messages: &BTreeMap::new(),
             digests: &BTreeMap::new(),
             previous: None,
-            pod_ip: None,
-            host_ip: String::new(),
+            pod_ips: Vec::new(),
+            host_ips: Vec::new(),
             now: at(NOW),
         });
         let ready = status.conditions.unwrap_or_default().into_iter().find(|c| c.type_ == "Ready").expect("Ready");
@@ -202,8 +202,8 @@ fn summarize_status(
         messages: &BTreeMap::from([("web0".to_owned(), "last words".to_owned())]),
         digests: &BTreeMap::new(),
         previous: None,
-        pod_ip: None,
-        host_ip: String::new(),
+        pod_ips: Vec::new(),
+        host_ips: Vec::new(),
         now: at(NOW),
     });
     let mut words = vec![status.phase.unwrap_or_default()];
@@ -330,8 +330,8 @@ fn terminated_state_is_kept_after_containers_are_removed() {
             messages: &BTreeMap::new(),
             digests: &BTreeMap::new(),
             previous: Some(&previous),
-            pod_ip: None,
-            host_ip: String::new(),
+            pod_ips: Vec::new(),
+            host_ips: Vec::new(),
             now: at(NOW),
         });
         let web = status.container_statuses.expect("statuses").remove(0);

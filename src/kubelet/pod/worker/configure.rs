@@ -3,6 +3,7 @@
 //! The `spec` and volume modules turn them into the container's configuration.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -108,8 +109,12 @@ impl PodWorker {
             mount.read_only = Some(true);
         }
         let image_volumes = self.image_volumes(pod, desired, &image).await?;
-        let address = self.checkpoint.address;
-        let has_ipv6 = context.runtime.has_ipv6_loopback(sandbox_id).await.map_err(reported_as(CONFIG_ERROR))?;
+        let addresses = self.checkpoint.addresses();
+        let has_ipv6 = context
+            .runtime
+            .has_ipv6_address(sandbox_id, Ipv6Addr::LOCALHOST)
+            .await
+            .map_err(reported_as(CONFIG_ERROR))?;
         let read = blocking::call(move || {
             if !context.options.prepares_mounts {
                 return Ok(HostFiles::default());
@@ -119,7 +124,7 @@ impl PodWorker {
             let of_host = |name: &str| {
                 String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
             };
-            let hosts = dns::hosts_file(&pod_in, address, has_ipv6, &of_host("hosts"));
+            let hosts = dns::hosts_file(&pod_in, &addresses, has_ipv6, &of_host("hosts"));
             etc_files.extend(hosts.map(|text| ("hosts", text)));
             let resolver = dns::resolv_conf(
                 &pod_in,

@@ -1,6 +1,7 @@
 //! The handles that a pod worker needs. Only the workers and the pod manager, which starts them, use this type.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -64,8 +65,8 @@ pub struct PodWorkerContext {
     pub bridge: PodBridge,
     /// Tells whether the machine has AppArmor.
     pub host: Arc<dyn Host>,
-    /// The address that the node announces.
-    pub host_ip: watch::Receiver<String>,
+    /// The addresses that the node announces, the primary one first.
+    pub host_ips: watch::Receiver<Vec<IpAddr>>,
     /// The node's current pressure conditions.
     pub pressures: watch::Receiver<BTreeSet<NodePressure>>,
     /// Whether a graceful node shutdown is in progress.
@@ -79,8 +80,8 @@ pub struct PodWorkerContext {
 }
 
 impl PodWorkerContext {
-    /// Returns the address that the node currently announces.
-    pub fn host_ip(&self) -> String {
-        self.host_ip.borrow().clone()
+    /// Returns the addresses that the node currently announces, the primary one first.
+    pub fn host_ips(&self) -> Vec<IpAddr> {
+        self.host_ips.borrow().clone()
     }
 }

@@ -41,6 +41,8 @@ impl PodWorker {
             self.checkpoint.address = address;
             self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
         }
+        // Announced now, so that the proxy writes the rules of both families while the sandbox starts.
+        self.checkpoint.secondary_address = self.secondary_network().map(|network| network.address.addr());
         self.context.proxy.announce(pod, &self.checkpoint);
 
         let context = self.context.clone();
@@ -125,8 +127,7 @@ impl PodWorker {
         if self.guarded {
             self.context.leases.check_can_kill(params.sandbox_id).await.map_err(reported_as("CreateContainerError"))?;
         }
-        self.context.proxy.wait_for_policies(pod, &self.checkpoint).await.map_err(reported_as("NetworkNotReady"))?;
-        self.checkpoint.policies_enforced = true;
+        self.prepare_network(pod, params.sandbox_id).await?;
         let mut spec = self.configure(pod, desired, params).await?;
         let context = self.context.clone();
         // A plugin that hangs must not occupy a slot of the runtime's operations.

@@ -9,6 +9,7 @@ use crate::pod::hook::{self, LifecycleHookError, LifecycleHookKind};
 use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
+use crate::util::address::primary_ip;
 
 /// Timeout for a postStart hook, which may run as long as its container.
 pub const POST_START_TIMEOUT: Duration = Duration::MAX;
@@ -32,7 +33,7 @@ impl PodWorker {
         // Only a pod on the host's network may have the node call the node's own address.
         let on_host = self.desired.borrow().pod.as_deref().is_none_or(podspec::host_network);
         let address = self.checkpoint.address.map(|address| address.to_string());
-        let address = address.or_else(|| on_host.then(|| self.context.host_ip())).unwrap_or_default();
+        let address = address.or_else(|| on_host.then(|| primary_ip(&self.context.host_ips()))).unwrap_or_default();
         let context = self.context.clone();
         self.hooks.spawn(Suspect::current().attach(async move {
             let hook = hook::run(context.runtime.as_ref(), kind, &container, &address, timeout);

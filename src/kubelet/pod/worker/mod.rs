@@ -12,6 +12,7 @@ mod create;
 mod error;
 mod hooks;
 mod images;
+mod network;
 mod redact;
 mod report;
 mod restore;
@@ -114,6 +115,10 @@ pub struct PodWorker {
     reported_wait: bool,
     /// Whether the sandbox was running when the volumes' aliases were updated. `None` until an update has succeeded.
     has_aliases: Option<bool>,
+    /// ID of the last sandbox whose addresses are final.
+    configured_sandbox: Option<String>,
+    /// Whether the checkpoint is known to say if the sandbox has an IPv6 address.
+    knows_secondary_address: bool,
 }
 
 impl PodWorker {
@@ -153,6 +158,8 @@ impl PodWorker {
             created: tokio::time::Instant::now(),
             reported_wait: false,
             has_aliases: None,
+            configured_sandbox: None,
+            knows_secondary_address: false,
             context,
         }
     }
@@ -286,6 +293,7 @@ impl PodWorker {
             if pod.metadata.deletion_timestamp.is_some() && self.context.proxy.is_routed(&self.uid) {
                 self.state.last_routed = Some(now);
             }
+            self.adopt_network(&containers).await;
             self.sync_probes(pod, &containers, desired.desired_state, now);
             if desired.desired_state == PodGoal::Run
                 && let Some(requeue_after) = self.check_admission(pod, &desired.node_fit, &containers)
@@ -427,17 +435,10 @@ impl PodWorker {
 
     fn downward_api_values(&self, pod: &core::Pod) -> DownwardApiValues {
         DownwardApiValues {
-            pod_ip: self.pod_ip(pod).unwrap_or_default(),
-            host_ip: self.context.host_ip(),
+            pod_ips: self.pod_ips(pod),
+            host_ips: self.context.host_ips(),
             node: self.context.store.allocatable,
         }
-    }
-
-    fn pod_ip(&self, pod: &core::Pod) -> Option<String> {
-        if podspec::host_network(pod) {
-            return Some(self.context.host_ip());
-        }
-        self.checkpoint.address.map(|address| address.to_string())
     }
 
     fn record_failure(&mut self, subject: &str, reason: &'static str, message: String) {

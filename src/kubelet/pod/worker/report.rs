@@ -18,6 +18,7 @@ use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
 use crate::pod::status::{self, PodStatusInputs};
 use crate::runtime::{ContainerLogQuery, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
+use crate::util::address::primary_ip;
 use crate::volumes;
 
 /// Minimum interval in seconds for resending an unchanged status that differs from the masters' copy.
@@ -87,7 +88,7 @@ impl PodWorker {
                     .started
                     .and_then(|at| Duration::try_from(now.duration_since(at)).ok())
                     .unwrap_or_default();
-                let ip = self.pod_ip(pod).unwrap_or_default();
+                let ip = primary_ip(&self.pod_ips(pod));
                 let results = self.context.store.probe_metrics.recorder(pod, &desired.name, kind);
                 let execs = &self.exec_probes;
                 let target = ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs, results };
@@ -166,7 +167,6 @@ impl PodWorker {
             .collect();
         self.checkpoint.containers.record_details(&self.messages, &self.digests);
         let previous = self.checkpoint.status.as_ref().or(pod.status.as_ref());
-        let pod_ip = self.pod_ip(pod);
         let status = status::generate_pod_status(&PodStatusInputs {
             pod,
             desired_state,
@@ -175,8 +175,8 @@ impl PodWorker {
             messages: &self.messages,
             digests: &digests,
             previous,
-            pod_ip,
-            host_ip: self.context.host_ip(),
+            pod_ips: self.pod_ips(pod),
+            host_ips: self.context.host_ips(),
             runtime: self.context.runtime.profile(),
             now,
         });

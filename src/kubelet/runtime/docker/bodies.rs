@@ -113,7 +113,7 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
 }
 
 /// Returns the pod's sysctls, and one that gives it `::1`, which Docker does by itself only since version 26. IPv6
-/// stays off on `eth0`, where a link-local address would bypass NetworkPolicies.
+/// stays off on `eth0`, where a link-local address would bypass NetworkPolicies, until IPv6 rules cover the pod.
 fn sysctls(sandbox: &PodSandboxConfig, node: HostProperties) -> Option<HashMap<String, String>> {
     let mut sysctls = HashMap::from_iter(sandbox.sysctls.clone());
     if node.ipv6 && sandbox.network.is_some() {

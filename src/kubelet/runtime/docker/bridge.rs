@@ -9,7 +9,8 @@ use bollard::query_parameters as query;
 
 use super::{DockerRuntime, chains};
 use crate::network;
-use crate::runtime::{Error, PodBridgeConfig, PodNetwork, Result};
+use crate::runtime::processes::is_in_container;
+use crate::runtime::{Error, PodBridgeConfig, PodNetwork, Result, SecondaryNetwork, netns};
 
 #[async_trait]
 impl PodNetwork for DockerRuntime {
@@ -85,6 +86,16 @@ impl PodNetwork for DockerRuntime {
                 Err(error)
             }
         }
+    }
+
+    // Docker's network stays IPv4-only, because it cannot be changed while pods are attached.
+    async fn add_secondary_address(&self, sandbox_id: &str, network: SecondaryNetwork) -> Result<()> {
+        let (pid, id) = self.main_process(self.client().await?, sandbox_id).await?;
+        if !is_in_container(pid, &id) {
+            return Err(Error::Conflict(format!("sandbox {id} has no process on this machine")));
+        }
+        let added = netns::add_secondary_address(pid, network).await;
+        added.map_err(|error| Error::Rejected(format!("failed to add {} to the sandbox: {error}", network.address)))
     }
 
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool> {

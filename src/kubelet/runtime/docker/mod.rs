@@ -21,6 +21,7 @@ mod pulls;
 mod storage;
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -391,9 +392,9 @@ impl RuntimeService for DockerRuntime {
         self.run_pause_container(config, before_start).await
     }
 
-    async fn has_ipv6_loopback(&self, sandbox_id: &str) -> Result<bool> {
+    async fn has_ipv6_address(&self, sandbox_id: &str, address: Ipv6Addr) -> Result<bool> {
         let (pid, id) = self.main_process(self.client().await?, sandbox_id).await?;
-        let found = blocking::call(move || is_in_container(pid, &id) && netns::has_ipv6_loopback(pid)).await;
+        let found = blocking::call(move || is_in_container(pid, &id) && netns::has_ipv6_address(pid, address)).await;
         found.map_err(|error| Error::Unavailable(error.to_string()))
     }
 

@@ -11,18 +11,20 @@ mod auth;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rpc::client::FailoverClient;
 use rpc::pki::{self, CaBundles, PkiDir, PkiError};
 use rpc::tls::{CertificateAuthenticator, ReloadableCertificate};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,6 +33,7 @@ use super::endpoint::{self, StatsSources};
 use crate::config::Config;
 use crate::util::blocking;
 
+const LISTEN_BACKLOG: u32 = 128;
 const MAX_CONNECTIONS: usize = 128;
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 32;
 /// Maximum size of a request's headers, in bytes.
@@ -101,13 +104,25 @@ impl ApiListener {
     }
 
     /// Serves connections until the future is dropped, which closes them. The CAs are read again whenever the
-    /// node's certificate report changes.
-    pub async fn serve(mut self, sources: Arc<StatsSources>) {
+    /// node's certificate report changes. The port is opened for IPv6 once `host_ips` has such an address.
+    pub async fn serve(mut self, sources: Arc<StatsSources>, mut host_ips: watch::Receiver<Vec<IpAddr>>) {
         let mut connections = OpenConnections::default();
         let mut trust = sources.certificate.clone();
+        let mut secondary: Option<TcpListener> = None;
+        host_ips.mark_changed();
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
+                Some(accepted) = OptionFuture::from(secondary.as_ref().map(TcpListener::accept)) => accepted,
+                Ok(()) = host_ips.changed(), if secondary.is_none() => {
+                    if host_ips.borrow().iter().any(IpAddr::is_ipv6) {
+                        match bind_secondary(self.port) {
+                            Ok(listener) => secondary = Some(listener),
+                            Err(error) => tracing::warn!(%error, "failed to open the kubelet's port for IPv6"),
+                        }
+                    }
+                    continue;
+                }
                 Ok(()) = trust.changed() => {
                     self.reload_trust(PkiDir::new(&sources.data_dir)).await;
                     // The removal of a CA must also end the access of its certificates on open connections.
@@ -151,6 +166,15 @@ async fn bind(address: Ipv4Addr, port: u16) -> io::Result<TcpListener> {
     let instead = listener.local_addr()?.port();
     tracing::warn!(%error, port, instead, "kubelet-port is not available; serving the node's metrics on another port");
     Ok(listener)
+}
+
+/// Listens for IPv6 on the port that the IPv4 listener has.
+fn bind_secondary(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    socket2::SockRef::from(&socket).set_only_v6(true)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
 struct OpenConnection {

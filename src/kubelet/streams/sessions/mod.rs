@@ -25,6 +25,7 @@ use crate::runtime::{
     RuntimeService, TerminalResizeTarget, label,
 };
 use crate::stats::endpoint;
+use crate::util::address::primary_ip;
 
 /// Timeout for the TLS handshake with a pod.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -236,7 +237,7 @@ pub async fn connect(
     let sandbox = sandbox.ok_or_else(|| stream_error(404, "NotFound", format!("pod {:?} does not run", open.pod)))?;
     // Only port-forward may reach the pod's loopback interface. Proxy requests go to the pod's IP address.
     let address = (!options.resource.is_empty()).then(|| match sandbox.label(label::ADDRESS) {
-        "" => server.host_ip.borrow().clone(),
+        "" => primary_ip(&server.host_ips.borrow()),
         own => own.to_owned(),
     });
     let connected = server.runtime.port_forward(&sandbox, address.as_deref(), port).await;

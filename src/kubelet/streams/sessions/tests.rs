@@ -43,10 +43,10 @@ async fn node() -> (Arc<HollowRuntime>, Arc<StreamingServer>) {
         usage: watch::channel(None).1,
         metrics: Some(|| "recorded 1\n".to_owned()),
     });
-    let host_ip = watch::channel("192.0.2.1".to_owned()).1;
+    let host_ips = watch::channel(vec![[192, 0, 2, 1].into()]).1;
     let runtime = hollow.clone();
     let proxy = Default::default();
-    let server = StreamingServer { runtime, store, host_ip, proxy, streams, stats, agent: None };
+    let server = StreamingServer { runtime, store, host_ips, proxy, streams, stats, agent: None };
     (hollow, Arc::new(server))
 }
 

@@ -31,6 +31,7 @@ use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use super::results::FeedResults;
 use super::snapshot::FeedSnapshot;
 use crate::leader::catch_panic;
+use crate::membership::ranges;
 use crate::storage::acme;
 use references::References;
 
@@ -84,10 +85,10 @@ pub struct FeedCompiler {
     hosts: HostClaims,
     challenges: challenges::Challenges,
     services: BTreeMap<Key, services::BaseCost>,
-    /// The Service of each EndpointSlice, and its number of endpoints.
-    slices: BTreeMap<Key, (Key, usize)>,
-    /// The number of endpoints of each Service that has some.
-    endpoints: BTreeMap<Key, usize>,
+    /// The Service and the family of each EndpointSlice, and its number of endpoints.
+    slices: BTreeMap<Key, (services::EndpointGroup, usize)>,
+    /// The number of endpoints of each Service and family that has some.
+    endpoints: BTreeMap<services::EndpointGroup, usize>,
     /// The Ingresses, Gateways and routes within their budgets.
     served: BTreeMap<Key, routes::Served>,
     /// The objects that each translation has read. A key without a name stands for its whole resource and namespace.
@@ -107,6 +108,10 @@ pub struct FeedCompiler {
 
 fn item_key(kind: &str, key: &Key) -> String {
     format!("{kind}/{}/{}", key.namespace, key.name)
+}
+
+fn dns_records_key() -> Key {
+    Key::new("", "configmaps", SYSTEM_NAMESPACE, dns_records::CONFIG_MAP)
 }
 
 fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
@@ -142,6 +147,7 @@ fn depends_on(event: &ChangeEvent) -> bool {
         ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
         ("", "configmaps") => dns_records::is_source(&event.key.namespace, &event.key.name),
         ("", "secrets") | (GROUP, "ingressclasses") => true,
+        (_, ranges::RESOURCE) => event.key == ranges::key(),
         other => SOURCES.contains(&other),
     }
 }
@@ -150,7 +156,7 @@ impl FeedCompiler {
     /// Compiles the whole network feed from the given state.
     pub fn new(state: &State, settings: Arc<Services>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
-        compiler.compile(state, &Key::new("", "configmaps", SYSTEM_NAMESPACE, dns_records::CONFIG_MAP));
+        compiler.compile(state, &dns_records_key());
         for namespace in acme::ledger_namespaces(state) {
             compiler.compile(state, &acme::ledger_key(namespace));
         }
@@ -277,7 +283,8 @@ impl FeedCompiler {
                 let node = current.and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
-            "configmaps" => self.compile_cluster(key, current),
+            "configmaps" => self.compile_cluster(state, key, current),
+            ranges::RESOURCE => self.compile(state, &dns_records_key()),
             "services" => self.compile_service(state, key, current),
             "endpointslices" => self.compile_slice(key, current),
             "networkpolicies" => {
@@ -304,13 +311,19 @@ impl FeedCompiler {
     }
 
     /// Compiles the cluster's item from the settings, and from the ConfigMap of DNS records if that exists.
-    fn compile_cluster(&mut self, key: &Key, current: Option<&Record>) {
+    fn compile_cluster(&mut self, state: &State, key: &Key, current: Option<&Record>) {
         let config_map = current.and_then(|current| record::parse(current).ok());
         let records = config_map.as_ref().map(DnsRecords::parse).unwrap_or_default();
         if !records.errors.is_empty() {
             self.warn(key, "InvalidDNSRecords", objects::aggregate(&records.errors));
         }
-        self.items.set("cluster", Some(Item::Cluster(items::cluster(&self.settings, records))));
+        let mut cluster = items::cluster(&self.settings, records);
+        // Nodes get IPv6 pod CIDRs before every master has restarted with the ranges.
+        if let Some((pods, services)) = ranges::recorded(state) {
+            cluster.secondary_pods = pods.secondary.map(|range| range.to_string()).unwrap_or_default();
+            cluster.secondary_services = services.secondary.map(|range| range.to_string()).unwrap_or_default();
+        }
+        self.items.set("cluster", Some(Item::Cluster(cluster)));
     }
 
     fn compile_pod(&mut self, state: &State, key: &Key, current: Option<&Record>) {

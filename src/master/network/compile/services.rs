@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use control::controllers::network::gateway::gateway_of;
+use control::network::address_family;
 use control::object::record;
+use objects::ip::IpFamily;
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
@@ -21,14 +23,19 @@ const BYTES_PER_ENTRY: usize = 32;
 pub(super) struct BaseCost {
     item: FeedCost,
     rules: ServiceCost,
+    /// The number of nftables tables that have the rules: one for each family.
+    tables: usize,
 }
+
+/// A Service and a family of its endpoints.
+pub(super) type EndpointGroup = (Key, IpFamily);
 
 fn slice_key(key: &Key, service: &Key) -> String {
     format!("slice/{}/{}/{}", key.namespace, service.name, key.name)
 }
 
 /// Updates a count, removing the entry when it is 0.
-fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usize) -> usize) {
+fn recount(counts: &mut BTreeMap<EndpointGroup, usize>, key: &EndpointGroup, change: impl FnOnce(usize) -> usize) {
     let new = change(counts.remove(key).unwrap_or(0));
     counts.extend((new > 0).then(|| (key.clone(), new)));
 }
@@ -49,7 +56,9 @@ impl FeedCompiler {
                 return None;
             }
             let cost = (item.encoded_len() + ITEM_OVERHEAD_BYTES) / BYTES_PER_ENTRY;
-            self.services.insert(key.clone(), BaseCost { item: FeedCost { created: current.created, cost }, rules });
+            let tables = item.cluster_ips.len();
+            self.services
+                .insert(key.clone(), BaseCost { item: FeedCost { created: current.created, cost }, rules, tables });
             Some(Item::Service(item))
         });
         let is_admitted = self.charge_service(key);
@@ -58,7 +67,9 @@ impl FeedCompiler {
 
     fn charge_service(&mut self, key: &Key) -> bool {
         let size = self.services.get(key).copied();
-        let endpoints = self.endpoints.get(key).copied().unwrap_or(0);
+        // A dual-stack pod is an endpoint in both families.
+        let counts = IpFamily::ALL.into_iter().filter_map(|family| self.endpoints.get(&(key.clone(), family)));
+        let endpoints = counts.copied().max().unwrap_or(0);
         if let Some(limit) = size.map(|size| size.rules.max_endpoints()).filter(|limit| endpoints > *limit) {
             let message = format!(
                 "only {limit} endpoints get traffic, because more would need over {MAX_SERVICE_ENTRIES} nftables \
@@ -66,7 +77,8 @@ impl FeedCompiler {
             );
             self.warn(key, "NetworkLimitExceeded", message);
         }
-        self.admit(key, size.map(|size| FeedCost { cost: size.item.cost + size.rules.entries(endpoints), ..size.item }))
+        let total = |size: BaseCost| size.item.cost + size.tables * size.rules.entries(endpoints);
+        self.admit(key, size.map(|size| FeedCost { cost: total(size), ..size.item }))
     }
 
     pub(super) fn compile_slice(&mut self, key: &Key, current: Option<&Record>) {
@@ -79,19 +91,22 @@ impl FeedCompiler {
         let is_admitted = self.admit(key, charge);
         // It may belong to another Service now.
         let old = self.slices.remove(key);
-        if let Some((service, count)) = &old {
-            recount(&mut self.endpoints, service, |total| total - count);
+        if let Some((group, count)) = &old {
+            let service = &group.0;
+            recount(&mut self.endpoints, group, |total| total - count);
             if new.as_ref().is_none_or(|(owner, _)| owner != service) {
                 self.items.set(&slice_key(key, service), None);
             }
         }
         if let Some((service, item)) = new {
-            recount(&mut self.endpoints, &service, |total| total + item.endpoints.len());
-            self.slices.insert(key.clone(), (service.clone(), item.endpoints.len()));
+            let family = item.endpoints.first().and_then(|endpoint| address_family(&endpoint.address));
+            let group = (service.clone(), family.unwrap_or(IpFamily::V4));
+            recount(&mut self.endpoints, &group, |total| total + item.endpoints.len());
+            self.slices.insert(key.clone(), (group, item.endpoints.len()));
             self.items.set(&slice_key(key, &service), is_admitted.then_some(Item::Slice(item)));
             self.charge_service(&service);
         }
-        if let Some((service, _)) = &old {
+        if let Some(((service, _), _)) = &old {
             self.charge_service(service);
         }
     }

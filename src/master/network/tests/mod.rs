@@ -396,3 +396,58 @@ async fn only_a_change_soon_after_an_update_waits() {
         assert_eq!(start.elapsed(), Duration::from_millis(sent_ms));
     }
 }
+
+#[test]
+fn nodes_and_policy_peers_have_both_families() {
+    let mut cluster = Fixture::new();
+    let addresses = ["2001:db8::1", "192.0.2.1"].map(|address| json!({"type": "InternalIP", "address": address}));
+    let spec = json!({"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00::/64"]});
+    cluster.store("", "nodes", named("n1", json!({"spec": spec, "status": {"addresses": addresses}})));
+    let Some(Item::Node(node)) = cluster.item("node/n1") else { panic!("the node is missing") };
+    assert_eq!([node.address, node.secondary_address], ["2001:db8::1", "192.0.2.1"]);
+    assert_eq!([node.subnet, node.secondary_subnet], ["10.244.0.0/24", "fd00::/64"]);
+
+    let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]});
+    cluster.store(GROUP, "networkpolicies", named("a/all", json!({"spec": spec})));
+    let status = json!({"podIP": "10.244.0.2", "podIPs": [{"ip": "10.244.0.2"}, {"ip": "fd00::2"}]});
+    cluster.store("", "pods", named("a/web", json!({"status": status})));
+    let Some(Item::Pod(peer)) = cluster.item("pod/a/web") else { panic!("the pod is missing") };
+    assert_eq!(peer.addresses, ["10.244.0.2", "fd00::2"]);
+}
+
+#[test]
+fn the_feed_has_the_ipv6_ranges_that_another_master_recorded() {
+    let mut cluster = Fixture::new();
+    let spec = json!({"pods": "10.244.0.0/16,fd00:244::/56", "services": "10.96.0.0/16,fd00:96::/112"});
+    let put = crate::storage::records::put(crate::membership::ranges::key(), &spec, false, Default::default());
+    cluster.apply(StoreTransactionOp::put(put));
+
+    let Some(Item::Cluster(network)) = cluster.item("cluster") else { panic!("the item is missing") };
+    assert_eq!(network.secondary_pods, "fd00:244::/56");
+    assert_eq!(network.secondary_services, "fd00:96::/112");
+}
+
+#[test]
+fn the_endpoint_limit_of_a_service_applies_to_each_family() {
+    let mut cluster = Fixture::new();
+    // This many ports leave room for 100 endpoints.
+    let ports = Value::from_iter((1..=1000).map(|port| json!({"port": port})));
+    let spec = json!({"clusterIPs": ["10.96.0.9", "fd00:96::9"], "ports": ports});
+    cluster.store("", "services", named("a/web", json!({"spec": spec})));
+
+    let metadata = json!({"labels": {"kubernetes.io/service-name": "web"}});
+    for (name, prefix, fits) in [("a/x", "10.0.0.", true), ("a/y", "fd00::", true), ("a/z", "fd01::", false)] {
+        let endpoints = Value::from_iter((1..=51).map(|index| json!({"addresses": [format!("{prefix}{index}")]})));
+        let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
+        cluster.store("discovery.k8s.io", "endpointslices", slice);
+        assert_eq!(cluster.warnings().is_empty(), fits, "{name}");
+    }
+}
+
+#[test]
+fn no_ipv6_endpoint_leads_to_a_metadata_service() {
+    let addresses = ["fd00:ec2::254", "FD00:EC2:0::23", "fd20:ce::254", "::ffff:169.254.169.254", "fd00::1"];
+    let endpoints = addresses.map(|address| json!({"addresses": [address]}));
+    let slice = crate::network::items::slice(&json!({"endpoints": endpoints}), &Services::default());
+    assert_eq!(Vec::from_iter(slice.endpoints.into_iter().map(|endpoint| endpoint.address)), ["fd00::1"]);
+}

@@ -295,3 +295,30 @@ async fn a_master_that_lags_does_not_drop_a_status() {
     controls.depose();
     assert_eq!(report("first").await, 503);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_secondary_address_leaves_a_node_its_primary_one() {
+    let sessions = start(|_| {});
+    for (secondary, code, count) in [("ff02::1", 409, 1), ("2001:db8::1", 200, 2)] {
+        let addresses = ["192.0.2.1", secondary];
+        let status = json!({"addresses": addresses.map(|address| json!({"type": "InternalIP", "address": address}))});
+        assert_eq!(write(&sessions, node(&json!({"status": status}))).await, code);
+
+        let node = stored(&sessions, "nodes", "", "n1");
+        assert_eq!(Vec::from_iter(control::network::internal_ips(&node)), addresses[..count]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_network_pod_gains_only_the_secondary_address_of_its_node() {
+    let sessions = start(|_| {});
+    let addresses = ["192.0.2.1", "2001:db8::1"].map(|address| json!({"type": "InternalIP", "address": address}));
+    assert_eq!(write(&sessions, node(&json!({"status": {"addresses": addresses}}))).await, 200);
+
+    for (secondary, count) in [("2001:db8::2", 1), ("2001:db8::1", 2)] {
+        let ips = ["192.0.2.1", secondary].map(|ip| json!({"ip": ip}));
+        let status = json!({"phase": "Running", "podIP": "192.0.2.1", "podIPs": ips});
+        assert_eq!(write(&sessions, pod_status("tenant", "host", &status)).await, 200);
+        assert_eq!(stored(&sessions, "pods", "tenant", "host")["status"]["podIPs"], json!(ips[..count]));
+    }
+}

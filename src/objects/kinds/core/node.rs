@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -119,6 +120,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     });
     let spec = new.field("spec");
     let before = old.field("spec");
+    // Only clients' updates get here, so the IPAM controller can append the range of a second family.
     let cidrs = pod_cidrs(old.value);
     if !cidrs.is_empty() && cidrs != pod_cidrs(new.value) {
         errors.push(spec.field("podCIDRs").forbidden("node updates may not change podCIDR except from \"\" to valid"));
@@ -232,6 +234,8 @@ pub mod node_fields {
     pub const PROVIDER_ID: &str = "spec.providerID";
     /// The Node's pod CIDR.
     pub const POD_CIDR: &str = "spec.podCIDR";
+    /// The second entry of the Node's `spec.podCIDRs`; absent if there is none.
+    pub const SECONDARY_POD_CIDR: &str = "secondary-pod-cidr";
     /// The status of the Node's Ready condition: `true`, `false` or `unknown`.
     pub const READY: &str = "ready";
     /// The Node's taints as a JSON array.
@@ -276,13 +280,18 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
         fields.insert(node_fields::PROVIDER_ID.into(), id.into());
     }
     fields.insert(node_fields::POD_CIDR.into(), meta::text(object, &["spec", "podCIDR"]).into());
+    if let Some(cidr) = pod_cidrs(object).get(1) {
+        fields.insert(node_fields::SECONDARY_POD_CIDR.into(), (*cidr).to_owned());
+    }
 }
 
+/// Returns an allocation for each pod CIDR. All spellings of an IPv6 range give the same one.
 fn pod_cidr_allocations(object: &Value) -> Vec<String> {
-    match meta::text(object, &["spec", "podCIDR"]) {
-        "" => Vec::new(),
-        cidr => vec![format!("podcidr/{cidr}")],
-    }
+    let allocation = |cidr: &str| match address::parse_cidr(cidr) {
+        Some(IpNet::V6(canonical)) => format!("podcidr/{canonical}"),
+        _ => format!("podcidr/{cidr}"),
+    };
+    pod_cidrs(object).into_iter().map(allocation).collect()
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

@@ -14,6 +14,8 @@ fn view(forwardings: Vec<pb::Forwarding>) -> NetworkState {
     let cluster = pb::ClusterNetwork {
         pods: "10.244.0.0/16".into(),
         services: "10.96.0.0/16".into(),
+        secondary_pods: "fd01::/56".into(),
+        secondary_services: "fd00::/112".into(),
         forwardings,
         ..Default::default()
     };
@@ -87,6 +89,40 @@ fn records_follow_the_kubernetes_dns_specification() {
             expected,
             "{name}"
         );
+    }
+}
+
+#[test]
+fn dual_stack_names_have_records_of_both_families() {
+    use RecordType::*;
+    let mut view = view(Vec::new());
+    let both = pb::Service { cluster_ips: vec!["FD00:0::6".into(), "10.96.0.6".into()], ..service("") };
+    view.set("service/a/both", Some(Item::Service(both)));
+    let mut pods = slice((2..4).map(|last| format!("fd01::{last}")));
+    pods.endpoints[0].hostname = "db-0".into();
+    view.set("slice/a/db/2", Some(Item::Slice(pods)));
+
+    let ask = |name: &str, kind: RecordType| {
+        summarize_response(&respond(&view, &encode_query(name, kind)).expect("a response").into_datagram())
+    };
+    for (name, kind, expected) in [
+        ("both~", A, "10.96.0.6"),
+        ("both~", AAAA, "fd00::6"),
+        ("six~", A, ""),
+        ("many~", AAAA, ""),
+        ("db~", AAAA, "fd01::2, fd01::3"),
+        ("db-0.db~", AAAA, "fd01::2"),
+        ("fd01--3.db~", AAAA, "fd01::3"),
+        ("fd01--3.db~", A, ""),
+        ("fd01--4.db~", AAAA, "NXDomain"),
+        ("fd01--7.a.pod.cluster.local.", AAAA, "fd01::7"),
+        ("_http._tcp.db~", SRV, "0 100 8080 10-244-0-3.db~, 0 100 8080 db-0.db~, 0 100 8080 fd01--3.db~"),
+    ] {
+        assert_eq!(ask(name, kind), expected, "{name} {kind}");
+    }
+    for (address, expected) in [("fd00::6", "both~"), ("fd01::2", "db-0.db~"), ("fd01::9", "NXDomain")] {
+        let name = Name::from(address.parse::<std::net::IpAddr>().expect("an address"));
+        assert_eq!(ask(&name.to_ascii(), PTR), expected, "{address}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::MAX_SERVICE_ENTRIES;
 
-use crate::bench::{isolated, service, slice, test_network_config};
+use crate::bench::{isolated, service, slice, test_network, test_network_config};
 use crate::kernel::nft::NftRunner;
 use crate::tables::*;
 
@@ -20,12 +20,18 @@ fn ports(count: u32) -> Vec<pb::Port> {
 
 pub(super) fn add_pod(inputs: &mut NftablesRuleInputs, namespace: &str, last: u8) {
     let address = Ipv4Addr::new(10, 244, 0, last).into();
-    let pod =
-        rpc::link::LocalPod { namespace: namespace.into(), labels: BTreeMap::new(), address, host_ports: Vec::new() };
+    let secondary_address = nth(test_network(IpFamily::V6).subnet, last.into());
+    let pod = rpc::link::LocalPod {
+        namespace: namespace.into(),
+        labels: BTreeMap::new(),
+        address,
+        secondary_address,
+        host_ports: Vec::new(),
+    };
     inputs.pods.insert(last.to_string(), Arc::new(pod));
 }
 
-fn add_policy(inputs: &mut NftablesRuleInputs, name: &str, rule: pb::PolicyRule) {
+pub(super) fn add_policy(inputs: &mut NftablesRuleInputs, name: &str, rule: pb::PolicyRule) {
     let policy = pb::Policy { ingress: Some(pb::PolicyRules { rules: vec![rule] }), ..Default::default() };
     inputs.view.set(&format!("policy/{name}"), Some(Item::Policy(policy)));
 }
@@ -84,12 +90,14 @@ fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inje
         let mut inputs = NftablesRuleInputs::default();
         let hostile = "x\"; flush ruleset; #";
         let ranges = ["0.0.0.0/1", "0.0.0.0/32", "255.255.255.255/32", "10.0.0.7/8", "10.0.0.0/8", "::/0", hostile];
-        let ranges = Vec::from(ranges.map(String::from));
+        let mut ranges = Vec::from(ranges.map(String::from));
+        ranges.insert(1, "::ffff:10.0.0.0/104".into());
         let odd = ["0.0.0.0", "255.255.255.255", "224.0.0.1", "224.0.0.1", "::1", hostile].map(String::from);
         let mut ports = ports(1);
         ports[0].name = hostile.into();
         let web = pb::Service {
             ports: [ports.clone(), ports.clone()].concat(),
+            cluster_ips: super::fixtures::both("10.96.0.5"),
             balanced_ips: odd.to_vec(),
             source_ranges: ranges.clone(),
             affinity_s: 86_400,
@@ -99,7 +107,7 @@ fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inje
         inputs
             .view
             .set(&format!("slice/a/{hostile}/1"), Some(Item::Slice(pb::Slice { ports, ..slice(odd.into_iter()) })));
-        let blocks = ranges.iter().map(|range| pb::Block { range: range.clone(), except: ranges[1..3].to_vec() });
+        let blocks = ranges.iter().map(|range| pb::Block { range: range.clone(), except: ranges[1..4].to_vec() });
         let ports = [(0, 65_535), (80, 80), (80, 90), (65_535, 65_535)].map(|(first, last)| pb::PolicyPort {
             first,
             last,
@@ -108,11 +116,12 @@ fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inje
         let rule = pb::PolicyRule { blocks: blocks.collect(), ports: ports.into(), ..Default::default() };
         add_policy(&mut inputs, &format!("a/{hostile}"), rule);
         add_pod(&mut inputs, "a", 2);
-        let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
-        rules.update(&inputs);
-        let transaction = rules.transaction();
-        assert!(!transaction.contains("ruleset"));
-        Ok(NftRunner::default().run(&transaction).await?)
+        for family in IpFamily::ALL {
+            let transaction = super::fixtures::script(test_network(family), &inputs);
+            assert!(!transaction.contains("ruleset"));
+            NftRunner::default().run(&transaction).await?;
+        }
+        Ok(())
     });
     ran.unwrap_or_else(|error| panic!("{error}"));
 }

@@ -1,6 +1,10 @@
 //! Tests of the computed rules, and that the kernel accepts them. `tests/e2e/network` tests where packets really go.
 
 #[cfg(test)]
+mod dual_stack;
+#[cfg(test)]
+mod fixtures;
+#[cfg(test)]
 mod gateways;
 #[cfg(test)]
 mod limits;
@@ -10,8 +14,9 @@ use std::sync::Arc;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use rpc::pb::{self, feed_item::Item};
 
+use self::fixtures::{both, ip, socket};
 use super::*;
-use crate::bench::{isolated, service, slice, test_network_config};
+use crate::bench::{isolated, service, slice, test_network, test_network_config};
 use crate::kernel::nft;
 
 #[test]
@@ -160,7 +165,13 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
                 container: 80,
                 is_bound: random.random(),
             };
-            let pod = rpc::link::LocalPod { namespace: "a".into(), labels, address, host_ports: vec![port] };
+            let pod = rpc::link::LocalPod {
+                namespace: "a".into(),
+                labels,
+                address,
+                secondary_address: None,
+                host_ports: vec![port],
+            };
             inputs.pods.insert(name.to_string(), Arc::new(pod));
             return;
         }
@@ -234,25 +245,31 @@ fn established_connections_visit_the_counters_only_while_bytes_are_counted() {
 
 #[test]
 fn replacing_the_table_keeps_session_affinity() {
-    let ran = isolated(async || {
-        let mut inputs = NftablesRuleInputs::default();
-        let nft = nft::NftRunner::default();
-        let table = table_name(&test_network_config().bridge);
-        inputs.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
-        inputs.view.set("slice/a/web/1", Some(Item::Slice(slice(["10.244.1.2".to_owned()].into_iter()))));
-        let restart = async || {
-            let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
-            rules.update(&inputs);
-            let sets = rules.replaced_affinity_sets();
-            nft.run(&crate::sync::transaction_keeping_affinity(&mut rules, &table)).await.map(|_| sets)
-        };
-        let set = restart().await?.pop_first().ok_or("no affinity set")?;
-        nft.run(&format!("add element ip {table} {set} {{ 192.0.2.7 }}")).await?;
-        restart().await?;
-        Ok(nft.run(&format!("list set ip {table} {set}")).await?)
-    });
-    let listed = ran.unwrap_or_else(|error| panic!("{error}"));
-    assert!(listed.contains("192.0.2.7"), "{listed}");
+    for family in IpFamily::ALL {
+        let client = ip(family, "192.0.2.7");
+        let ran = isolated(async move || {
+            let mut inputs = NftablesRuleInputs::default();
+            let nft = nft::NftRunner::default();
+            let table = table_name(&test_network_config().bridge);
+            let web = pb::Service { affinity_s: 600, cluster_ips: both("10.96.0.5"), ..service("") };
+            let endpoints = slice(std::iter::once(ip(family, "10.244.1.2").to_string()));
+            inputs.view.set("service/a/web", Some(Item::Service(web)));
+            inputs.view.set("slice/a/web/1", Some(Item::Slice(endpoints)));
+            let restart = async || {
+                let mut rules = NftablesRuleSet::new(test_network(family), DataplanePorts::default());
+                rules.update(&inputs);
+                let sets = rules.replaced_affinity_sets();
+                nft.run(&crate::sync::transaction_keeping_affinity(&mut rules, &table)).await.map(|_| sets)
+            };
+            let set = restart().await?.pop_first().ok_or("no affinity set")?;
+            let set = format!("{} {table} {set}", family_keyword(family));
+            nft.run(&format!("add element {set} {{ {client} }}")).await?;
+            restart().await?;
+            Ok(nft.run(&format!("list set {set}")).await?)
+        });
+        let listed = ran.unwrap_or_else(|error| panic!("{error}"));
+        assert!(listed.contains(&client.to_string()), "{listed}");
+    }
 }
 
 #[test]
@@ -296,6 +313,10 @@ fn a_suspect_keeps_its_idle_sticky_clients() {
 
 #[test]
 fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
+    IpFamily::ALL.into_iter().for_each(check_dns_fallback);
+}
+
+fn check_dns_fallback(family: IpFamily) {
     use std::net::UdpSocket;
     // The other node's machine, where its server listens, and whether it has a table in this kernel.
     for (machine, server, same_machine) in
@@ -303,18 +324,23 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
     {
         let ran = isolated(async move || {
             let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.1/32 dev lo
-                         ip route add 10.96.0.0/12 dev lo src 10.244.0.1";
+                         ip route add 10.96.0.0/12 dev lo src 10.244.0.1
+                         ip address add fd00:244::1 dev lo nodad; ip address add fd00:244:0:1::1 dev lo nodad
+                         while ip address | grep -q tentative; do :; done
+                         ip route add fd00:96::/112 dev lo src fd00:244::1";
             assert!(std::process::Command::new("sh").args(["-ec", setup]).status()?.success());
             let mut inputs = NftablesRuleInputs::default();
             let nft = nft::NftRunner::default();
-            for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0/24"), ("a", machine, "10.244.1.0/24")] {
+            for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0"), ("a", machine, "10.244.1.0")] {
                 let address = address.into();
-                let subnet = subnet.into();
-                let node = pb::NodeNetwork { address, subnet, ready: true, ..Default::default() };
+                let secondary_subnet = format!("{}/64", ip(IpFamily::V6, subnet));
+                let subnet = format!("{subnet}/24");
+                let node = pb::NodeNetwork { address, subnet, secondary_subnet, ready: true, ..Default::default() };
                 inputs.view.set(&format!("node/{name}"), Some(Item::Node(node)));
             }
             let ports = vec![pb::Port { protocol: Protocol::Udp.into(), port: 53, ..Default::default() }];
-            let dns = pb::Service { ports, builtin: pb::Builtin::Dns.into(), ..service("10.96.0.10") };
+            let dns =
+                pb::Service { ports, builtin: pb::Builtin::Dns.into(), cluster_ips: both("10.96.0.10"), ..service("") };
             let key = format!("service/{}", dns_fallback::DNS_SERVICE);
             inputs.view.set(&key, Some(Item::Service(dns.clone())));
             let new_rules = |network: NodeNetworkConfig, dns_udp: u16| {
@@ -324,40 +350,42 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
                 rules.update(&inputs);
                 rules
             };
-            nft.run(&dns_fallback::zone_probe(&table_name(&test_network_config().bridge))).await?;
+            nft.run(&dns_fallback::zone_probe(family, &table_name(&test_network_config().bridge))).await?;
             if same_machine {
                 let other = NodeNetworkConfig {
                     node: "a".into(),
                     bridge: "hbenchn1".into(),
-                    subnet: "10.244.1.0/24".parse()?,
-                    ..test_network_config()
+                    subnet: IpNet::new(ip(family, "10.244.1.0"), test_network(family).subnet.prefix_len())?,
+                    ..test_network(family)
                 };
                 nft.run(&new_rules(other, 5302).transaction()).await?;
             }
             // Among chains of one priority, the last one added comes first.
-            let mut rules = new_rules(test_network_config(), 5301);
+            let mut rules = new_rules(test_network(family), 5301);
             nft.run(&rules.transaction()).await?;
 
             // Use one source port for all attempts, as musl does.
-            let client = UdpSocket::bind("0.0.0.0:0")?;
-            let local = UdpSocket::bind("10.244.0.1:5301")?;
-            let remote = UdpSocket::bind(server)?;
+            let client = UdpSocket::bind((family.unspecified(), 0))?;
+            let local = UdpSocket::bind(socket(family, "10.244.0.1:5301"))?;
+            let remote = UdpSocket::bind(socket(family, server))?;
             let arrives = |server: &UdpSocket| -> std::io::Result<bool> {
                 server.set_read_timeout(Some(std::time::Duration::from_secs(1)))?;
-                client.send_to(b"query", "10.96.0.10:53")?;
+                client.send_to(b"query", socket(family, "10.96.0.10:53"))?;
                 Ok(server.recv(&mut [0; 8]).is_ok())
             };
             assert!(arrives(&local)?, "a live server gets the queries");
             // A child that another test has forked holds a copy of the socket until its `exec`. Once connected
             // elsewhere, that copy receives nothing either.
-            local.connect("10.244.0.1:9")?;
+            local.connect(socket(family, "10.244.0.1:9"))?;
             drop(local);
             assert!(arrives(&remote)? || arrives(&remote)?, "the retry reaches {server}");
 
             inputs.view.set(&key, Some(Item::Service(pb::Service { builtin: pb::Builtin::None.into(), ..dns })));
             rules.update(&inputs);
             nft.run(&rules.transaction()).await?;
-            Ok(nft.run(&format!("list table ip {}", table_name(&test_network_config().bridge))).await?)
+            Ok(nft
+                .run(&format!("list table {} {}", family_keyword(family), table_name(&test_network_config().bridge)))
+                .await?)
         });
         let listed = ran.unwrap_or_else(|error| panic!("{error}"));
         assert!(!listed.contains("dns-"), "with a selector there is no fallback: {listed}");

@@ -39,7 +39,7 @@ export function PodPage({ namespace, name }) {
     ["Ready", `${ready} / ${total}`],
     ["Restarts", number(restarts)],
     ["Node", html`<${NodeLink} name=${spec.nodeName} />`],
-    ["IP address", status.podIP],
+    ["IP address", status.podIPs?.map(({ ip }) => ip).join(", ") ?? status.podIP],
     ["Controlled by", html`<${Owner} pod=${pod} />`],
     ["Created", html`<${Age} time=${metadata.creationTimestamp} suffix=" ago" />`],
   ];

@@ -124,7 +124,7 @@ const FACTS = {
   tlsroutes: routeFacts,
   services: (spec, status) => [
     ["Type", spec.type],
-    spec.externalName ? ["External name", spec.externalName] : ["Cluster IP", spec.clusterIP],
+    spec.externalName ? ["External name", spec.externalName] : ["Cluster IP", spec.clusterIPs?.join(", ")],
     spec.type === "LoadBalancer" && ["Addresses", addresses(status)],
     ["Ports", list(spec.ports?.map(port))],
     ["Selector", selectorText({ matchLabels: spec.selector }) || NONE],

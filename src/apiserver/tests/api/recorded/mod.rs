@@ -19,8 +19,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine;
-use control::Services;
 use control::backend::{BackendError, FakeWebhookClient};
+use control::{Services, Settings};
 use serde_json::{Map, Value, json};
 
 use super::{TestApiResponse, TestApiServer};
@@ -236,6 +236,11 @@ async fn send(api: &TestApiServer, resources: &Value, request: &str) -> Vec<Stri
 
 /// Replays all cases of a file, and reports every response that differs.
 async fn replay(file: &str) {
+    replay_with(file, &Settings::default()).await;
+}
+
+/// Like [`replay`], in a cluster with these settings.
+async fn replay_with(file: &str, settings: &Settings) {
     let mut differences = Vec::new();
     let resources = read(&Path::new(file).with_file_name("resources.yaml").to_string_lossy());
     let resources = serde_yaml::from_str::<Value>(&resources).expect("YAML").to_string();
@@ -243,7 +248,8 @@ async fn replay(file: &str) {
         let (name, text) = case.split_once('\n').expect("a name and requests");
         let resources: Value = serde_json::from_str(&expand(&resources, name)).expect("JSON");
         let webhooks = FakeWebhookClient::new(|url, review| Some(scripted_webhook(url, review)));
-        let settings = Services { webhook_client: Some(Arc::new(webhooks)), ..Services::default() };
+        let settings =
+            Services { settings: settings.clone(), webhook_client: Some(Arc::new(webhooks)), ..Services::default() };
         let limits = apiserver::ApiServerLimits::default();
         let api = TestApiServer::with_settings(replica::memory::start(), limits, Arc::new(()), Arc::new(settings));
         assert!(api.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await.status.is_success());
@@ -305,4 +311,15 @@ async fn workloads_match_kubernetes() {
 #[tokio::test]
 async fn other_builtin_kinds_match_kubernetes() {
     replay("builtin/kinds.txt").await;
+}
+
+#[tokio::test]
+async fn ip_families_match_kubernetes_with_ipv4_only() {
+    replay("builtin/single-stack.txt").await;
+}
+
+#[tokio::test]
+async fn ip_families_match_kubernetes_with_dual_stack() {
+    let service_cidr = "10.96.0.0/16,fd00:10:96::/112".parse().expect("ranges");
+    replay_with("builtin/dual-stack.txt", &Settings { service_cidr, ..Settings::default() }).await;
 }

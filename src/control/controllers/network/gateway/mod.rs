@@ -15,6 +15,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::ip::{DualCidr, PerFamily};
 use objects::typed::{self, DecodeError, TypedJson as _, items};
 use objects::{meta, names};
 use serde_json::{Value, json};
@@ -22,7 +23,7 @@ use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
 use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, GROUP, class, listeners};
-use crate::network::load_balancer_ingress;
+use crate::network::{load_balancer_ingress, prefer_dual_stack};
 use crate::object::{event, json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -31,6 +32,8 @@ const NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 /// Annotation that lists what was copied from `spec.infrastructure`, so that it can be removed again while the entries
 /// of other writers stay. Its items are `label:KEY` and `annotation:KEY`, separated by commas.
 const COPIED_ANNOTATION: &str = "hactl.io/infrastructure";
+/// Annotation that requests an address in each family, which `spec.loadBalancerIP` cannot.
+const ADDRESSES_ANNOTATION: &str = "metallb.io/loadBalancerIPs";
 /// Delay before the next attempt if another Service has the name.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -96,12 +99,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
 
     // A listener has its port also while its certificate is unusable. A Service cannot be without ports.
-    let listeners::Translation { ports, address, .. } = listeners::translate(state, &object, &|_| true);
+    let listeners::Translation { ports, addresses, .. } = listeners::translate(state, &object, &|_| true);
     if ports.is_empty() {
         return Ok(plan);
     }
 
-    let desired = DesiredService { gateway: &object, ports, address };
+    let desired = DesiredService { gateway: &object, ports, addresses, service_cidr: cx.settings.service_cidr };
     let service_key = service_key(key);
     match state.get(&service_key) {
         None => plan.create(("", "services"), desired.build(&service_key, cx), cx),
@@ -147,7 +150,8 @@ fn has_builtin_class(state: &State, object: &Value) -> Result<bool, DecodeError>
 struct DesiredService<'a> {
     gateway: &'a Value,
     ports: BTreeSet<u16>,
-    address: Option<IpAddr>,
+    addresses: PerFamily<IpAddr>,
+    service_cidr: DualCidr,
 }
 
 impl DesiredService<'_> {
@@ -166,6 +170,7 @@ impl DesiredService<'_> {
 
     fn update(&self, service: &mut Service) {
         self.update_metadata(&mut service.metadata);
+        prefer_dual_stack(service, self.service_cidr);
 
         let spec = service.spec.get_or_insert_default();
         spec.type_ = Some("LoadBalancer".into());
@@ -173,7 +178,7 @@ impl DesiredService<'_> {
         spec.external_ips = None;
         // A node of an older version finds no local endpoint, and so does not attract the traffic.
         spec.external_traffic_policy = Some("Local".into());
-        spec.load_balancer_ip = self.address.map(|address| address.to_string());
+        spec.load_balancer_ip = self.addresses.values().next().map(ToString::to_string);
         spec.ports = Some(self.ports.iter().map(|port| service_port(i32::from(*port), items(&spec.ports))).collect());
     }
 
@@ -184,6 +189,10 @@ impl DesiredService<'_> {
 
         let mut copied = self.copy("label", &mut labels, &before);
         copied.extend(self.copy("annotation", &mut annotations, &before));
+        if let [first, second] = Vec::from_iter(self.addresses.values())[..] {
+            annotations.insert(ADDRESSES_ANNOTATION.into(), format!("{first},{second}"));
+            copied.push(format!("annotation:{ADDRESSES_ANNOTATION}"));
+        }
         if !copied.is_empty() {
             annotations.insert(COPIED_ANNOTATION.into(), copied.join(","));
         }

@@ -104,3 +104,21 @@ fn a_quota_rejects_the_service_with_an_event() {
     let key = create(&mut world, "web");
     assert!(world.has_event("web", "FailedCreate") && service_of(&world.state, &key).is_none());
 }
+
+#[test]
+fn a_gateway_gains_ipv6_and_may_request_an_address_in_each_family() {
+    let mut world = cluster();
+    let key = create(&mut world, "web");
+    let addresses = |world: &ControllerTestHarness| {
+        let service = world.object(&service_key(&key));
+        Vec::from_iter(json::items(&service, "status.loadBalancer.ingress").iter().map(|point| point["ip"].clone()))
+    };
+    world.settings.network.load_balancer_pool = "192.0.2.10-12,2001:db8::/64".parse().expect("ranges");
+    world.add_ipv6();
+    assert_eq!(addresses(&world), ["192.0.2.10", "2001:db8::1"]);
+
+    world.change(&key, "spec.addresses", json!([{"value": "2001:db8::7"}, {"value": "192.0.2.12"}]));
+    assert_eq!(addresses(&world), ["192.0.2.12", "2001:db8::7"]);
+    world.change(&key, "spec.addresses", json!([{"value": "2001:db8::8"}]));
+    assert_eq!(addresses(&world), ["192.0.2.12", "2001:db8::8"]);
+}

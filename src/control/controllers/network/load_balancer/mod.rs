@@ -4,20 +4,22 @@
 //! All Services are reconciled under one key, because two separate reconciliations could pick the same address. An
 //! address written by another controller is left unchanged.
 //!
-//! **Invariant:** a Service never loses its address because another Service was created or edited.
+//! **Invariant:** a Service never loses its address because another Service was created or edited. Each of its IP
+//! families gets an address independently, so a failure in one never affects the other.
 
 mod sharing;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv6Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
+use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, DecodeError, text};
 use state::{Key, Record, State};
 
-use crate::network::{self, Ipv4Ranges};
+use crate::network::{self, IpRanges};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
@@ -47,66 +49,82 @@ pub const CONTROLLER: Controller = Controller {
 enum AllocationError<'a> {
     #[error("there is no pool of addresses: set load-balancer-pool on the masters")]
     NoPool,
-    #[error("every address of load-balancer-pool {0} is taken")]
-    Exhausted(&'a Ipv4Ranges),
+    #[error("load-balancer-pool has no {0} addresses")]
+    NoFamily(IpFamily),
+    #[error("every {0} address of load-balancer-pool {1} is taken")]
+    Exhausted(IpFamily, &'a IpRanges),
+    #[error("spec.loadBalancerIP {0} is in none of spec.ipFamilies")]
+    WrongFamily(IpAddr),
     #[error("spec.loadBalancerIP {0} is not in load-balancer-pool {1}")]
-    OutsidePool(String, &'a Ipv4Ranges),
-    #[error("the annotation loadBalancerIPs must have exactly one IPv4 address, from load-balancer-pool {0}")]
-    Annotation(&'a Ipv4Ranges),
+    OutsidePool(String, &'a IpRanges),
+    #[error("the annotation loadBalancerIPs must have exactly one {0} address, from load-balancer-pool {1}")]
+    Annotation(IpFamily, &'a IpRanges),
     #[error("the annotation loadBalancerIPs differs from spec.loadBalancerIP")]
     Ambiguous,
     #[error("the requested address {0} is in use by another Service: {1}")]
-    InUse(String, Conflict),
+    InUse(IpAddr, Conflict),
 }
 
 /// The addresses that Services have.
 #[derive(Default)]
-struct Allocations(BTreeMap<String, Usage>);
+struct Allocations {
+    held: BTreeMap<IpAddr, Usage>,
+    /// The addresses that Services ask for, which are not chosen for others.
+    requested: BTreeSet<IpAddr>,
+}
 
 impl Allocations {
-    fn check(&self, address: &str, usage: &Usage) -> Result<(), Conflict> {
-        self.0.get(address).map_or(Ok(()), |others| others.check(usage))
+    fn check(&self, address: IpAddr, usage: &Usage) -> Result<(), Conflict> {
+        self.held.get(&address).map_or(Ok(()), |others| others.check(usage))
     }
 
-    fn add(&mut self, address: &str, usage: Usage) {
-        match self.0.get_mut(address) {
+    fn add(&mut self, address: IpAddr, usage: Usage) {
+        match self.held.get_mut(&address) {
             Some(others) => others.add(usage),
-            None => drop(self.0.insert(address.to_owned(), usage)),
+            None => drop(self.held.insert(address, usage)),
         }
     }
 
-    /// Allocates an address to a Service that has none, or cannot keep its own.
-    fn allocate<'a>(&mut self, service: &Service, pool: &'a Ipv4Ranges) -> Result<String, AllocationError<'a>> {
-        if pool.is_empty() {
-            return Err(AllocationError::NoPool);
+    /// Returns a Service's address in one family: the one that it may keep, unless it requests another, or a new one.
+    fn allocate<'a>(
+        &mut self,
+        service: &Service,
+        family: IpFamily,
+        kept: Option<IpAddr>,
+        pool: &'a IpRanges,
+    ) -> Result<IpAddr, AllocationError<'a>> {
+        let requested = requested_address(service, family, pool)?;
+        if let Some(kept) = kept.filter(|kept| requested.is_none_or(|requested| requested == *kept)) {
+            return Ok(kept);
+        }
+        if !pool.has_family(family) {
+            return Err(AllocationError::NoFamily(family));
         }
 
         let usage = Usage::of(service);
-        let namespace = text(&service.metadata.namespace);
-        let address = match requested_address(service, pool)? {
-            Some(requested) => requested.to_owned(),
-            None => self.choose(namespace, &usage, pool).ok_or(AllocationError::Exhausted(pool))?,
-        };
-        self.check(&address, &usage).map_err(|conflict| AllocationError::InUse(address.clone(), conflict))?;
-        self.add(&address, usage);
+        let chosen = requested.or_else(|| self.choose(text(&service.metadata.namespace), &usage, family, pool));
+        let address = chosen.ok_or(AllocationError::Exhausted(family, pool))?;
+        self.check(address, &usage).map_err(|conflict| AllocationError::InUse(address, conflict))?;
+        self.add(address, usage);
         Ok(address)
     }
 
     /// Returns an address to share within the namespace, or else a free one. Tenants that install the same chart have
     /// the same key, and must not share by accident.
-    fn choose(&self, namespace: &str, usage: &Usage, pool: &Ipv4Ranges) -> Option<String> {
-        let shared = self.0.iter().find(|(address, others)| {
-            others.check(usage).is_ok() && others.includes_namespace(namespace) && pool.contains(address)
-        });
-        let free = || pool.iter().map(|address| address.to_string()).find(|address| !self.0.contains_key(address));
-        shared.map(|(address, _)| address.clone()).or_else(free)
+    fn choose(&self, namespace: &str, usage: &Usage, family: IpFamily, pool: &IpRanges) -> Option<IpAddr> {
+        let shareable =
+            self.held.iter().filter(|(_, others)| others.check(usage).is_ok() && others.includes_namespace(namespace));
+        let is_usable = |address: &IpAddr| IpFamily::of(*address) == family && pool.overlaps((*address).into());
+        // The search passes only addresses that are in use, however large the pool is.
+        let is_free = |address: &IpAddr| !self.held.contains_key(address) && !self.requested.contains(address);
+        shareable.map(|(address, _)| *address).find(is_usable).or_else(|| pool.addresses(family).find(is_free))
     }
 }
 
-/// A Service that has an address in its status.
+/// A Service with one of the addresses in its status.
 struct Holder<'a> {
     key: &'a Key,
-    address: String,
+    address: IpAddr,
     usage: Usage,
     /// Whether the address is from the pool, and `spec.loadBalancerIP` names no other one.
     wants_to_stay: bool,
@@ -118,45 +136,71 @@ fn metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
     ["metallb.io", "metallb.universe.tf"].into_iter().filter_map(value).find(|value| !value.is_empty())
 }
 
-/// Returns the address of the pool that a Service requests, by its spec or by MetalLB's annotation.
-fn requested_address<'s, 'p>(
-    service: &'s Service,
-    pool: &'p Ipv4Ranges,
-) -> Result<Option<&'s str>, AllocationError<'p>> {
+/// Returns `spec.loadBalancerIP`, unless it is empty or belongs to the Service's other family.
+fn requested_by_spec(service: &Service, family: IpFamily) -> Option<&str> {
     let field = network::requested_address(service);
-    let Some(list) = metallb_annotation(service, "loadBalancerIPs") else {
-        return match field {
-            "" => Ok(None),
-            _ if pool.contains(field) => Ok(Some(field)),
-            _ => Err(AllocationError::OutsidePool(field.into(), pool)),
-        };
-    };
+    (!field.is_empty() && !is_for_other_family(service, family, field)).then_some(field)
+}
 
-    // Manifests for dual-stack clusters also list an IPv6 address.
-    let addresses = list.split(',').map(str::trim).filter(|address| address.parse::<Ipv6Addr>().is_err());
-    match Vec::from_iter(addresses)[..] {
-        [address] if !field.is_empty() && address != field => Err(AllocationError::Ambiguous),
-        [address] if pool.contains(address) => Ok(Some(address)),
-        _ => Err(AllocationError::Annotation(pool)),
+fn is_for_other_family(service: &Service, family: IpFamily, address: &str) -> bool {
+    network::address_family(address)
+        .is_some_and(|other| other != family && network::service_families(service).contains(&other))
+}
+
+/// Returns the address of the pool that a Service requests in one family, by its spec or by MetalLB's annotation.
+fn requested_address<'p>(
+    service: &Service,
+    family: IpFamily,
+    pool: &'p IpRanges,
+) -> Result<Option<IpAddr>, AllocationError<'p>> {
+    let annotated = requested_by_annotation(service, family, pool)?;
+    let Some(field) = requested_by_spec(service, family) else { return Ok(annotated) };
+    match field.parse::<IpAddr>().ok() {
+        address if annotated.is_some() && annotated != address => Err(AllocationError::Ambiguous),
+        Some(address) if IpFamily::of(address) != family => Err(AllocationError::WrongFamily(address)),
+        Some(address) if pool.contains(field) => Ok(Some(address)),
+        _ => Err(AllocationError::OutsidePool(field.into(), pool)),
     }
 }
 
-fn wants_to_stay(service: &Service, pool: &Ipv4Ranges) -> bool {
-    let current = address(service);
-    // Earlier versions ignored the annotation, so it takes a working address away only when it can be met.
-    let requested = network::requested_address(service);
-    is_from_pool(service) && pool.contains(current) && (requested.is_empty() || requested == current)
+/// The list may have an address of a family that the Service lacks, as manifests for dual-stack clusters do.
+fn requested_by_annotation<'p>(
+    service: &Service,
+    family: IpFamily,
+    pool: &'p IpRanges,
+) -> Result<Option<IpAddr>, AllocationError<'p>> {
+    let Some(list) = metallb_annotation(service, "loadBalancerIPs") else { return Ok(None) };
+    let all = || list.split(',').map(str::trim);
+    let own = all().filter(|address| network::address_family(address).is_none_or(|other| other == family));
+    match Vec::from_iter(own)[..] {
+        [] if all().any(|address| is_for_other_family(service, family, address)) => Ok(None),
+        [address] if pool.contains(address) => Ok(address.parse().ok()),
+        _ => Err(AllocationError::Annotation(family, pool)),
+    }
 }
 
+fn wants_to_stay(service: &Service, current: IpAddr, pool: &IpRanges) -> bool {
+    let family = IpFamily::of(current);
+    // A leader whose pool lacks the whole family may not have been reconfigured yet.
+    let is_in_pool = pool.overlaps(current.into()) || !pool.has_family(family);
+    // Earlier versions ignored the annotation, so it takes a working address away only when it can be met.
+    let is_wanted =
+        requested_by_spec(service, family).is_none_or(|requested| requested.parse::<IpAddr>() == Ok(current));
+    is_from_pool(service) && is_in_pool && is_wanted
+}
+
+/// The addresses that Services may keep, by Service and family.
+type KeptAddresses<'a> = BTreeMap<(&'a Key, IpFamily), IpAddr>;
+
 /// Returns the addresses in use, and the Services that keep theirs. Of two in conflict, the earlier holder does.
-fn current_allocations<'a>(holders: impl Iterator<Item = Holder<'a>>) -> (Allocations, BTreeSet<&'a Key>) {
+fn current_allocations<'a>(holders: impl Iterator<Item = Holder<'a>>) -> (Allocations, KeptAddresses<'a>) {
     let mut allocations = Allocations::default();
-    let mut staying = BTreeSet::new();
+    let mut staying = BTreeMap::new();
     let mut others = Vec::new();
     for holder in holders {
-        if holder.wants_to_stay && allocations.check(&holder.address, &holder.usage).is_ok() {
-            allocations.add(&holder.address, holder.usage);
-            staying.insert(holder.key);
+        if holder.wants_to_stay && allocations.check(holder.address, &holder.usage).is_ok() {
+            allocations.add(holder.address, holder.usage);
+            staying.insert((holder.key, IpFamily::of(holder.address)), holder.address);
         } else {
             others.push(holder);
         }
@@ -164,7 +208,7 @@ fn current_allocations<'a>(holders: impl Iterator<Item = Holder<'a>>) -> (Alloca
 
     // An address is in use until it has left the status, and that write may fail.
     for holder in others {
-        allocations.add(&holder.address, holder.usage);
+        allocations.add(holder.address, holder.usage);
     }
     (allocations, staying)
 }
@@ -186,65 +230,80 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
     // Each Service is decoded twice, so that those of all namespaces are never in memory together.
     let mut holders = BTreeMap::new();
     let mut services = Vec::new();
+    let mut requested = BTreeSet::new();
     for (key, current) in state.list("", "services", None).filter(|(_, service)| is_load_balancer(service)) {
         let service: Service = record::decode(current)?;
-        if !address(&service).is_empty() {
+        let published = network::load_balancer_ingress(&service).iter();
+        let held = PerFamily::<IpAddr>::from_iter(published.filter_map(|point| text(&point.ip).parse::<IpAddr>().ok()));
+        for &address in held.values() {
             let holder = Holder {
                 key,
-                address: address(&service).to_owned(),
+                address,
                 usage: if is_from_pool(&service) { Usage::of(&service) } else { Usage::default() },
-                wants_to_stay: wants_to_stay(&service, &pool),
+                wants_to_stay: wants_to_stay(&service, address, &pool),
             };
-            holders.insert((is_sharing_unchecked(&service), current.created, key), holder);
+            holders.insert((is_sharing_unchecked(&service), current.created, key, address), holder);
         }
         let is_foreign = !network::load_balancer_ingress(&service).is_empty() && !is_from_pool(&service);
         if network::uses_builtin_load_balancer(&service) && !is_foreign {
-            let order = (matches!(requested_address(&service, &pool), Ok(None)), current.created);
+            let families = network::service_families(&service);
+            let requests =
+                Vec::from_iter(families.into_iter().map(|family| requested_address(&service, family, &pool)));
+            let order = (requests.iter().all(|request| matches!(request, Ok(None))), current.created);
+            requested.extend(requests.into_iter().flatten().flatten());
             services.push((order, (key, current)));
         }
     }
 
     let (mut allocations, staying) = current_allocations(holders.into_values());
+    allocations.requested = requested;
     services.sort_by_key(|(order, _)| *order);
     for (_, (key, current)) in services {
         if plan.writes.is_full() {
             break;
         }
         let mut service = record::read::<Service>(current)?;
-        let allocated = if staying.contains(key) {
-            let held = address(&service).to_owned();
-            let moved = match requested_address(&service, &pool) {
-                Ok(Some(requested)) if requested != held => allocations.allocate(&service, &pool),
-                other => other.map(|_| held.clone()),
-            };
-            if let Err(error) = &moved {
-                plan.writes.extend(event::warn_once(state, service.raw(), FAILED, &error.to_string(), cx));
+        let mut errors = Vec::new();
+        // A leader that has no pool does not remove addresses. Ingress traffic then uses the nodes' own ports.
+        if !pool.is_empty() {
+            let mut addresses = Vec::new();
+            for family in network::service_families(&service) {
+                let kept = staying.get(&(key, family)).copied();
+                let allocated = allocations.allocate(&service, family, kept, &pool);
+                addresses.extend(allocated.as_ref().ok().copied().or(kept));
+                errors.extend(allocated.err());
             }
-            Ok(moved.unwrap_or(held))
-        } else {
-            allocations.allocate(&service, &pool)
-        };
-        match allocated {
-            Ok(address) => {
-                network::set_load_balancer_address(service.edit(), &address);
-                let message = Usage::of(&service).condition_message(&address);
-                let assigned =
-                    StatusConditionFields { kind: ASSIGNED, status: "True", reason: "Assigned", message: &message };
-                conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &assigned, cx.now);
-            }
-            // Without a pool, Ingress traffic uses the nodes' own ports.
-            Err(AllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
-            Err(error) => {
-                plan.writes.extend(event::warn_once(state, service.raw(), FAILED, &error.to_string(), cx));
-                // A leader that has no pool configured does not remove addresses.
-                if !pool.is_empty() {
-                    network::clear_load_balancer_status(service.edit(), ASSIGNED);
-                }
-            }
+            errors.retain(|error| addresses.is_empty() || !is_tolerated(&service, error));
+            publish(service.edit(), &addresses, cx);
+        } else if key.name != network::INGRESS_SERVICE {
+            errors.push(AllocationError::NoPool);
+        }
+
+        // Both families may fail alike.
+        for message in BTreeSet::from_iter(errors.iter().map(ToString::to_string)) {
+            plan.writes.extend(event::warn_once(state, service.raw(), FAILED, &message, cx));
         }
         plan.writes.extend(service.changed().and_then(|service| write::update_status(key, current, &service, cx)));
     }
     Ok(plan)
+}
+
+/// Returns whether the error only says that the pool lacks a family that the Service can do without.
+fn is_tolerated(service: &Service, error: &AllocationError<'_>) -> bool {
+    matches!(error, AllocationError::NoFamily(_))
+        && service.spec.as_ref().is_some_and(|spec| text(&spec.ip_family_policy) == "PreferDualStack")
+}
+
+/// Replaces the addresses in a Service's status, and the condition that says that they are from the pool.
+fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
+    let Some(first) = addresses.first() else { return network::clear_load_balancer_status(service, ASSIGNED) };
+    let message = Usage::of(service).condition_message(&first.to_string());
+    let assigned = StatusConditionFields { kind: ASSIGNED, status: "True", reason: "Assigned", message: &message };
+    let points = addresses.iter().map(|address| network::ingress_point(&address.to_string()));
+
+    let status = service.status.get_or_insert_default();
+    status.load_balancer.get_or_insert_default().ingress = Some(points.collect());
+    conditions::set(&mut status.conditions, &assigned, cx.now);
 }
 
 /// Returns whether the Service's load balancer address comes from the pool, so that a node must announce it.

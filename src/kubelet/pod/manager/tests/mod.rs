@@ -21,6 +21,7 @@ use crate::runtime::{
 
 mod admission;
 mod containment;
+mod dual_stack;
 mod history;
 mod lifecycle;
 mod power_cut;
@@ -71,7 +72,7 @@ fn components(
         guard,
         options: crate::Options::default(),
     };
-    Components::new(&config, &dependencies, store, "192.0.2.1".to_owned(), Default::default())
+    Components::new(&config, &dependencies, store, vec![[192, 0, 2, 1].into()], Default::default())
 }
 
 async fn run_manager(parts: Components, bridge: PodBridgeConfig, startup_delay: Duration) -> PodManagerFixture {

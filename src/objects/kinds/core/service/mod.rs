@@ -3,6 +3,8 @@
 
 mod validate;
 
+use std::net::IpAddr;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
@@ -160,6 +162,7 @@ fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
             "annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, please use {TOPOLOGY_MODE_ANNOTATION} instead"
         ));
     }
+    warnings.extend(spec.field("clusterIPs").items().filter_map(|ip| address::ip_warning(&ip)));
     for (field, is_set) in [
         ("loadBalancerIP", has("loadBalancerIP")),
         ("externalIPs", has("externalIPs")),
@@ -244,8 +247,8 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
 
 fn allocated_addresses(object: &Value) -> Vec<String> {
     let mut allocations = Vec::new();
-    let ip = meta::text(object, &["spec", "clusterIP"]);
-    if !ip.is_empty() && ip != "None" {
+    // Parsing gives all spellings of an IPv6 address the same allocation.
+    for ip in validate::cluster_ips(object).into_iter().filter_map(|ip| ip.parse::<IpAddr>().ok()) {
         allocations.push(format!("clusterip/{ip}"));
     }
     for port in meta::list(object, &["spec", "ports"]) {

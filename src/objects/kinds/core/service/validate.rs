@@ -24,10 +24,7 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
     let is_headless = ips == ["None"];
     let first_ip = FieldRef::new("spec.clusterIPs[0]", spec.field("clusterIPs").value);
     if let Some(old) = old.filter(|old| !is_external && old.fields(&["spec", "type"]).text() != "ExternalName") {
-        let before = cluster_ips(old.value);
-        if !before.is_empty() && before.first() != ips.first() {
-            errors.push(first_ip.invalid("may not change once set"));
-        }
+        validate_address_update(new, old, errors);
     }
     if ports.is_empty() && !is_external && !is_headless {
         errors.push(ports.required(""));
@@ -46,6 +43,32 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
     validate_policies(&spec, errors);
     validate_external_traffic(new, old, errors);
     validate_load_balancer(new, old, errors);
+}
+
+/// Validates that an update of `clusterIPs` or `ipFamilies` at most adds or removes the secondary entry. Upstream:
+/// `validateUpgradeDowngradeClusterIPs` and `validateUpgradeDowngradeIPFamilies`.
+fn validate_address_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let changed = |path: &str, shown: &str| {
+        let list = new.fields(&["spec", shown]);
+        FieldRef::new(path, list.value).invalid("may not change once set")
+    };
+    let ips = cluster_ips(new.value);
+    let old_ips = cluster_ips(old.value);
+    for (index, before) in old_ips.iter().enumerate().take(ips.len().max(1)) {
+        if ips.get(index) != Some(before) {
+            errors.push(changed(&format!("spec.clusterIPs[{index}]"), "clusterIPs"));
+        }
+    }
+
+    // A headless Service holds no address, so its families may change.
+    let is_headless = ips == ["None"] || old_ips == ["None"];
+    let families = meta::list(new.value, &["spec", "ipFamilies"]);
+    let old_families = meta::list(old.value, &["spec", "ipFamilies"]);
+    if !is_headless && !old_families.is_empty() && families.first() != old_families.first() {
+        // Kubernetes prints the cluster IPs if the number of families changes too.
+        let shown = if families.len() == old_families.len() { "ipFamilies" } else { "clusterIPs" };
+        errors.push(changed("spec.ipFamilies[0]", shown));
+    }
 }
 
 /// Validates the status of a Service. Upstream: `ValidateLoadBalancerStatus`.
@@ -76,7 +99,7 @@ fn validate_topology_annotations(service: &FieldRef<'_>, errors: &mut FieldError
 }
 
 /// Returns `spec.clusterIPs`, or `spec.clusterIP` if admission has not filled in that list yet.
-fn cluster_ips(service: &Value) -> Vec<&str> {
+pub(super) fn cluster_ips(service: &Value) -> Vec<&str> {
     match (meta::list(service, &["spec", "clusterIPs"]), meta::text(service, &["spec", "clusterIP"])) {
         ([], "") => Vec::new(),
         ([], ip) => vec![ip],

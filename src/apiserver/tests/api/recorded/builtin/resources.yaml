@@ -89,6 +89,11 @@ services:
   object: {apiVersion: v1, kind: Service, metadata: {name: x},
     spec: {clusterIP: None, ports: [{name: p, port: 80}]}}
 
+selecting-services:
+  path: /api/v1/namespaces/$NAME/services
+  object: {apiVersion: v1, kind: Service, metadata: {name: x}, spec: {selector: {a: b}, ports: [{port: 80}]}}
+  see: [/spec/ipFamilyPolicy, /spec/ipFamilies]
+
 endpoints:
   path: /api/v1/namespaces/$NAME/endpoints
   object: {apiVersion: v1, kind: Endpoints, metadata: {name: x},

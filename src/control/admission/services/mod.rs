@@ -5,11 +5,14 @@
 //! accepts one write and the other is admitted again. The lowest part of each range is used last, because users pick
 //! static values there.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+mod families;
 
-use ipnet::Ipv4Net;
-use objects::{FieldError, FieldErrorType, FieldErrors, meta};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use objects::ip::{self, IpFamily};
+use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 use state::State;
 
@@ -18,6 +21,8 @@ use crate::object::record;
 
 const FIRST_NODE_PORT: u16 = 30_000;
 const NODE_PORT_COUNT: u32 = 2768;
+/// Dynamic allocation uses at most this many addresses from the start of a range.
+const MAX_DYNAMIC_ADDRESSES: u128 = 1 << 30;
 
 pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     carry_over(request);
@@ -26,11 +31,12 @@ pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Res
         return Ok(());
     }
     if service_type(request.object) != "ExternalName" {
-        set_ip_families(request.object, request.old)?;
+        families::resolve(request.object, request.old, request.settings.service_cidr)
+            .map_err(AdmissionError::Invalid)?;
     }
     let service_key = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
     let taken = |allocation: &str| state.allocation_holder(allocation).is_some_and(|holder| *holder != service_key);
-    allocate_cluster_ip(request, &taken)?;
+    allocate_cluster_ips(request, &taken)?;
     allocate_node_ports(request, &taken)
 }
 
@@ -47,20 +53,21 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
     if addresses.is_empty() || (addresses.is_subset(&old_addresses) && ports.is_subset(&old_ports)) {
         return Ok(());
     }
-    let reject_first = |is_rejected: &dyn Fn(&str) -> bool, reason: &str| {
+    let reject_first = |is_rejected: &dyn Fn(IpAddr) -> bool, reason: &str| {
         let mut all = meta::list(service, &["spec", "externalIPs"]).iter().enumerate();
-        let found = all.find(|(_, value)| is_rejected(value.as_str().unwrap_or("")));
+        let found = all.find(|(_, value)| parse_ip(value).is_some_and(is_rejected));
         found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), reason)))
     };
     // These come first, so that an address which is not allowed causes no search of all Services.
     reject_first(
-        &|address| !old_addresses.contains(address) && !network.external_ips.contains(address),
+        &|address| !old_addresses.contains(&address) && !network.external_ips.overlaps(address.into()),
         "is not among the addresses that the masters' setting external-ips allows",
     )?;
-    let is_virtual = |address: &str| network.virtual_ip.is_some_and(|ip| ip.to_string() == address);
+    let is_virtual = |address: IpAddr| network.virtual_ip == Some(address);
     reject_first(
         &|address| {
-            !old_addresses.contains(address) && (is_virtual(address) || network.load_balancer_pool.contains(address))
+            !old_addresses.contains(&address)
+                && (is_virtual(address) || network.load_balancer_pool.overlaps(address.into()))
         },
         "is reserved by the masters' setting load-balancer-pool or virtual-ip",
     )?;
@@ -74,25 +81,26 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         let Ok(other) = record::parse(other) else {
             // An unreadable Service may use any port of the addresses that it mentions.
             let body = String::from_utf8_lossy(&other.body);
-            let mentioned = body.split('"').filter(|text| text.parse::<std::net::IpAddr>().is_ok());
-            taken.extend(
-                mentioned
-                    .filter(|address| !new_ports.is_empty() || !old_addresses.contains(*address))
-                    .map(str::to_owned),
-            );
+            let mentioned = body.split('"').filter_map(|text| text.parse::<IpAddr>().ok());
+            taken.extend(mentioned.filter(|address| !new_ports.is_empty() || !old_addresses.contains(address)));
             continue;
         };
         let theirs = port_numbers(&other);
         let shares_any = !theirs.is_disjoint(&ports);
         let shares_new = !theirs.is_disjoint(&new_ports);
-        let collides = |address: &&str| if old_addresses.contains(address) { shares_new } else { shares_any };
-        taken.extend(external_addresses(&other).into_iter().filter(collides).map(str::to_owned));
+        let collides = |address: &IpAddr| if old_addresses.contains(address) { shares_new } else { shares_any };
+        taken.extend(external_addresses(&other).into_iter().filter(collides));
     }
-    reject_first(&|address| taken.contains(address), "is used with the same port by a Service of another namespace")
+    reject_first(&|address| taken.contains(&address), "is used with the same port by a Service of another namespace")
 }
 
-fn external_addresses(service: &Value) -> BTreeSet<&str> {
-    meta::list(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect()
+/// Returns the external IPs. Validation has rejected malformed ones.
+fn external_addresses(service: &Value) -> BTreeSet<IpAddr> {
+    meta::list(service, &["spec", "externalIPs"]).iter().filter_map(parse_ip).collect()
+}
+
+fn parse_ip(value: &Value) -> Option<IpAddr> {
+    value.as_str()?.parse().ok()
 }
 
 fn port_numbers(service: &Value) -> BTreeSet<(&str, i64)> {
@@ -132,7 +140,8 @@ fn carry_over(request: &mut AdmissionRequest<'_>) {
     let had_cluster_ip = request.old.is_some() && service_type(old) != "ExternalName";
     let is_external = service_type(service) == "ExternalName";
     for field in ["clusterIP", "clusterIPs"] {
-        if had_cluster_ip && !is_external && meta::at(service, &["spec", field]).is_none_or(meta::is_empty) {
+        let keeps_address = had_cluster_ip && (!is_external || is_same(service, "clusterIP"));
+        if keeps_address && meta::at(service, &["spec", field]).is_none_or(meta::is_empty) {
             meta::copy(service, old, &["spec", field]);
         }
     }
@@ -212,100 +221,57 @@ fn ports_mut(service: &mut Value) -> &mut [Value] {
 }
 
 fn invalid(field: &str, value: impl Into<Value>, message: impl Into<String>) -> AdmissionError {
-    AdmissionError::Invalid(vec![field_error(field, value, message)])
+    AdmissionError::Invalid(vec![FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())])
 }
 
-fn field_error(field: &str, value: impl Into<Value>, message: impl Into<String>) -> FieldError {
-    FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())
-}
-
-/// Validates and defaults `ipFamilies` and `ipFamilyPolicy` for a cluster that has only IPv4. A headless Service
-/// without a selector needs no address of the cluster, so it may have any family. Upstream: `initIPFamilies`.
-fn set_ip_families(service: &mut Value, old: Option<&Value>) -> Result<(), AdmissionError> {
-    const POLICY: &[&str] = &["spec", "ipFamilyPolicy"];
-    let allows_any_family = meta::text(service, &["spec", "clusterIP"]) == "None"
-        && meta::at(service, &["spec", "selector"]).is_none_or(meta::is_empty);
-    let default = if allows_any_family { "RequireDualStack" } else { "SingleStack" };
-    meta::set_if_absent(service, POLICY, old.and_then(|old| meta::at(old, POLICY)).cloned().unwrap_or(default.into()));
-    let reject =
-        |errors: FieldErrors| if errors.is_empty() { Ok(()) } else { Err(AdmissionError::Invalid(errors.into_vec())) };
-    let mut errors = FieldErrors::default();
-    objects::kinds::validate_cluster_ips(service, &mut errors);
-    reject(std::mem::take(&mut errors))?;
-
-    let policy = meta::text(service, POLICY).to_owned();
-    let ips = meta::list(service, &["spec", "clusterIPs"]);
-    let mut families = meta::list(service, &["spec", "ipFamilies"]).to_vec();
-    if policy == "SingleStack" {
-        if old.is_some_and(|old| meta::list(old, &["spec", "ipFamilies"]) == families) {
-            families.truncate(1);
-        }
-        for (_, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")].iter().filter(|(n, _)| *n == 2) {
-            let message = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified");
-            errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
-        }
-    } else if families.len() == 1 && old.is_some_and(|old| meta::list(old, &["spec", "ipFamilies"]).len() > 1) {
-        let message = "must be 'SingleStack' to release the secondary IP family";
-        errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
-    }
-    for (i, ip) in ips.iter().enumerate().skip(families.len()) {
-        if ip.as_str().is_some_and(|ip| ip.contains(':')) {
-            errors.push(field_error(&format!("spec.clusterIPs[{i}]"), ips, "IPv6 is not configured on this cluster"));
-        }
-    }
-    reject(std::mem::take(&mut errors))?;
-
-    if families.is_empty() {
-        families.push("IPv4".into());
-    }
-    if !allows_any_family {
-        if policy == "RequireDualStack" {
-            let message = "this cluster is not configured for dual-stack services";
-            errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
-        }
-        if let Some(i) = families.iter().position(|family| family == "IPv6") {
-            errors.push(field_error(&format!("spec.ipFamilies[{i}]"), "IPv6", "not configured on this cluster"));
-        }
-    } else if policy != "SingleStack" && families.len() == 1 {
-        let other = if families.contains(&json!("IPv4")) { "IPv6" } else { "IPv4" };
-        families.push(other.into());
-    }
-    meta::set(service, &["spec", "ipFamilies"], families.into());
-    reject(errors)
-}
-
-fn allocate_cluster_ip(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
+/// Allocates a cluster IP, or checks the requested one, for each entry of `ipFamilies` that had none before. Validation
+/// rejects a change of the others. Upstream: `allocClusterIPs` and `updateClusterIPs`.
+fn allocate_cluster_ips(
+    request: &mut AdmissionRequest<'_>,
+    taken: &dyn Fn(&str) -> bool,
+) -> Result<(), AdmissionError> {
     let service = &mut *request.object;
-    let cidr = request.settings.service_cidr;
-    // Validation rejects a change of the address.
-    let has_address = request.old.is_some_and(|old| !meta::text(old, &["spec", "clusterIP"]).is_empty());
-    if service_type(service) == "ExternalName" || has_address {
+    let held = meta::list(request.old.unwrap_or(&Value::Null), &["spec", "clusterIPs"]);
+    let families = families::listed(service);
+    let mut ips = meta::list(service, &["spec", "clusterIPs"]).to_vec();
+    let is_headless = held.first().or(ips.first()).is_some_and(|ip| ip == "None");
+    if service_type(service) == "ExternalName" || is_headless || families.len() <= held.len() {
         return Ok(());
     }
-    match meta::text(service, &["spec", "clusterIP"]) {
-        "" => {
-            let full = || invalid("spec.clusterIPs", json!([""]), "failed to allocate a service IP: range is full");
-            let ip = free_ip(cidr, request.seed, taken).ok_or_else(full)?;
-            meta::set(service, &["spec", "clusterIP"], ip.as_str().into());
-            meta::set(service, &["spec", "clusterIPs"], json!([ip]));
-            Ok(())
+
+    ips.resize(families.len(), json!(""));
+    let requested = ips.clone();
+    let reject = |message: String| invalid("spec.clusterIPs", requested.as_slice(), message);
+    let is_free = |address: IpAddr| !taken(&format!("clusterip/{address}"));
+    for (entry, family) in ips.iter_mut().zip(families).skip(held.len()) {
+        let range = request.settings.service_cidr.get(family);
+        let range = range.ok_or_else(|| reject(format!("{family} is not configured on this cluster")))?;
+        if let Some(address) = parse_ip(entry) {
+            let text = entry.as_str().unwrap_or_default();
+            check_ip(address, range, &is_free)
+                .map_err(|reason| reject(format!("failed to allocate IP {text}: {reason}")))?;
+        } else {
+            let full = || reject("failed to allocate a service IP: range is full".to_owned());
+            *entry = free_ip(range, request.seed, &is_free).ok_or_else(full)?.to_string().into();
         }
-        requested => check_ip(requested, cidr, taken),
     }
+
+    meta::set(service, &["spec", "clusterIP"], ips[0].clone());
+    meta::set(service, &["spec", "clusterIPs"], ips.into());
+    Ok(())
 }
 
-fn check_ip(requested: &str, cidr: Ipv4Net, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
-    let reject = |reason: String| {
-        Err(invalid("spec.clusterIPs", json!([requested]), format!("failed to allocate IP {requested}: {reason}")))
-    };
-    match requested.parse::<Ipv4Addr>() {
-        Ok(ip) if !cidr.contains(&ip) || ip == cidr.network() || ip == cidr.broadcast() => {
-            reject(format!("the provided IP ({ip}) is not in the valid range. The range of valid IPs is {cidr}"))
-        }
-        Ok(ip) if taken(&format!("clusterip/{ip}")) => reject("provided IP is already allocated".to_owned()),
-        // The only other value that gets here is `None`.
-        Ok(_) | Err(_) => Ok(()),
+fn check_ip(address: IpAddr, range: IpNet, is_free: &dyn Fn(IpAddr) -> bool) -> Result<(), &'static str> {
+    if ip::offset(range, address).is_none_or(|offset| offset == 0 || offset > usable_addresses(range)) {
+        return Err("the provided network does not match the current range");
     }
+    if is_free(address) { Ok(()) } else { Err("provided IP is already allocated") }
+}
+
+/// Returns the size of a range without its network address and, in IPv4, its broadcast address.
+fn usable_addresses(range: IpNet) -> u128 {
+    let has_broadcast = IpFamily::of(range.addr()) == IpFamily::V4;
+    ip::to_bits(range.hostmask()).saturating_sub(u128::from(has_broadcast))
 }
 
 /// Returns the size of the lower part of a range, which dynamic allocation uses last so that it stays free for static
@@ -333,15 +299,13 @@ fn mix_seed(seed: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-fn free_ip(cidr: Ipv4Net, seed: u64, taken: &dyn Fn(&str) -> bool) -> Option<String> {
-    let first = u32::from(cidr.network()) + 1;
-    let size = u32::from(cidr.broadcast()).checked_sub(first).filter(|size| *size > 0)?;
+fn free_ip(range: IpNet, seed: u64, is_free: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
+    let size = usable_addresses(range).min(MAX_DYNAMIC_ADDRESSES) as u32;
     allocation_order(size, seed)
-        .map(|offset| Ipv4Addr::from(first + offset))
         // The first address is reserved for the `kubernetes` Service.
-        .filter(|ip| u32::from(*ip) != first)
-        .map(|ip| ip.to_string())
-        .find(|ip| !taken(&format!("clusterip/{ip}")))
+        .filter(|index| *index != 0)
+        .filter_map(|index| ip::nth(range, u128::from(index) + 1))
+        .find(|address| is_free(*address))
 }
 
 fn allocate_node_ports(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {

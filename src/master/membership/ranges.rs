@@ -1,0 +1,161 @@
+//! Makes the masters agree on the IPv6 ranges of pods and Services, which an operator adds to one master at a time.
+//!
+//! The first master that runs with IPv6 ranges records them in the replicated state. A master that starts without
+//! them adopts them, and a master with other ranges stops. An IPv4 cluster has no such record.
+//!
+//! **Invariant:** the record never changes, because addresses have been allocated from its ranges.
+
+use std::time::Duration;
+
+use control::Settings;
+use objects::ip::DualCidr;
+use replica::Replica;
+use serde::{Deserialize, Serialize};
+use state::{Key, Precondition, State};
+
+use crate::Error;
+use crate::storage::records;
+
+/// The resource of the record.
+pub const RESOURCE: &str = "ranges";
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Below this state version, a master may run that drops the IPv6 allocation of each Service and Node that it writes.
+const MIN_STATE_VERSION: u32 = 11;
+
+/// The values of `cluster-cidr` and `service-cluster-ip-range`.
+#[derive(Serialize, Deserialize)]
+struct RangesRecord {
+    pods: String,
+    services: String,
+}
+
+/// Returns the key of the record.
+pub fn key() -> Key {
+    Key::new(records::GROUP, RESOURCE, "", "active")
+}
+
+/// Returns the recorded ranges of pods and of Services.
+pub fn recorded(state: &State) -> Option<(DualCidr, DualCidr)> {
+    let record: RangesRecord = records::spec(state.get(&key())?)?;
+    record.pods.parse().ok().zip(record.services.parse().ok())
+}
+
+/// Returns whether IPv6 must wait for an upgrade. A new cluster, whose version is not raised yet, need not.
+fn awaits_upgrade(state: &State) -> bool {
+    (state::OLDEST_VERSION..MIN_STATE_VERSION).contains(&state.version())
+}
+
+/// Returns a master's `own` settings with the cluster's ranges, which are IPv4 only until all masters are upgraded.
+pub fn adopt(own: &Settings, state: &State) -> Settings {
+    match recorded(state) {
+        Some((cluster_cidr, service_cidr)) => Settings { cluster_cidr, service_cidr, ..own.clone() },
+        None if awaits_upgrade(state) => {
+            let mut settings = own.clone();
+            settings.cluster_cidr.secondary = None;
+            settings.service_cidr.secondary = None;
+            settings
+        }
+        None => own.clone(),
+    }
+}
+
+/// Compares a master's `own` IPv6 ranges with the cluster's.
+///
+/// # Errors
+/// Fails if both have IPv6 ranges, and they differ.
+pub fn check(own: &Settings, state: &State) -> Result<(), Error> {
+    let Some((pods, services)) = recorded(state) else { return Ok(()) };
+    if own.cluster_cidr.secondary.is_none() || (own.cluster_cidr == pods && own.service_cidr == services) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "this master's IPv6 ranges differ from the cluster's, which cannot be changed: {}",
+        remedy(pods, services)
+    )))
+}
+
+/// Returns the message for `cluster status` if IPv6 was added after this master started. It follows the master's name.
+pub fn problem(own: &Settings, state: &State) -> Option<String> {
+    let (pods, services) = recorded(state).filter(|_| own.cluster_cidr.secondary.is_none())?;
+    Some(format!("runs without the cluster's IPv6 ranges: {}", remedy(pods, services)))
+}
+
+fn remedy(pods: DualCidr, services: DualCidr) -> String {
+    format!("set `cluster-cidr: {pods}` and `service-cluster-ip-range: {services}` on it, and restart hactl")
+}
+
+/// Records a master's `own` IPv6 ranges unless the cluster has some. Waits for a leader, and for all masters' upgrade.
+///
+/// # Errors
+/// Fails if another master has recorded other ranges.
+pub async fn register(own: &Settings, replica: &Replica) -> Result<(), Error> {
+    if own.cluster_cidr.secondary.is_none() {
+        return Ok(());
+    }
+
+    if awaits_upgrade(&replica.local_state()) {
+        tracing::warn!("the IPv6 ranges are not used yet: upgrade all masters, then restart this one");
+    }
+    while awaits_upgrade(&replica.local_state()) {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+
+    let record = RangesRecord { pods: own.cluster_cidr.to_string(), services: own.service_cidr.to_string() };
+    while replica.local_state().get(&key()).is_none() {
+        let now = jiff::Timestamp::now();
+        let command =
+            records::command(vec![Precondition::absent(key())], records::put(key(), &record, false, now), now);
+        if let Err(status) = records::propose(replica, command).await {
+            tracing::debug!(message = status.message(), "failed to record the IPv6 ranges; will retry");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    check(own, &replica.local_state())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dual_stack(pods: &str) -> Settings {
+        let mut settings = Settings::default();
+        settings.cluster_cidr.secondary = Some(pods.parse().expect("a range"));
+        settings.service_cidr.secondary = Some("fd00:96::/112".parse().expect("a range"));
+        settings
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ipv6_waits_until_all_masters_are_upgraded() {
+        let (replica, _controls) = replica::memory::start_controlled(State::default());
+        let own = dual_stack("fd00:1::/56");
+        for (version, is_used) in [(MIN_STATE_VERSION - 1, false), (MIN_STATE_VERSION, true)] {
+            let kind = Some(state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version }));
+            let command = state::Command { ops: vec![state::StoreTransactionOp { kind }], ..Default::default() };
+            records::propose(&replica, command).await.expect("raised");
+
+            let registered = tokio::time::timeout(Duration::from_secs(60), register(&own, &replica)).await;
+            assert_eq!(registered.is_ok(), is_used);
+            assert_eq!(adopt(&own, &replica.local_state()).service_cidr.secondary.is_some(), is_used);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_master_with_ipv6_ranges_decides() {
+        let (replica, _controls) = replica::memory::start_controlled(State::default());
+        let unchanged = Settings::default();
+        register(&unchanged, &replica).await.expect("nothing to record");
+        assert_eq!(recorded(&replica.local_state()), None);
+
+        let first = dual_stack("fd00:1::/56");
+        register(&first, &replica).await.expect("recorded");
+        let error = register(&dual_stack("fd00:2::/56"), &replica).await.expect_err("other ranges");
+        assert!(error.to_string().contains("fd00:1::/56"), "{error}");
+
+        let state = replica.local_state();
+        check(&unchanged, &state).expect("it may start");
+        assert!(problem(&unchanged, &state).is_some());
+        let adopted = adopt(&unchanged, &state);
+        assert_eq!(adopted.cluster_cidr, first.cluster_cidr);
+        assert_eq!(problem(&adopted, &state), None);
+    }
+}

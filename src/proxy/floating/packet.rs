@@ -1,0 +1,107 @@
+//! Expresses the messages of the elections as requests and replies with the fields of ARP in both families. Pure.
+//!
+//! A message is a broadcast request for the floating address. Its unused target hardware address holds the cluster's
+//! tag and the sender's priority, and what would be the frame's padding holds the rest:
+//!
+//! | Packet | Sender address | Padding |
+//! |---|---|---|
+//! | announcement | the floating one | digest (8 bytes); not in older versions: interval in ms (2), 1 if new (1) |
+//! | tentative announcement | unspecified | the same |
+//! | probe | unspecified | 11 zero bytes |
+//! | confirmation | unspecified | the same, with the priority 255 |
+//! | reply to a request | the floating one | the tag |
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use objects::ip::IpFamily;
+
+use super::Candidate;
+use super::election::{Announcement, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Message};
+
+/// The hardware address of all machines on a link.
+pub const BROADCAST: MacAddress = [0xff; 6];
+/// The operation that asks for a hardware address.
+pub const REQUEST: u8 = 1;
+/// The operation that responds to a request.
+pub const REPLY: u8 = 2;
+/// No candidate has this priority.
+const CONFIRMATION: u8 = u8::MAX;
+/// The size of [`Packet::padding`].
+pub const PADDING_BYTES: usize = 11;
+
+/// Distinguishes the packets of this cluster from all others.
+pub type Tag = [u8; 5];
+
+/// A packet of ARP or of neighbour discovery.
+pub struct Packet {
+    /// [`REQUEST`] or [`REPLY`].
+    pub operation: u8,
+    /// The addresses of the machine that sent the packet.
+    pub sender: (MacAddress, IpAddr),
+    /// The addresses that the packet asks for, or replies to.
+    pub target: (MacAddress, IpAddr),
+    /// The bytes that only the machines of a cluster read.
+    pub padding: [u8; PADDING_BYTES],
+}
+
+impl Packet {
+    /// Returns the packet with which the machine `from` broadcasts `message` about `address`.
+    pub fn broadcast(tag: Tag, from: MacAddress, address: IpAddr, message: Message) -> Self {
+        let mut sender = (from, IpFamily::of(address).unspecified());
+        let mut padding = [0; PADDING_BYTES];
+        let priority = match message {
+            Message::Probe(priority) => priority,
+            Message::Confirmation => Some(CONFIRMATION),
+            Message::Announcement(Announcement { candidate, interval, is_tentative, is_new }) => {
+                if !is_tentative {
+                    sender.1 = address;
+                }
+                padding[..8].copy_from_slice(&candidate.backends_digest.to_be_bytes());
+                padding[8..10].copy_from_slice(&(interval.as_millis() as u16).to_be_bytes());
+                padding[10] = u8::from(is_new);
+                Some(candidate.priority)
+            }
+        };
+
+        let [a, b, c, d, e] = tag;
+        let target_mac = priority.map_or([0; 6], |priority| [a, b, c, d, e, priority]);
+        Self { operation: REQUEST, sender, target: (target_mac, address), padding }
+    }
+
+    /// Returns the reply of the holder `from`, or `None` if this is not an ordinary request.
+    pub fn reply(&self, tag: Tag, from: MacAddress) -> Option<Self> {
+        let mut padding = [0; PADDING_BYTES];
+        padding[..tag.len()].copy_from_slice(&tag);
+
+        let is_ordinary = self.operation == REQUEST && self.sender.1 != self.target.1 && !self.has_tag(tag);
+        is_ordinary.then_some(Self { operation: REPLY, sender: (from, self.target.1), target: self.sender, padding })
+    }
+
+    /// Returns whether the packet is marked as one of this cluster.
+    pub fn has_tag(&self, tag: Tag) -> bool {
+        if self.operation == REQUEST { self.target.0.starts_with(&tag) } else { self.padding.starts_with(&tag) }
+    }
+
+    /// Returns the message about the target address, if the packet is one.
+    pub fn message(&self, tag: Tag) -> Option<Message> {
+        let is_anonymous = self.sender.1.is_unspecified();
+        if self.operation != REQUEST || !(is_anonymous || self.sender.1 == self.target.1) {
+            return None;
+        }
+        if !self.has_tag(tag) {
+            return is_anonymous.then_some(Message::Probe(None));
+        }
+
+        let priority = self.target.0[5];
+        let [digest @ .., high, low, new] = self.padding;
+        let interval = match u16::from_be_bytes([high, low]) {
+            0 if is_anonymous && priority == CONFIRMATION => return Some(Message::Confirmation),
+            0 if is_anonymous => return Some(Message::Probe(Some(priority))),
+            0 => MAX_INTERVAL,
+            interval_ms => Duration::from_millis(interval_ms.into()).clamp(MIN_INTERVAL, MAX_INTERVAL),
+        };
+        let candidate = Candidate { priority, backends_digest: u64::from_be_bytes(digest) };
+        Some(Message::Announcement(Announcement { candidate, interval, is_tentative: is_anonymous, is_new: new == 1 }))
+    }
+}
