@@ -11,7 +11,7 @@
 # make test-plug        pull the plug on each machine and measure what visitors notice (chaos/README.md); FILTER selects trials
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
-# make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
+# make test-hosts   run hactl behind ufw, firewalld and nftables, also with IPv6, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
 # make test-peers   run Prometheus, kube-scheduler, client-go and the ACME CA Pebble against a cluster (docs/internals/testing.md)
 # make test-applications   run Argo CD, CoreDNS, OpenTofu, Patroni and Vault while masters are killed and frozen; FILTER names one

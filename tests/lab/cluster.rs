@@ -1,5 +1,6 @@
 //! Starts a cluster on a lab's machines, with the commands that a user runs.
 
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
@@ -73,6 +74,14 @@ impl Lab {
     /// # Errors
     /// When a machine does not boot or join.
     pub fn start(&self, topology: &Topology) -> Result<()> {
+        self.start_prepared(topology, |_| Ok(()))
+    }
+
+    /// Like [`Self::start`], and calls `prepare` for each machine before hactl is installed.
+    ///
+    /// # Errors
+    /// As [`Self::start`], and when `prepare` fails.
+    pub fn start_prepared(&self, topology: &Topology, prepare: impl Fn(&Machine) -> Result<()>) -> Result<()> {
         let backend = self.host.backend;
         let mut specs = topology.machines.clone();
         match backend {
@@ -83,6 +92,9 @@ impl Lab {
         let machines = self.add_all(&specs)?;
         for (name, value) in &topology.environment {
             machines.iter().for_each(|machine| machine.set_env(name, value));
+        }
+        for machine in &machines {
+            prepare(machine.as_ref())?;
         }
         if backend == Backend::Processes {
             return self.local_up(topology);
@@ -115,7 +127,7 @@ impl Lab {
         let created = wait_for("a join token", JOIN_TIMEOUT, || self.query(&["token", "create", role.token_flag()]))?;
         let token = created["token"].as_str().context("`hactl cluster token create` printed no token")?;
 
-        let address = format!("{}:6443", via.address());
+        let address = SocketAddr::new(via.addresses()[0], 6443).to_string();
         machine.install(&["join", &address, role.token_flag(), "--token", token], role, &topology.settings)?;
         self.wait_until_joined(machine)
     }
@@ -187,7 +199,9 @@ impl Machine {
     /// As [`Self::init`], and when `first` prints no join command.
     pub fn join(&self, first: &Machine, role: Role, settings: &[String]) -> Result<()> {
         let printed = first.printed_join(role)?;
-        self.install(&Vec::from_iter(printed.split_whitespace()), role, settings)
+        // The brackets of an IPv6 address may be quoted for the shell.
+        let words = printed.split_whitespace().map(|word| word.trim_matches('\''));
+        self.install(&Vec::from_iter(words), role, settings)
     }
 
     /// Returns the standard output of `init` or `join`.

@@ -39,7 +39,7 @@ pub use docker::Docker;
 pub use fault::{Direction, Fault, drop_rules};
 use host::Host;
 pub use machine::{Disk, Machine, ProcessSignal, Spec};
-pub use network::isolate_process;
+pub use network::{Stack, ipv6_of, isolate_process};
 pub use systemd::images;
 
 /// What a lab's machines are made of.

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::network::namespace_option;
-use crate::{Backend, Docker, Fault, Host, Role, run, systemd, wait_for};
+use crate::{Backend, Docker, Fault, Host, Role, Stack, run, systemd, wait_for};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 25;
@@ -41,6 +41,8 @@ pub struct Spec {
     pub name: String,
     /// An address in 192.0.2.0/24 or, behind the router, in 198.51.100.0/24. [`Backend::Processes`] ignores it.
     pub address: Ipv4Addr,
+    /// Whether the machine has that address, its [IPv6 counterpart](crate::ipv6_of), or both.
+    pub stack: Stack,
     /// The machine's role in the cluster.
     pub role: Role,
     /// Further arguments of `hactl cluster init` or `join` on this machine.
@@ -61,6 +63,7 @@ impl Spec {
         Self {
             name: name.to_owned(),
             address: Ipv4Addr::new(192, 0, 2, number),
+            stack: Stack::Ipv4,
             role,
             arguments: Vec::new(),
             docker: role.is_node().then(Docker::default),
@@ -154,7 +157,7 @@ impl Machine {
         &self.spec.name
     }
 
-    /// Returns the address at which the other machines reach this one.
+    /// Returns the machine's IPv4 address. With [`Stack::Ipv6`] it only identifies the machine.
     pub fn address(&self) -> Ipv4Addr {
         if self.host.backend == Backend::Processes { Ipv4Addr::LOCALHOST } else { self.spec.address }
     }
@@ -171,6 +174,17 @@ impl Machine {
             Backend::Namespaces => self.dir().join("data"),
             Backend::Systemd => self.dir().join("var/hactl"),
         }
+    }
+
+    /// Returns the path by which the host reaches an absolute path of the running machine, also one below `/proc`.
+    ///
+    /// # Errors
+    /// When a systemd machine is off.
+    pub fn host_path(&self, path: &str) -> Result<PathBuf> {
+        if self.host.backend != Backend::Systemd {
+            return Ok(path.into());
+        }
+        Ok(format!("/proc/{}/root{path}", self.init_pid()?).into())
     }
 
     /// Returns the path of the hactl binary on the machine.

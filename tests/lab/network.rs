@@ -1,14 +1,15 @@
 //! The lab's network: two bridges in a router's namespace, which has no link to the host.
 //!
 //! ```text
-//! 192.0.2.0/24 ── near ── router ── far ── 198.51.100.0/24
+//!    192.0.2.0/24 ── near ── router ── far ── 198.51.100.0/24
+//! 2001:db8:1::/64                             2001:db8:2::/64    once a machine has IPv6
 //! ```
 //!
 //! The router is host 1 of each network, or host 254 with [`Backend::Systemd`]. A machine's port has its name. All links
 //! of the router are in link group 1, which `host.sh` deletes.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -25,6 +26,40 @@ const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
 /// The network namespace in which the process started.
 static HOST_NAMESPACE: OnceLock<File> = OnceLock::new();
 static IS_PROCESS_ISOLATED: AtomicBool = AtomicBool::new(false);
+
+/// The IP families in which a machine has an address and a default route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stack {
+    /// Only IPv4.
+    Ipv4,
+    /// IPv4 and IPv6.
+    Dual,
+    /// Only IPv6.
+    Ipv6,
+}
+
+impl Stack {
+    fn addresses(self, address: Ipv4Addr) -> Vec<IpAddr> {
+        match self {
+            Self::Ipv4 => vec![address.into()],
+            Self::Dual => vec![address.into(), ipv6_of(address).into()],
+            Self::Ipv6 => vec![ipv6_of(address).into()],
+        }
+    }
+}
+
+/// Returns the IPv6 address with the same link and host number as an address of the lab: 192.0.2.11 gives
+/// 2001:db8:1::b.
+pub fn ipv6_of(address: Ipv4Addr) -> Ipv6Addr {
+    let [first, _, _, number] = address.octets();
+    let link = if first == 192 { 1 } else { 2 };
+    Ipv6Addr::new(0x2001, 0xdb8, link, 0, 0, 0, 0, number.into())
+}
+
+/// Appends the prefix length of the lab's links to an address.
+pub(crate) fn with_prefix(address: IpAddr) -> String {
+    format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 })
+}
 
 /// Makes the whole process the router of its labs, of which it can then have one at a time. Call it before any thread
 /// starts, because existing threads stay in the host's network.
@@ -112,6 +147,15 @@ impl Host {
         ))
     }
 
+    fn enable_ipv6(&self) -> Result<()> {
+        let number = self.router_number();
+        self.on_router(&format!(
+            "echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
+             ip address replace 2001:db8:1::{number:x}/64 dev near nodad
+             ip address replace 2001:db8:2::{number:x}/64 dev far nodad"
+        ))
+    }
+
     pub fn on_router(&self, script: &str) -> Result<()> {
         configure(&self.dir.join("router"), script).map(drop)
     }
@@ -144,6 +188,16 @@ impl Machine {
         enter(&self.dir(), work)
     }
 
+    /// Returns the addresses at which the other machines reach this one, IPv4 first. There is at least one.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.spec.stack.addresses(self.address())
+    }
+
+    /// Returns the router's addresses on the machine's link, in the order of [`Self::addresses`].
+    pub fn gateways(&self) -> Vec<IpAddr> {
+        self.spec.stack.addresses(self.gateway())
+    }
+
     pub(crate) fn gateway(&self) -> Ipv4Addr {
         let [a, b, c, _] = self.address().octets();
         Ipv4Addr::new(a, b, c, self.host.router_number())
@@ -160,12 +214,21 @@ impl Machine {
             hardware_address(self.address()),
             crate::shell_quote(&namespace.to_string_lossy()),
         ))?;
+        if self.spec.stack != Stack::Ipv4 {
+            self.host.enable_ipv6()?;
+        }
 
         // systemd-networkd configures the others.
         if self.host.backend == Backend::Namespaces {
             // Docker sets the policy of FORWARD to DROP only if it finds forwarding off.
-            let script = "ip link set lo up; echo 0 >/proc/sys/net/ipv4/ip_forward";
-            configure(&self.dir(), &format!("{script}; ip address add {}/24 dev eth0", self.address()))?;
+            let mut script = "ip link set lo up; echo 0 >/proc/sys/net/ipv4/ip_forward".to_owned();
+            for address in self.addresses() {
+                script += &format!("; ip address add {} dev eth0", with_prefix(address));
+                if address.is_ipv6() {
+                    script += " nodad; echo 1 >/proc/sys/net/ipv6/conf/eth0/keep_addr_on_down";
+                }
+            }
+            configure(&self.dir(), &script)?;
         }
         Ok(())
     }
@@ -182,7 +245,10 @@ impl Machine {
     }
 
     pub(crate) fn set_link_up(&self, is_up: bool) -> Result<()> {
-        let up = format!("ip link set eth0 up; ip route replace default via {}", self.gateway());
+        let mut up = "ip link set eth0 up".to_owned();
+        for gateway in self.gateways() {
+            up += &format!("; ip route replace default via {gateway} dev eth0");
+        }
         configure(&self.dir(), if is_up { &up } else { "ip link set eth0 down" }).map(drop)
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::command::run_within;
-use crate::network::on_host;
+use crate::network::{on_host, with_prefix};
 use crate::{Backend, Disk, Lab, Machine, run, wait_for};
 
 pub(crate) const PROGRAM: &str = "/usr/local/bin/hactl";
@@ -63,12 +63,14 @@ impl Machine {
 
         let script = r#"umask 022
             mkdir -p ../files upper/etc/systemd/network work root var/docker var/containerd var/hactl
-            printf '[Match]\nName=eth0\n[Network]\nAddress=%s/24\nGateway=%s\nDNS=%s\n' "$0" "$1" "$1" \
-                >upper/etc/systemd/network/10-lab.network
+            printf '[Match]\nName=eth0\n[Network]\n%s\n' "$0" >upper/etc/systemd/network/10-lab.network
             # The machine cannot load modules. A kernel that has them built in needs none.
             modprobe -qa overlay br_netfilter vxlan nf_tables || true"#;
-        let addresses = [self.address(), self.gateway()].map(|address| address.to_string());
-        run(Command::new("sh").args(["-ec", script]).args(addresses).current_dir(self.dir()))?;
+        let mut settings = Vec::new();
+        for (address, gateway) in self.addresses().into_iter().zip(self.gateways()) {
+            settings.push(format!("Address={}\nGateway={gateway}\nDNS={gateway}", with_prefix(address)));
+        }
+        run(Command::new("sh").args(["-ec", script]).arg(settings.join("\n")).current_dir(self.dir()))?;
 
         if self.spec.shim {
             let upper = self.dir().join("upper");
@@ -110,11 +112,15 @@ impl Machine {
         wait_for("systemd boots", BOOT_TIMEOUT, || self.sh(check).map(drop)).with_context(|| self.log_tail("console"))
     }
 
-    pub(crate) fn in_container(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+    /// Returns the host's ID of the machine's process 1.
+    pub(crate) fn init_pid(&self) -> Result<u32> {
         // `unshare` exits together with process 1, whose ID may then be reused.
         ensure!(self.daemon_pid("console").is_some(), "{} is off", self.name());
-        let init: u32 = std::fs::read_to_string(self.dir().join("pid"))?.trim().parse()?;
+        Ok(std::fs::read_to_string(self.dir().join("pid"))?.trim().parse()?)
+    }
 
+    pub(crate) fn in_container(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        let init = self.init_pid()?;
         let mut command = Command::new("nsenter");
         command.args(["--target", &init.to_string(), "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"]);
         command.args(["/usr/bin/env", "-i", "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"]);

@@ -3,12 +3,13 @@
 //! The pods run this program, because the sample application has no UDP port and closes every connection, so that the
 //! Ingress would have no pooled connections to a failed machine.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
-use lab::Topology;
+use lab::{Stack, Topology, ipv6_of};
+use objects::ip::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, UdpSocket};
 
@@ -18,24 +19,39 @@ use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, provide_file
 
 pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
 pub const GATEWAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 120);
-pub const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
 pub const UDP_NODE_PORT: u16 = 30081;
 pub const REPLICAS: usize = 6;
 /// The body of every HTTP response.
 pub const BODY: &str = "served\n";
 
-const POOL: &str = "192.0.2.110-120";
+const POOL: &str = "192.0.2.110-120,2001:db8:1::70/124";
 const PORT: u16 = 8080;
 /// An image with the C and C++ libraries that this program needs.
 const IMAGE: &str = "hactl.local/postgres:17";
 
-/// Responds to HTTP requests and echoes UDP datagrams on port 8080, until the process is killed.
+/// Returns an address of the lab's network, or its IPv6 counterpart.
+pub fn in_family(address: Ipv4Addr, family: IpFamily) -> IpAddr {
+    match family {
+        IpFamily::V4 => address.into(),
+        IpFamily::V6 => ipv6_of(address).into(),
+    }
+}
+
+/// Returns the address of the application's Service.
+pub fn cluster_ip(family: IpFamily) -> IpAddr {
+    match family {
+        IpFamily::V4 => Ipv4Addr::new(10, 96, 0, 20).into(),
+        IpFamily::V6 => Ipv6Addr::new(0xfd00, 0x10, 0x96, 0, 0, 0, 0, 20).into(),
+    }
+}
+
+/// Responds to HTTP requests and echoes UDP datagrams on port 8080 of both families, until the process is killed.
 ///
 /// # Errors
 /// When a socket fails.
 pub async fn serve() -> Result<()> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT)).await?;
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).await?;
     let routes: axum::Router = axum::Router::new().fallback(|| async { BODY });
     tokio::try_join!(axum::serve(listener, routes).into_future(), echo(socket))?;
     Ok(())
@@ -52,8 +68,15 @@ async fn echo(socket: UdpSocket) -> std::io::Result<()> {
 /// Installs the cluster and the application, which has no pods until [`spread`] is called.
 pub async fn install(program: &Path) -> Result<Cluster> {
     let mut topology = Topology::combined(3);
-    topology.machines[0].arguments =
-        vec![format!("--virtual-ip={API_ADDRESS}"), format!("--load-balancer-pool={POOL}")];
+    for spec in &mut topology.machines {
+        spec.stack = Stack::Dual;
+    }
+    topology.machines[0].arguments = vec![
+        format!("--virtual-ip={API_ADDRESS}"),
+        format!("--load-balancer-pool={POOL}"),
+        "--cluster-cidr=10.244.0.0/14,fd00:10:244::/56".to_owned(),
+        "--service-cluster-ip-range=10.96.0.0/16,fd00:10:96::/112".to_owned(),
+    ];
     let cluster = Cluster::start(program, topology, provide_files).await?;
     for machine in MASTERS {
         cluster.sh(machine, &format!("docker import {POSTGRES_ARCHIVE} {IMAGE}")).await?;
@@ -61,19 +84,28 @@ pub async fn install(program: &Path) -> Result<Cluster> {
 
     let tcp = json!({"name": "http", "port": 80, "targetPort": PORT, "nodePort": NODE_PORT});
     let udp = json!({"name": "echo", "port": 7, "targetPort": PORT, "nodePort": UDP_NODE_PORT, "protocol": "UDP"});
-    cluster.expose(json!({"clusterIP": CLUSTER_IP, "ports": [tcp, udp]})).await?;
+    let service = json!({
+        "ipFamilyPolicy": "RequireDualStack",
+        "clusterIP": cluster_ip(IpFamily::V4),
+        "clusterIPs": IpFamily::ALL.map(cluster_ip),
+        "ports": [tcp, udp],
+    });
+    cluster.expose(service).await?;
     cluster.create(DEPLOYMENTS, &deployment()).await?;
     create_gateway(&cluster).await?;
     Ok(cluster)
 }
 
-/// Creates a Gateway at [`GATEWAY_ADDRESS`], and a route to the application.
+/// Creates a Gateway at [`GATEWAY_ADDRESS`] and its IPv6 counterpart, and a route to the application.
 async fn create_gateway(cluster: &Cluster) -> Result<()> {
     cluster.sh(OBSERVER, "hactl cluster enable gateway-api").await?;
 
     let gateway = json!({
         "gatewayClassName": "hactl",
-        "addresses": [{"type": "IPAddress", "value": GATEWAY_ADDRESS}],
+        "addresses": [
+            {"type": "IPAddress", "value": GATEWAY_ADDRESS},
+            {"type": "IPAddress", "value": ipv6_of(GATEWAY_ADDRESS)},
+        ],
         "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}],
     });
     let route = json!({
@@ -171,12 +203,13 @@ pub async fn containers(cluster: &Cluster) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Waits until the Ingress has a floating address, and returns it.
-pub async fn ingress_address(cluster: &Cluster) -> Result<Ipv4Addr> {
+/// Waits until the Ingress has a floating address of the family, and returns it.
+pub async fn ingress_address(cluster: &Cluster, family: IpFamily) -> Result<IpAddr> {
     eventually("the Ingress has an address", async || {
         let service = cluster.api().get("/api/v1/namespaces/kube-system/services/hactl-ingress").await?;
-        let address = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().context("it has none")?;
-        Ok(address.parse::<Ipv4Addr>()?)
+        let entries = service["status"]["loadBalancer"]["ingress"].as_array().context("it has none")?;
+        let mut addresses = entries.iter().filter_map(|entry| entry["ip"].as_str()?.parse::<IpAddr>().ok());
+        addresses.find(|address| IpFamily::of(*address) == family).with_context(|| format!("it has none of {family}"))
     })
     .await
 }

@@ -2,9 +2,11 @@
 //!
 //! The cluster has three machines on one link, each a master and a node, and floating addresses for the API, the
 //! Ingress and a Gateway. Other trials check that a bad network causes no harm, and measure an idle cluster's cost.
+//! The application has visitors over IPv4 and IPv6, with the same limits.
 
 mod application;
 mod idle;
+mod neighbours;
 mod trial;
 mod visitors;
 
@@ -12,6 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
+use objects::ip::IpFamily::{V4, V6};
 
 use super::matrix::cluster::Cluster;
 use super::matrix::{run_each, select};
@@ -33,13 +36,14 @@ const TRIALS: &[(&str, Trial)] = &[
     ("unplug/m1", Trial::Outage(Failure::Unplug, Victim::Named("m1"))),
     ("unplug/m2", Trial::Outage(Failure::Unplug, Victim::Named("m2"))),
     ("unplug/m3", Trial::Outage(Failure::Unplug, Victim::Named("m3"))),
-    ("freeze/ingress", Trial::Outage(Failure::Freeze, Victim::IngressHolder)),
+    ("freeze/ingress", Trial::Outage(Failure::Freeze, Victim::IngressHolder(V4))),
+    ("freeze/ingress-ipv6", Trial::Outage(Failure::Freeze, Victim::IngressHolder(V6))),
     ("freeze/gateway", Trial::Outage(Failure::Freeze, Victim::GatewayHolder)),
     ("freeze/api", Trial::Outage(Failure::Freeze, Victim::ApiHolder)),
-    ("no-quorum", Trial::Outage(Failure::UnplugWithoutQuorum, Victim::IngressHolder)),
-    ("one-survivor", Trial::Outage(Failure::UnplugTwo, Victim::IngressHolder)),
-    ("pair", Trial::Outage(Failure::Sever, Victim::IngressHolder)),
-    ("hactl-killed", Trial::Outage(Failure::Kill, Victim::IngressHolder)),
+    ("no-quorum", Trial::Outage(Failure::UnplugWithoutQuorum, Victim::IngressHolder(V4))),
+    ("one-survivor", Trial::Outage(Failure::UnplugTwo, Victim::IngressHolder(V4))),
+    ("pair", Trial::Outage(Failure::Sever, Victim::IngressHolder(V4))),
+    ("hactl-killed", Trial::Outage(Failure::Kill, Victim::IngressHolder(V4))),
     ("false-alarm/delay", Trial::Delay),
     ("false-alarm/overload", Trial::Overload),
 ];

@@ -4,10 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Direction, Fault, ProcessSignal};
+use objects::ip::IpFamily;
 use tokio::time::sleep;
 
 use super::application::{self, API_ADDRESS, GATEWAY_ADDRESS, REPLICAS};
-use super::visitors::{BadVisit, Path, SLOW, Site, Visitors, neighbour};
+use super::neighbours;
+use super::visitors::{BadVisit, Path, SLOW, Site, Visitors};
 use crate::run::matrix::cluster::{Cluster, MASTERS, OBSERVER, write};
 use crate::run::matrix::overload::saturate_cores;
 use crate::run::matrix::trial::{measure, seconds};
@@ -40,7 +42,7 @@ pub enum Failure {
 #[derive(Clone, Copy)]
 pub enum Victim {
     Named(&'static str),
-    IngressHolder,
+    IngressHolder(IpFamily),
     GatewayHolder,
     ApiHolder,
 }
@@ -56,19 +58,21 @@ impl Roles {
     async fn assign(cluster: &Cluster, victim: Victim) -> Result<Self> {
         let victim = match victim {
             Victim::Named(name) => name,
-            Victim::IngressHolder => holder(cluster, application::ingress_address(cluster).await?).await?,
-            Victim::GatewayHolder => holder(cluster, GATEWAY_ADDRESS).await?,
-            Victim::ApiHolder => holder(cluster, API_ADDRESS).await?,
+            Victim::IngressHolder(family) => {
+                holder(cluster, application::ingress_address(cluster, family).await?).await?
+            }
+            Victim::GatewayHolder => holder(cluster, GATEWAY_ADDRESS.into()).await?,
+            Victim::ApiHolder => holder(cluster, API_ADDRESS.into()).await?,
         };
         let others = Vec::from_iter(MASTERS.into_iter().filter(|machine| *machine != victim));
         Ok(Self { victim, entry: others[0], third: others[1] })
     }
 }
 
-async fn holder(cluster: &Cluster, address: std::net::Ipv4Addr) -> Result<&'static str> {
+async fn holder(cluster: &Cluster, address: std::net::IpAddr) -> Result<&'static str> {
     // The requests fill the router's neighbour table.
     Site::open(cluster, OBSERVER, "/healthz").await?;
-    let hardware = neighbour(address).await?.with_context(|| format!("nobody holds {address}"))?;
+    let hardware = neighbours::table().await?.remove(&address).with_context(|| format!("nobody holds {address}"))?;
     for machine in MASTERS {
         if cluster.sh(machine, "ip link show").await?.contains(&hardware) {
             return Ok(machine);
@@ -92,8 +96,8 @@ impl Timeline {
     }
 
     /// Describes the time from the fault until the last bad request on a path.
-    fn outage(&self, bad: &[BadVisit], path: Path) -> String {
-        let during = bad.iter().filter(|visit| visit.path == path && !self.is_at_return(visit));
+    fn outage(&self, bad: &[BadVisit], path: Path, family: IpFamily) -> String {
+        let during = bad.iter().filter(|visit| visit.is_on(path, family) && !self.is_at_return(visit));
         match during.map(|visit| visit.begun.saturating_duration_since(self.began)).max() {
             Some(outage) => format!("{:.2} s", outage.as_secs_f64()),
             None => "none".to_owned(),
@@ -123,12 +127,12 @@ impl Timeline {
     /// Describes the first and the last violation on each path.
     fn violations(&self, failure: Failure, bad: &[BadVisit]) -> Vec<String> {
         let mut found = Vec::new();
-        for path in Path::ALL {
-            let mut all = bad.iter().filter(|visit| visit.path == path).filter_map(|visit| {
+        for (path, family) in Path::with_families() {
+            let mut all = bad.iter().filter(|visit| visit.is_on(path, family)).filter_map(|visit| {
                 let violation = self.violation(failure, visit)?;
                 let time = visit.begun.saturating_duration_since(self.began);
                 let error = visit.error.as_deref().unwrap_or("it was slow");
-                Some(format!("{path:?}, {time:.2?} after the fault: {violation}: {error}"))
+                Some(format!("{path:?} over {family}, {time:.2?} after the fault: {violation}: {error}"))
             });
             found.extend(all.next());
             found.extend(all.next_back());
@@ -140,11 +144,16 @@ impl Timeline {
 /// Returns the heading of the table whose rows the trials print.
 pub fn heading() -> String {
     let paths = Path::ALL.map(|path| format!("{path:?}")).join(" | ");
-    let rule = "|---".repeat(Path::ALL.len() + 5);
-    format!("| Trial | {paths} | Bad at return | Replaced | Route changes | Address moves |\n{rule}|")
+    let rule = "|---".repeat(Path::ALL.len() + 6);
+    format!("| Trial | Family | {paths} | Bad at return | Replaced | Route changes | Address moves |\n{rule}|")
 }
 
-/// Lets a machine fail and return, and prints the row.
+/// Returns the cells of the paths in a family's row.
+fn cells(family: IpFamily, describe: impl Fn(Path) -> String) -> String {
+    Path::ALL.map(|path| if path.has(family) { describe(path) } else { "-".to_owned() }).join(" | ")
+}
+
+/// Lets a machine fail and return, and prints the rows.
 ///
 /// # Errors
 /// Describes all checks that failed.
@@ -170,10 +179,12 @@ pub async fn outage(cluster: &Cluster, name: &str, failure: Failure, victim: Vic
     let record = visitors.finish().await?;
     let changes = route_changes(cluster).await?.saturating_sub(earlier_changes);
 
-    let outages = Path::ALL.map(|path| timeline.outage(&record.bad, path)).join(" | ");
     let at_return = record.bad.iter().filter(|visit| timeline.is_at_return(visit)).count();
     let replaced_after = replaced.as_deref().unwrap_or("FAILED");
-    println!("| {name} | {outages} | {at_return} | {replaced_after} | {changes} | {} |", record.moves);
+    for family in IpFamily::ALL {
+        let outages = cells(family, |path| timeline.outage(&record.bad, path, family));
+        println!("| {name} | {family} | {outages} | {at_return} | {replaced_after} | {changes} | {} |", record.moves);
+    }
 
     let mut failures = timeline.violations(failure, &record.bad);
     failures.extend(replaced.err().into_iter().chain(healed.err()).map(|error| format!("{error:#}")));
@@ -187,7 +198,7 @@ pub async fn outage(cluster: &Cluster, name: &str, failure: Failure, victim: Vic
     Ok(())
 }
 
-/// Gives all machines a network fault that must cause no harm, and prints the row. Packet loss comes with saturated
+/// Gives all machines a network fault that must cause no harm, and prints the rows. Packet loss comes with saturated
 /// cores. Bad requests and route changes are only reported.
 ///
 /// # Errors
@@ -207,8 +218,11 @@ pub async fn false_alarm(cluster: &Cluster, name: &str, fault: Fault, duration: 
     drop(busy);
     set_fault(cluster, &MASTERS, fault, false).await?;
 
-    let bad = Path::ALL.map(|path| format!("{} bad", record.bad.iter().filter(|visit| visit.path == path).count()));
-    println!("| {name} | {} | - | - | {changes} | {} |", bad.join(" | "), record.moves);
+    for family in IpFamily::ALL {
+        let count = |path: Path| record.bad.iter().filter(|visit| visit.is_on(path, family)).count();
+        let bad = cells(family, |path| format!("{} bad", count(path)));
+        println!("| {name} | {family} | {bad} | - | - | {changes} | {} |", record.moves);
+    }
 
     ensure!(record.broken.is_empty(), "established connections broke: {:#?}", record.broken);
     ensure!(record.moves == 0, "a floating address moved, which breaks its connections");
@@ -308,7 +322,7 @@ mod tests {
         let at = |ms| began + Duration::from_millis(ms);
         let timeline = Timeline { began, injected: at(50), ended: at(15_000) };
         let is_excused = |failure, path, ms, error: Option<&str>| {
-            let visit = BadVisit { path, begun: at(ms), error: error.map(str::to_owned) };
+            let visit = BadVisit { path, family: IpFamily::V4, begun: at(ms), error: error.map(str::to_owned) };
             timeline.violations(failure, &[visit]).is_empty()
         };
 
@@ -322,5 +336,8 @@ mod tests {
 
         assert!(is_excused(Failure::Kill, Path::FloatingIngress, 100, Some("refused")));
         assert!(!is_excused(Failure::Kill, Path::NodeIngress, 100, None));
+
+        let late = BadVisit { path: Path::NodePort, family: IpFamily::V6, begun: at(1501), error: None };
+        assert_eq!(timeline.violations(Failure::Unplug, &[late]).len(), 1);
     }
 }

@@ -1,18 +1,20 @@
 //! The visitors of the application and of the API. None of them retries, so every failure shows.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{Machine, Role, Spec};
+use objects::ip::IpFamily;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::application::{self, API_ADDRESS, BODY, CLUSTER_IP, GATEWAY_ADDRESS, REPLICAS, UDP_NODE_PORT};
+use super::application::{self, API_ADDRESS, BODY, GATEWAY_ADDRESS, REPLICAS, UDP_NODE_PORT, cluster_ip, in_family};
+use super::neighbours;
 use crate::run::clients::ApiClients;
 use crate::run::matrix::cluster::{Cluster, NODE_PORT};
 use crate::run::stability::cluster::eventually;
@@ -56,6 +58,17 @@ impl Path {
         Self::FloatingApi,
     ];
 
+    /// Returns whether the path exists in a family. The API has only one floating address.
+    pub fn has(self, family: IpFamily) -> bool {
+        self != Self::FloatingApi || family == IpFamily::V4
+    }
+
+    /// Returns every path with each of its families.
+    pub fn with_families() -> impl Iterator<Item = (Self, IpFamily)> {
+        let pairs = Self::ALL.into_iter().flat_map(|path| IpFamily::ALL.map(|family| (path, family)));
+        pairs.filter(|(path, family)| path.has(*family))
+    }
+
     /// Returns whether the path's address moves between machines.
     pub fn is_floating(self) -> bool {
         matches!(self, Self::FloatingIngress | Self::FloatingGateway | Self::FloatingApi)
@@ -66,16 +79,25 @@ impl Path {
 #[derive(Debug)]
 pub struct BadVisit {
     pub path: Path,
+    pub family: IpFamily,
     pub begun: Instant,
     /// `None` if it succeeded late.
     pub error: Option<String>,
+}
+
+impl BadVisit {
+    /// Returns whether the request took this path in this family.
+    pub fn is_on(&self, path: Path, family: IpFamily) -> bool {
+        self.path == path && self.family == family
+    }
 }
 
 /// The destinations of the visitors.
 #[derive(Clone)]
 pub struct Site {
     entry: Arc<Machine>,
-    ingress: Ipv4Addr,
+    /// In the order of [`IpFamily::ALL`].
+    ingress: [IpAddr; 2],
     api: kube::Client,
     api_path: &'static str,
 }
@@ -85,7 +107,10 @@ impl Site {
     pub async fn open(cluster: &Cluster, entry: &str, api_path: &'static str) -> Result<Self> {
         let floating = TargetMachine::from(&Spec::new("floating", API_ADDRESS.octets()[3], Role::Master));
         let api = ApiClients::open(&cluster.lab.kubeconfig(), &[floating]).await?.0[0].client();
-        let ingress = application::ingress_address(cluster).await?;
+        let ingress = [
+            application::ingress_address(cluster, IpFamily::V4).await?,
+            application::ingress_address(cluster, IpFamily::V6).await?,
+        ];
 
         let site = Self { entry: cluster.lab.machine(entry)?, ingress, api, api_path };
         site.await_quiet().await?;
@@ -104,32 +129,35 @@ impl Site {
         .await
     }
 
-    fn address(&self, path: Path) -> SocketAddr {
+    fn address(&self, path: Path, family: IpFamily) -> SocketAddr {
+        let entry = in_family(self.entry.address(), family);
         SocketAddr::from(match path {
-            Path::FloatingIngress => (self.ingress, 80_u16),
-            Path::FloatingGateway => (GATEWAY_ADDRESS, 80),
-            Path::NodeIngress => (self.entry.address(), 80),
-            Path::NodePort => (self.entry.address(), NODE_PORT),
-            Path::ClusterIp => (CLUSTER_IP, 80),
-            Path::Udp => (self.entry.address(), UDP_NODE_PORT),
-            Path::FloatingApi => (API_ADDRESS, 6443),
+            Path::FloatingIngress => (self.ingress[family as usize], 80_u16),
+            Path::FloatingGateway => (in_family(GATEWAY_ADDRESS, family), 80),
+            Path::NodeIngress => (entry, 80),
+            Path::NodePort => (entry, NODE_PORT),
+            Path::ClusterIp => (cluster_ip(family), 80),
+            Path::Udp => (entry, UDP_NODE_PORT),
+            Path::FloatingApi => (IpAddr::V4(API_ADDRESS), 6443),
         })
     }
 
-    async fn connect(&self, path: Path) -> Result<TcpStream> {
+    async fn connect(&self, path: Path, family: IpFamily) -> Result<TcpStream> {
         let socket = if path == Path::ClusterIp {
-            blocking(self.entry.clone(), |entry: &Machine| entry.in_network(|| Ok(TcpSocket::new_v4()?))).await?
+            blocking(self.entry.clone(), move |entry: &Machine| entry.in_network(|| Ok(tcp_socket(family)?))).await?
         } else {
-            TcpSocket::new_v4()?
+            tcp_socket(family)?
         };
-        socket.connect(self.address(path)).await.context("failed to connect")
+        socket.connect(self.address(path, family)).await.context("failed to connect")
     }
 
-    async fn request(&self, path: Path, udp_port: u16) -> Result<()> {
+    async fn request(&self, path: Path, family: IpFamily, udp_port: u16) -> Result<()> {
         match path {
             Path::Udp => {
-                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, udp_port)).await?;
-                socket.connect(self.address(path)).await?;
+                // With wildcard addresses, the two families could not share the port.
+                let router = self.entry.gateways().into_iter().find(|address| IpFamily::of(*address) == family);
+                let socket = UdpSocket::bind((router.context("the router lacks the family")?, udp_port)).await?;
+                socket.connect(self.address(path, family)).await?;
                 socket.send(b"x").await?;
                 timeout(SLOW, socket.recv(&mut [0])).await??;
             }
@@ -138,22 +166,29 @@ impl Site {
                 self.api.request_text(request).await?;
             }
             _ => {
-                let mut stream = self.connect(path).await?;
+                let mut stream = self.connect(path, family).await?;
                 exchange(&mut stream).await?;
             }
         }
         Ok(())
     }
 
-    async fn visit(self, path: Path, udp_port: u16) -> Option<BadVisit> {
+    async fn visit(self, path: Path, family: IpFamily, udp_port: u16) -> Option<BadVisit> {
         let begun = Instant::now();
-        let error = match timeout(VISIT_TIMEOUT, self.request(path, udp_port)).await {
+        let error = match timeout(VISIT_TIMEOUT, self.request(path, family, udp_port)).await {
             Ok(Ok(())) if begun.elapsed() <= SLOW => return None,
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(format!("{error:#}")),
             Err(_) => Some(format!("no response within {VISIT_TIMEOUT:?}")),
         };
-        Some(BadVisit { path, begun, error })
+        Some(BadVisit { path, family, begun, error })
+    }
+}
+
+fn tcp_socket(family: IpFamily) -> std::io::Result<TcpSocket> {
+    match family {
+        IpFamily::V4 => TcpSocket::new_v4(),
+        IpFamily::V6 => TcpSocket::new_v6(),
     }
 }
 
@@ -191,21 +226,22 @@ pub struct Visitors {
 }
 
 impl Visitors {
-    /// Starts 20 requests a second on every path, each on a new connection.
+    /// Starts 20 requests a second on every path in each family, each on a new connection.
     pub fn start(site: &Site) -> Self {
         let stop = CancellationToken::new();
         let mut visits = JoinSet::new();
-        visits.spawn(visit_all(site.clone(), stop.clone()));
+        visits.spawn(observe(site.clone(), stop.clone()));
         Self { stop, visits, sessions: JoinSet::new() }
     }
 
     /// Opens long-lived connections on every TCP path to the application.
     pub async fn open_sessions(&mut self, site: &Site) -> Result<()> {
-        let paths = [Path::FloatingIngress, Path::FloatingGateway, Path::NodeIngress, Path::NodePort, Path::ClusterIp];
-        for path in paths.repeat(REPLICAS) {
-            let stream = timeout(VISIT_TIMEOUT, site.connect(path)).await??;
+        let paths = Path::with_families().filter(|(path, _)| !matches!(path, Path::Udp | Path::FloatingApi));
+        let paths = Vec::from_iter(paths);
+        for (path, family) in paths.repeat(REPLICAS) {
+            let stream = timeout(VISIT_TIMEOUT, site.connect(path, family)).await??;
             let session = keep_alive(stream, self.stop.clone());
-            self.sessions.spawn(async move { session.await.with_context(|| format!("{path:?}")) });
+            self.sessions.spawn(async move { session.await.with_context(|| format!("{path:?} over {family}")) });
         }
         Ok(())
     }
@@ -228,11 +264,22 @@ async fn keep_alive(mut stream: TcpStream, stop: CancellationToken) -> Result<()
     Ok(())
 }
 
-/// Sends requests at a fixed rate, however long each takes, and watches the floating addresses.
+/// Sends requests and watches the floating addresses.
+async fn observe(site: Site, stop: CancellationToken) -> Result<Record> {
+    let floating = floating_addresses(&site);
+    let (record, moves) = tokio::try_join!(visit_all(site, stop.clone()), neighbours::count_moves(&floating, &stop))?;
+    Ok(Record { moves, ..record })
+}
+
+fn floating_addresses(site: &Site) -> Vec<IpAddr> {
+    let paths = Path::with_families().filter(|(path, _)| path.is_floating());
+    paths.map(|(path, family)| site.address(path, family).ip()).collect()
+}
+
+/// Sends requests at a fixed rate, however long each takes.
 async fn visit_all(site: Site, stop: CancellationToken) -> Result<Record> {
     let mut record = Record::default();
     let mut in_flight = JoinSet::new();
-    let mut holders = [(site.ingress, None::<String>), (GATEWAY_ADDRESS, None), (API_ADDRESS, None)];
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -241,19 +288,11 @@ async fn visit_all(site: Site, stop: CancellationToken) -> Result<Record> {
         if stop.is_cancelled() {
             break;
         }
-        for path in Path::ALL {
-            in_flight.spawn(site.clone().visit(path, udp_port));
+        for (path, family) in Path::with_families() {
+            in_flight.spawn(site.clone().visit(path, family, udp_port));
         }
         while let Some(visit) = in_flight.try_join_next() {
             record.bad.extend(visit?);
-        }
-
-        for (address, previous) in &mut holders {
-            let Some(current) = neighbour(*address).await? else { continue };
-            if previous.as_ref().is_some_and(|previous| *previous != current) {
-                record.moves += 1;
-            }
-            *previous = Some(current);
         }
     }
 
@@ -261,14 +300,4 @@ async fn visit_all(site: Site, stop: CancellationToken) -> Result<Record> {
     record.bad.extend(remaining.into_iter().flatten());
     record.bad.sort_by_key(|visit| visit.begun);
     Ok(record)
-}
-
-/// Returns the hardware address to which the router sends the packets for `address`, if it knows one.
-pub async fn neighbour(address: Ipv4Addr) -> Result<Option<String>> {
-    let table = tokio::fs::read_to_string("/proc/net/arp").await?;
-    let address = address.to_string();
-    Ok(table.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
-        [ip, _, "0x2", hardware, ..] if ip == address => Some(hardware.to_owned()),
-        _ => None,
-    }))
 }

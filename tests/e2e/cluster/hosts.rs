@@ -12,7 +12,7 @@ use crate::support::{HACTL, eventually, kubectl_default};
 
 const OBJECTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/hosts.yaml");
 const MACHINES: [u8; 2] = [1, 2];
-const ENABLE_UFW: &str = "for port in 6443/tcp 6444/tcp 8472/udp; do ufw allow $port; done; ufw --force enable";
+pub const ENABLE_UFW: &str = "for port in 6443/tcp 6444/tcp 8472/udp; do ufw allow $port; done; ufw --force enable";
 /// Imports an image whose web server responds with the machine's name, and runs the same server on port 9999 of the
 /// host.
 const PROVISION: &str = "mkdir -p /image/bin /image/www; cp /opt/busybox /image/bin; hostname >/image/www/index.html

@@ -9,6 +9,7 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,10 @@ pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
 pub struct NetworkNamespace(File, pub String);
 
 impl NetworkNamespace {
+    pub fn open(path: &Path, name: &str) -> std::io::Result<Self> {
+        Ok(Self(File::open(path)?, name.to_owned()))
+    }
+
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let entered = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work()).expect("entered");
         std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))

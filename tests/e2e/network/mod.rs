@@ -3,6 +3,7 @@
 
 mod acme;
 mod addresses;
+mod dual_stack;
 mod failures;
 mod gateway;
 mod health;
