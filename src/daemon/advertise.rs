@@ -72,8 +72,14 @@ pub fn shell_word(address: &str) -> String {
 /// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
 ///
 /// # Errors
-/// Fails if the text has none of these forms.
+/// Fails if the text has none of these forms, or is an IPv6 address and the API's default port without brackets.
 pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
+    // `fd00::1:6443` is a valid address, but hardly the intended one.
+    if let Some(host) = text.strip_suffix(&format!(":{DEFAULT_API_PORT}"))
+        && let Ok(address) = host.parse::<std::net::Ipv6Addr>()
+    {
+        return Err(AddressError::MissingBrackets(SocketAddr::new(address.into(), DEFAULT_API_PORT)).into());
+    }
     if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::Ipv6Addr>() {
         return Ok((format!("[{address}]"), None));
     }
@@ -116,7 +122,10 @@ pub fn advertised_addresses(
     let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
     let (host, port) = match advertise {
         Some(text) => split_host_port(text).context("--advertise cannot be used")?,
-        None => split_host_port(&default_address(&interfaces, master, settings.node_ip.first().copied())?.to_string())?,
+        None => match default_address(&interfaces, master, settings.node_ip.first().copied())? {
+            IpAddr::V4(address) => (address.to_string(), None),
+            IpAddr::V6(address) => (format!("[{address}]"), None),
+        },
     };
     let listen = listen_addresses(settings, &host);
     if let Ok(address) = master::host(&host).parse() {
@@ -456,11 +465,13 @@ mod tests {
             ("fd00::1", "[fd00::1]:6443"),
             ("[FD00:0::1]:8443", "[fd00::1]:8443"),
             ("[fd00::1]", "[fd00::1]:6443"),
+            ("fd00::6443", "[fd00::6443]:6443"),
+            ("[fd00::1:6443]", "[fd00::1:6443]:6443"),
             ("[fd00::1]:8443", "[fd00::1]:8443"),
         ] {
             assert_eq!(master_address(given).expect(given), expected);
         }
-        for wrong in ["", "10.0.0.0/24", "m:port", ":6443", "a b"] {
+        for wrong in ["", "10.0.0.0/24", "m:port", ":6443", "a b", "fd00::1:6443", "https://fd00::1:6443"] {
             assert!(master_address(wrong).is_err(), "{wrong}");
         }
     }

@@ -126,6 +126,9 @@ pub enum AddressError {
     /// The text is not `host` or `host:port`.
     #[error("`{0}` is not a host name or an address, with an optional port")]
     Malformed(String),
+    /// An IPv6 address is followed by a port, but is not in brackets.
+    #[error("an IPv6 address with a port needs brackets: write '{0}'")]
+    MissingBrackets(std::net::SocketAddr),
     /// No address was given, and the machine has none to use as the default.
     #[error(
         "this machine has no IP address that other machines can reach; add one, or give --advertise (127.0.0.1 for a \

@@ -112,7 +112,7 @@ pub(super) fn count<T: FromStr>(text: &str) -> Result<T, InvalidSettingValue> {
 
 /// Parses a socket address, such as `0.0.0.0:6443`.
 pub(super) fn socket_address(text: &str) -> Result<SocketAddr, InvalidSettingValue> {
-    text.parse().map_err(|_| invalid("it must be an address and a port", "0.0.0.0:6443"))
+    text.parse().map_err(|_| invalid("it must be an address and a port", "0.0.0.0:6443 or [::]:6443"))
 }
 
 /// Parses an IPv4 address, or a routable IPv6 address.
