@@ -69,6 +69,9 @@ impl UpArgs {
         self.flags.resolve(&std::collections::BTreeMap::new())?;
         let dir = self.dir.path();
         let current = if local_dir::has_cluster(&dir) { Some(LocalClusterLayout::load(&dir)?) } else { None };
+        if let Some(layout) = &current {
+            self.warn_about_ignored_flags(layout)?;
+        }
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
         let masters = size(self.masters, 3);
         let nodes = size(self.nodes, 2);
@@ -100,6 +103,22 @@ impl UpArgs {
         self.wait_for_nodes(&layout).await?;
         self.wait_for_default_namespace(&layout).await?;
         note(format!("\nReady. Use it with: export KUBECONFIG={}", layout.kubeconfig().display()));
+        Ok(())
+    }
+
+    /// Warns about flags that the cluster was not created with, because only new machines get them.
+    fn warn_about_ignored_flags(&self, layout: &LocalClusterLayout) -> Result<()> {
+        let data_dir = layout.data_dir(&bootstrap_master(layout)?.name);
+        if !Installation::exists(&data_dir) {
+            return Ok(());
+        }
+        let ignored = self.flags.unrecorded_flags(&Installation::load(&data_dir)?.settings).join(", ");
+        if !ignored.is_empty() {
+            print_warning(format!(
+                "{ignored}: existing masters and nodes keep their settings; to start over, run \
+                 `hactl local down --delete`"
+            ));
+        }
         Ok(())
     }
 

@@ -98,6 +98,16 @@ impl SettingFlags {
         definitions().iter().filter_map(entry).collect()
     }
 
+    /// Returns the flags, such as `--log`, whose values are not the `recorded` ones. Omits environment variables.
+    pub fn unrecorded_flags(&self, recorded: &BTreeMap<String, String>) -> Vec<String> {
+        let unrecorded = |setting: &SettingDefinition| {
+            let flag = self.given.get(setting.name).filter(|value| value.origin.starts_with("--"))?;
+            let is_recorded = recorded.get(setting.stored_name).is_some_and(|text| is_same(&flag.text, text));
+            (!is_recorded).then(|| flag.origin.clone())
+        };
+        definitions().iter().filter_map(unrecorded).collect()
+    }
+
     /// Returns whether a flag or an environment variable sets this setting.
     pub fn is_given(&self, setting: &SettingDefinition) -> bool {
         self.given.contains_key(setting.name)

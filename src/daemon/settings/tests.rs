@@ -162,6 +162,14 @@ const DUAL_RANGES: [(&str, &str); 2] =
 const DUAL_FILE: &str = "cluster-cidr: 10.244.0.0/16, FD00:1:0::/56\nservice-cidr: 10.96.0.0/16,fd00:2::/112\n";
 
 #[test]
+fn flags_that_differ_from_the_recorded_values_are_named() {
+    let given = flags(&["--cluster-cidr=10.244.0.0/16,FD00:1::/56"]);
+    assert_eq!(given.unrecorded_flags(&map(&IPV4_RANGES)), ["--cluster-cidr"]);
+    assert_eq!(given.unrecorded_flags(&map(&[])), ["--cluster-cidr"]);
+    assert!(given.unrecorded_flags(&map(&DUAL_RANGES)).is_empty());
+}
+
+#[test]
 fn ipv6_settings_are_validated() {
     for (flag, expected) in [
         ("--cluster-cidr=10.244.0.0/16", "cluster-cidr needs one too"),
