@@ -61,6 +61,7 @@ impl ObjectDescriber<'_> {
         for (title, text) in [("Namespace", resource.namespaced.then(|| self.namespace.to_owned()))]
             .into_iter()
             .chain(cells(&row))
+            .chain([("IPs", dual_stack_addresses(&object))])
             .chain([("Labels", labels(&object["metadata"]["labels"])), ("Owned by", self.owners(&object).await?)])
         {
             if let Some(text) = text.filter(|text| !text.is_empty()) {
@@ -166,6 +167,16 @@ fn cells(table: &Value) -> Vec<(&str, Option<String>)> {
     cells.collect()
 }
 
+/// Returns the addresses of a pod, Service or Node that has more than the one in its Table.
+fn dual_stack_addresses(object: &Value) -> Option<String> {
+    let list = |pointer: &str| object.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
+    let of_pod = list("/status/podIPs").map(|entry| &entry["ip"]);
+    let internal = list("/status/addresses").filter(|entry| entry["type"] == "InternalIP");
+    let all = list("/spec/clusterIPs").chain(of_pod).chain(internal.map(|entry| &entry["address"]));
+    let addresses: Vec<&str> = all.filter_map(Value::as_str).collect();
+    (addresses.len() > 1).then(|| addresses.join(","))
+}
+
 fn labels(labels: &Value) -> Option<String> {
     let none = Map::new();
     Some(label_selector(labels.as_object().unwrap_or(&none)))
@@ -253,6 +264,21 @@ mod tests {
         assert_eq!(pending_reasons(&held), ["it is being deleted since t; held by a, b"]);
         let done = json!({"status": {"phase": "Succeeded", "conditions": [{"type": "Ready", "status": "False"}]}});
         assert!(pending_reasons(&done).is_empty());
+    }
+
+    #[test]
+    fn addresses_are_listed_if_there_are_two() {
+        let addresses = ["10.0.0.2", "fd00::2"];
+        let of_pod = addresses.map(|ip| json!({"ip": ip}));
+        let of_node = addresses.map(|ip| json!({"type": "InternalIP", "address": ip}));
+        for object in [
+            json!({"spec": {"clusterIPs": addresses}}),
+            json!({"status": {"podIPs": of_pod}}),
+            json!({"status": {"addresses": of_node}}),
+        ] {
+            assert_eq!(dual_stack_addresses(&object).as_deref(), Some("10.0.0.2,fd00::2"));
+        }
+        assert_eq!(dual_stack_addresses(&json!({"spec": {"clusterIPs": ["10.0.0.2"]}})), None);
     }
 
     #[test]
