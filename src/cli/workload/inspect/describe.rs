@@ -209,9 +209,10 @@ fn pending_reasons(object: &Value) -> Vec<String> {
         why.push(format!("it is being deleted since {since}{held}"));
     }
     for condition in object["status"]["conditions"].as_array().into_iter().flatten() {
-        // For most conditions True is healthy; for pressure and failure conditions it is False.
+        // For most conditions True is healthy; for those that name a fault it is False.
         let kind = condition["type"].as_str().unwrap_or_default();
-        let bad = if kind.ends_with("Pressure") || kind.ends_with("Failure") { "True" } else { "False" };
+        let names_fault = ["Pressure", "Failure", "Problem", "Unavailable"].iter().any(|end| kind.ends_with(end));
+        let bad = if names_fault { "True" } else { "False" };
         let succeeded = object["status"]["phase"] == "Succeeded";
         if condition["status"] == bad && !succeeded {
             let text = |field: &str| condition[field].as_str().unwrap_or_default();
@@ -260,6 +261,11 @@ mod tests {
             {"type": "Ready", "status": "True"},
         ]}});
         assert!(pending_reasons(&node).is_empty());
+        let broken = json!({"status": {"conditions": [
+            {"type": "NetworkUnavailable", "status": "False"},
+            {"type": "PodNetworkProblem", "status": "True", "reason": "IPv6Unavailable"},
+        ]}});
+        assert_eq!(pending_reasons(&broken), ["PodNetworkProblem: IPv6Unavailable"]);
         let held = json!({"metadata": {"deletionTimestamp": "t", "finalizers": ["a", "b"]}});
         assert_eq!(pending_reasons(&held), ["it is being deleted since t; held by a, b"]);
         let done = json!({"status": {"phase": "Succeeded", "conditions": [{"type": "Ready", "status": "False"}]}});
