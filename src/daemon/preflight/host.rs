@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::command::Command;
 use kubelet::node::interfaces::InterfaceAddresses;
 use kubelet::runtime::docker::{DockerPreflightReport, DockerRuntime};
-use objects::ip::IpFamily;
+use objects::ip::{DualCidr, IpFamily};
 use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::http_proxy::HttpProxyRules;
 
@@ -96,6 +96,19 @@ pub(super) async fn kernel_parameters(findings: &mut PreflightFindings) {
         findings.error(PreflightCheck::Kernel, message);
     }
     sysctl(IP_FORWARD, findings);
+}
+
+/// Warns about a public IPv6 pod range, such as that of k3s's examples.
+pub(super) fn public_pod_range(pods: DualCidr, findings: &mut PreflightFindings) {
+    if let Some(ipnet::IpNet::V6(range)) = pods.secondary
+        && !range.addr().is_unique_local()
+    {
+        let message = format!(
+            "cluster-cidr {range} is public, so pods are not masqueraded: route it to the nodes and protect pods \
+             with NetworkPolicies, or create the cluster with a range in fd00::/8"
+        );
+        findings.warning(PreflightCheck::Network, message);
+    }
 }
 
 /// Checks what a node of a dual-stack cluster needs in addition.
@@ -258,4 +271,18 @@ pub(super) fn firewall_advice(firewall: &HostFirewall, ports: &[PortAndProtocol]
 
 async fn can_load(module: &str) -> bool {
     Command::new("modprobe", TIMEOUT).args(["--dry-run", module]).run().await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_public_ipv6_pod_range_gets_a_warning() {
+        for (ranges, count) in [("10.1.0.0/16", 0), ("10.1.0.0/16,fd00::/56", 0), ("10.1.0.0/16,2001:db8::/56", 1)] {
+            let mut findings = PreflightFindings::default();
+            public_pod_range(ranges.parse().expect("ranges"), &mut findings);
+            assert_eq!(findings.all().len(), count, "{ranges}");
+        }
+    }
 }

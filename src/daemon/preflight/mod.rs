@@ -33,6 +33,7 @@ pub fn check_init(
         findings.require(PreflightCheck::Service, systemd::check(&options.data_dir, foreground));
         host::check_master_ports(&settings, &mut findings);
         host::ranges_of_new_cluster(&settings, &mut findings)?;
+        host::public_pod_range(settings.cluster_cidr, &mut findings);
         let mut ports = host::master_ports(&settings);
         if options.node.is_some() {
             host::node(&settings, &mut findings).await;
