@@ -55,10 +55,13 @@ impl ProxyClient {
     pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPod>> {
         let link = self.0.as_ref()?;
         let labels = pod.metadata.labels.clone().unwrap_or_default();
-        let is_bound = record.status.as_ref().is_some_and(|status| {
+        let has_running_container = record.status.as_ref().is_some_and(|status| {
             let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
             containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
         });
+        // Until the proxy serves a host port, Docker relays its IPv6 clients past the NetworkPolicies. After a restart
+        // of the kubelet, only the status is known.
+        let is_bound = record.is_sandbox_running || has_running_container;
         // The host ports of a finished pod may already belong to another pod.
         let host_ports = podspec::host_ports(pod).filter(|_| !record.finished).map(|port| HostPortMapping {
             address: port.host_ip.parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
@@ -285,6 +288,20 @@ mod tests {
 
         proxy.assignment_applied();
         assert!(link.starting_pods.borrow().is_empty());
+    }
+
+    #[test]
+    fn host_ports_are_bound_once_the_sandbox_runs_and_before_any_container() {
+        let proxy = ProxyClient(Some(Arc::new(ProxyLink::default())));
+        let container = serde_json::json!({"name": "main", "ports": [{"containerPort": 80, "hostPort": 8080}]});
+        let pod = serde_json::json!({"metadata": {"uid": "a"}, "spec": {"containers": [container]}});
+        let pod: core::Pod = serde_json::from_value(pod).expect("a pod");
+        for is_sandbox_running in [false, true] {
+            let address = Some([10, 0, 0, 2].into());
+            let record = PodCheckpoint { address, is_sandbox_running, ..PodCheckpoint::default() };
+            let request = proxy.request_policies(&pod, &record).expect("a request");
+            assert_eq!(request.reported.host_ports[0].is_bound, is_sandbox_running);
+        }
     }
 
     #[test]

@@ -109,6 +109,9 @@ pub struct PodCheckpoint {
     /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
     #[serde(default, rename = "policed")]
     pub policies_enforced: bool,
+    /// Whether this process last saw the pod's sandbox running, and so holding the pod's host ports.
+    #[serde(skip)]
+    pub is_sandbox_running: bool,
     /// Namespace and labels of the pod, so that its policies stay enforced while it terminates after its object is
     /// gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -93,8 +93,10 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
     out.chain("nat-prerouting", &prerouting);
     // This follows Docker's translation of host ports, and stands in for it where Docker has no rules or has lost them.
     out.set("bound-host-ports", "type inet_proto . inet_service : verdict");
+    // Link-local addresses are included, because Docker would relay their clients past every NetworkPolicy.
+    let loopback = if ip == "ip" { "127.0.0.0/8" } else { "::1" };
     let to_host_port =
-        format!("{ip} daddr != {unroutable} fib daddr type local meta l4proto . th dport vmap @bound-host-ports");
+        format!("{ip} daddr != {loopback} fib daddr type local meta l4proto . th dport vmap @bound-host-ports");
     let host_ports = format!(
         r#"type nat hook prerouting priority -95
            iifname != "{prefix}n*" {to_host_port}"#
@@ -300,8 +302,7 @@ pub fn host_ports(network: &NodeNetworkConfig, pods: &LocalPods) -> NftablesFrag
                 // Docker would also relay between the families.
                 None => format!("{only}goto no-endpoints\n"),
             };
-            let serves_others = port.is_bound && target.is_some();
-            for map in std::iter::once("host-ports").chain(serves_others.then_some("bound-host-ports")) {
+            for map in std::iter::once("host-ports").chain(port.is_bound.then_some("bound-host-ports")) {
                 chains.entry((map, format!("{} . {}", port.protocol, port.host))).or_default().push_str(&rule);
             }
         }

@@ -328,7 +328,7 @@ impl PodWorker {
             && containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox());
         if let Some(pod) = desired.pod.as_ref().filter(|_| !is_status_final && !is_stopping) {
             self.report_status(pod, desired.desired_state, &containers, now).await;
-            // The proxy serves the host ports once the status shows a running container.
+            // The proxy serves the host ports only while the sandbox runs.
             self.context.proxy.announce(pod, &self.checkpoint);
         }
         self.sync_aliases(desired.pod.as_ref(), &containers, &plan).await;

@@ -31,8 +31,11 @@ impl PodWorker {
         })
     }
 
-    /// Takes a sandbox that already has containers as it is, and recovers its IPv6 address if the checkpoint lacks it.
+    /// Records whether a sandbox runs. Takes one that already has containers as it is, and recovers its IPv6 address if
+    /// the checkpoint lacks it.
     pub(super) async fn adopt_network(&mut self, containers: &[RuntimeContainer]) {
+        self.checkpoint.is_sandbox_running =
+            containers.iter().any(|one| one.is_sandbox() && one.state == RuntimeContainerState::Running);
         if self.knows_secondary_address {
             return;
         }
@@ -66,6 +69,7 @@ impl PodWorker {
         pod: &core::Pod,
         sandbox_id: &str,
     ) -> Result<(), ContainerStartFailure> {
+        self.checkpoint.is_sandbox_running = true;
         self.context.proxy.wait_for_policies(pod, &self.checkpoint).await.map_err(reported_as(NOT_READY))?;
         if self.configured_sandbox.as_deref() != Some(sandbox_id) {
             self.add_secondary_address(pod, sandbox_id).await.map_err(reported_as(NOT_READY))?;

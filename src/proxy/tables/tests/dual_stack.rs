@@ -107,6 +107,43 @@ fn link_local_multicast_fragments_and_unknown_sources_do_not_bypass_a_policy() {
 }
 
 #[test]
+fn other_machines_do_not_reach_dockers_relay_for_a_host_port_over_ipv6() {
+    let ran = isolated(async || {
+        let mut inputs = inputs();
+        for (name, host, has_ipv6) in [("2", 7002, false), ("3", 7003, true)] {
+            let pod = inputs.pods.get_mut(name).and_then(Arc::get_mut).unwrap();
+            let protocol = "tcp".into();
+            let port = rpc::link::HostPortMapping { protocol, address: None, host, container: 80, is_bound: true };
+            pod.host_ports.push(port);
+            pod.secondary_address = pod.secondary_address.filter(|_| has_ipv6);
+        }
+        start_node(&inputs).await;
+        let _relays = [TcpListener::bind("[::]:7002")?, TcpListener::bind("[::]:7003")?];
+        let _other_program = TcpListener::bind("[::]:7004")?;
+
+        // Off the bridge, the pod's namespace is another machine.
+        let node = format!("nsenter -t {} -n", nix::unistd::gettid());
+        let setup = format!(
+            "{node} ip link set pod9 nomaster
+             {node} ip address add 2001:db8::1/64 dev pod9 nodad; {node} ip address add fe80::7/64 dev pod9 nodad
+             ip address add 2001:db8::9/64 dev eth0 nodad"
+        );
+        let client = move || {
+            crate::bench::shell(&setup).unwrap();
+            let link = nix::net::if_::if_nametoindex("eth0").unwrap();
+            for (address, port) in [("2001:db8::1", 7002), ("fe80::7", 7003)] {
+                let target = |port| SocketAddr::V6(SocketAddrV6::new(address.parse().unwrap(), port, 0, link));
+                connect(target(7004));
+                assert!(TcpStream::connect_timeout(&target(port), TIMEOUT).is_err(), "{}", target(port));
+            }
+        };
+        in_dual_pod(9, client).await;
+        Ok(())
+    });
+    ran.unwrap();
+}
+
+#[test]
 fn a_node_port_exists_and_is_reserved_only_in_the_families_of_its_service() {
     let ran = isolated(async || {
         let held = tokio::sync::watch::Sender::new(NodePorts::new());
