@@ -234,10 +234,11 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
     let mut cluster = Fixture::new();
     let ports = Value::from_iter((1..=60).map(|port| json!({"port": port})));
     let affinity = json!({"clientIP": {"timeoutSeconds": 1}});
-    let spec = json!({"clusterIPs": ["10.96.0.5"], "ports": ports, "sessionAffinityConfig": affinity});
     let endpoints = Value::from_iter((1..=100).map(|last| json!({"addresses": [format!("10.0.0.{last}")]})));
     let names = ["a/s5", "a/s4", "a/s3", "a/s2", "a/s1", "b/s1"];
-    for name in names {
+    for (name, last) in names.into_iter().zip(5..) {
+        let address = format!("10.96.0.{last}");
+        let spec = json!({"clusterIPs": [address], "ports": ports, "sessionAffinityConfig": affinity});
         cluster.store("", "services", named(name, json!({"spec": spec})));
         let metadata = json!({"labels": {"kubernetes.io/service-name": &name[2..]}});
         let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
