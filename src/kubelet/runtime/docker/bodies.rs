@@ -178,11 +178,13 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
         sandbox.ports.iter().map(|p| (format!("{}/{}", p.container, p.protocol), p)).collect();
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for port in &sandbox.ports {
+        // By default Docker also listens on IPv6, and relays those clients from an address that no policy restricts.
+        let host_ip = if port.host_ip.is_empty() { "0.0.0.0" } else { &port.host_ip };
         bindings
             .entry(format!("{}/{}", port.container, port.protocol))
             .or_insert_with(|| Some(Vec::new()))
             .get_or_insert_with(Vec::new)
-            .push(PortBinding { host_ip: Some(port.host_ip.clone()), host_port: Some(port.host.to_string()) });
+            .push(PortBinding { host_ip: Some(host_ip.to_owned()), host_port: Some(port.host.to_string()) });
     }
     ContainerCreateBody {
         hostname: (!sandbox.hostname.is_empty()).then(|| sandbox.hostname.clone()),

@@ -35,6 +35,7 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
         ("/HostConfig/Runtime", json!("runsc")),
         ("/HostConfig/Sysctls/net.ipv4.tcp_syncookies", json!("1")),
         ("/HostConfig/PortBindings/80~1tcp/0/HostPort", json!("8080")),
+        ("/HostConfig/PortBindings/80~1tcp/0/HostIp", json!("0.0.0.0")),
         ("/HostConfig/Mounts/0/Source", json!("data")),
         ("/NetworkingConfig/EndpointsConfig/pods/IPAMConfig/IPv4Address", json!("10.1.0.5")),
     ] {
