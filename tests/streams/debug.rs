@@ -39,7 +39,7 @@ fn send_line(kubectl: &KubectlWithContext<'_>, arguments: &[&str], line: &[u8]) 
 
 fn into_a_pod(kubectl: &KubectlWithContext<'_>, name: &str) {
     // The debug container shares the target's processes and the pod's network.
-    let script = "cat /proc/1/cmdline; exec cat /proc/net/tcp";
+    let script = "cat /proc/1/cmdline; exec cat /proc/net/tcp*";
     let output = debug(kubectl, &["two", "--target=tools", "-c", name], script);
     assert!(output.contains("sleep 1000") && output.contains(":1F90"), "port 8080 is listened on: {output}");
     let end = format!("{{.status.ephemeralContainerStatuses[?(@.name==\"{name}\")].state.terminated.exitCode}}");
