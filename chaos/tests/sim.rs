@@ -27,6 +27,7 @@ const RUNS: &[&str] = &[
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
     "--seed 1 --duration 4s --pace 1 --nodes 24",
     "--seed 1 --duration 10s --pace 1 --nodes 0 --faults sick-master",
+    "--seed 1 --duration 10s --pace 1 --nodes 0 --faults damaged-state",
 ];
 /// The workloads that only `CONTROLLER_RUNS` and the traced run include, because they add time and cover no fault.
 const CONTROLLERS: &str = "statefulsets,daemonsets,jobs";
