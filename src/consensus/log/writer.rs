@@ -100,6 +100,7 @@ struct GroupCommit {
     writes: Vec<DatabaseWriteOp>,
     bytes: usize,
     sync: bool,
+    has_vote: bool,
     last: Option<LogId>,
     flushed: Vec<IOFlushed<RaftTypes>>,
     done: Vec<WriteResultSender>,
@@ -150,10 +151,14 @@ impl LogWriter {
             }
             let stop = group.stop;
             let is_synced = group.sync;
+            let has_vote = group.has_vote;
             let written = self.write(group);
             pause(sync_delay).await;
             if is_synced {
                 self.disk.log.record_sync();
+            }
+            if has_vote {
+                self.disk.log.record_vote();
             }
             if let Some(written) = written {
                 written.notify();
@@ -295,6 +300,7 @@ impl GroupCommit {
                 self.writes.push(DatabaseWriteOp::Put(VOTE_KEY.to_vec(), bytes.into()));
                 self.done.push(done);
                 self.sync = true;
+                self.has_vote = true;
             }
             WriteJob::Purge { upto, done } => {
                 self.writes.push(DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));

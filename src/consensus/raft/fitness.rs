@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::RaftMemberHandle;
 use crate::raft::leadership::LastLeaderContact;
 use crate::raft::starvation::TimerDelays;
-use crate::raft::timers::AdaptiveTimers;
+use crate::raft::timers::{AdaptiveTimers, RESPONSE_TIMEOUT};
 use crate::raft::wire::FitnessReport;
 use crate::state_machine::PublishedState;
 use crate::storage::disk_space::DiskMonitor;
@@ -33,6 +33,9 @@ const APPLY_LIMIT: Duration = Duration::from_secs(3);
 const MIN_SPEEDUP: u32 = 4;
 /// The number of syncs that a flush of the state counts as when disks are compared.
 const SYNCS_PER_FLUSH: u32 = 10;
+/// The number of syncs that may lie between two steps of an election: a voter syncs its vote and the winner its
+/// victory, and each may first wait for a write in flight.
+const SYNCS_PER_ELECTION_STEP: u32 = 4;
 /// A member is cut off after this long without a confirmed leader, or after three election timeouts if that is longer.
 const ISOLATION_LIMIT: Duration = Duration::from_secs(3);
 /// Time after a hand-over during which a member starts no other, and leaves elections to the other members.
@@ -90,6 +93,8 @@ pub struct Observations {
     /// When this member last led, or else when it started.
     led_at: Instant,
     handed_over_at: Option<Instant>,
+    /// When a transfer of leadership to another member last began.
+    transfer_at: Option<Instant>,
     unreachable_at: Option<Instant>,
     /// The term and the peer address of a leader that this member cannot reach.
     unreachable_leader: Option<(Term, String)>,
@@ -103,6 +108,7 @@ impl Default for Observations {
             may_lead: true,
             led_at: Instant::now(),
             handed_over_at: None,
+            transfer_at: None,
             unreachable_at: None,
             unreachable_leader: None,
             timer_delays: TimerDelays::default(),
@@ -153,6 +159,28 @@ impl Fitness {
     /// they may be unfit too, or lack entries that it has.
     pub fn abstains(&self) -> bool {
         (!self.is_fit() || self.has_just_handed_over()) && !self.is_cut_off()
+    }
+
+    /// Returns whether the election in which this member last voted may still be waiting for disks. Another campaign
+    /// would cancel it, and take as long itself.
+    pub fn is_election_pending(&self) -> bool {
+        self.disk.log.voted_at().is_some_and(|at| at.elapsed() < self.election_step_timeout())
+    }
+
+    /// Returns whether the target of a transfer may still be waiting for its disk.
+    pub fn is_transfer_pending(&self) -> bool {
+        let transfer_at = self.observed.lock().transfer_at;
+        transfer_at.is_some_and(|at| at.elapsed() < self.election_step_timeout())
+    }
+
+    /// Returns how long one step of an election can take on disks like this member's.
+    fn election_step_timeout(&self) -> Duration {
+        RESPONSE_TIMEOUT.min(SYNCS_PER_ELECTION_STEP * self.disk.log.expected_sync())
+    }
+
+    /// Records that another member was asked to take over leadership.
+    pub fn record_transfer(&self) {
+        self.observed.lock().transfer_at = Some(Instant::now());
     }
 
     fn is_cut_off(&self) -> bool {

@@ -259,12 +259,12 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
     async fn vote(
         &mut self,
         request: VoteRequest<RaftTypes>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
-        // A vote waits for the peer's disk, so it is not a round-trip sample.
+        // A vote waits for the peer's disk, so it is not a round-trip sample, and may outlast the election timeout.
         self.timers.begin_call(self.to.id);
         let call = self.transport.vote(&self.to, wire::encode_vote(&request, false));
-        let response = self.with_timeout(self.timeout(&option), call).await?;
+        let response = self.with_timeout(RESPONSE_TIMEOUT, call).await?;
         wire::decode_vote_response(response).map_err(malformed)
     }
 
@@ -275,6 +275,9 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
         if self.fitness.abstains() {
             return Err(unreachable("this member leaves the election to healthier members"));
+        }
+        if self.fitness.is_election_pending() || self.fitness.is_transfer_pending() {
+            return Err(unreachable("an election is waiting for slow disks"));
         }
         self.timers.record_candidacy(CandidateRank::from_request(&request));
         let transport = self.transport.clone();
@@ -306,6 +309,7 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         request: TransferLeaderRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
+        self.fitness.record_transfer();
         let call = self.transport.transfer_leader(&self.to, wire::encode_transfer(&request));
         self.with_timeout(RESPONSE_TIMEOUT, call).await?;
         Ok(Ok(()))

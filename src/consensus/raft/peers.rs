@@ -65,7 +65,12 @@ impl RaftPeerService {
             return Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&denial)));
         }
         let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
-        Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&response.map_err(fatal)?)))
+        let response = response.map_err(fatal)?;
+        // The caller may have a faster disk. This check comes last, because the request may have waited behind a vote.
+        if pre_vote && response.vote_granted && inner.fitness.is_election_pending() {
+            return Err(Status::failed_precondition(format!("member {} awaits the result of an election", inner.id)));
+        }
+        Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&response)))
     }
 
     /// Handles a heartbeat. openraft responds only when all earlier entries are synced, but a slow disk must not cost
@@ -226,7 +231,9 @@ impl RaftPeerService {
         let request = wire::decode_transfer(body).map_err(malformed)?;
         self.ensure_available()?;
         let inner = self.0.current();
-        if *request.to_node_id() == inner.id && !inner.fitness.is_fit() {
+        if *request.to_node_id() != inner.id {
+            inner.fitness.record_transfer();
+        } else if !inner.fitness.is_fit() {
             return Err(Status::failed_precondition(format!("member {} is not healthy enough to lead", inner.id)));
         }
         let outcome =

@@ -10,14 +10,15 @@ use crate::storage::RaftDatabaseKind;
 
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// Starts three voters, of which member 1 leads.
-async fn three() -> RaftTestCluster {
+/// Starts this many voters, of which member 1 leads.
+async fn voters(count: u64) -> RaftTestCluster {
     let mut cluster = RaftTestCluster::new(TestDisk::Tasks);
     cluster.tune = |config| (config.heartbeat_ms, config.election_ms_min, config.election_ms_max) = (75, 150, 200);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
-    cluster.join(2).await;
-    cluster.join(3).await;
+    for id in 2..=count {
+        cluster.join(id).await;
+    }
 
     sleep(MAX_PAUSE).await;
     assert_eq!(cluster.leader().await, 1);
@@ -46,7 +47,7 @@ fn term(cluster: &RaftTestCluster) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_with_a_hung_disk_hands_over_and_leads_again_only_after_recovery() {
-    let cluster = three().await;
+    let cluster = voters(3).await;
     cluster.sims[&1].set_hung(true);
     let pause = load(&cluster).await;
     assert!(pause < Duration::from_secs(3), "{pause:?}");
@@ -63,7 +64,7 @@ async fn a_leader_with_a_hung_disk_hands_over_and_leads_again_only_after_recover
 #[tokio::test(start_paused = true)]
 async fn an_idle_leader_finds_its_hung_slow_or_failed_disk() {
     for fault in ["hung", "slow", "failed"] {
-        let cluster = three().await;
+        let cluster = voters(3).await;
         match fault {
             "hung" => cluster.sims[&1].set_hung(true),
             "slow" => cluster.sims[&1].set_sync_latency(Duration::from_secs(2)),
@@ -80,7 +81,7 @@ async fn an_idle_leader_finds_its_hung_slow_or_failed_disk() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_with_a_hung_disk_delays_no_write_and_stops_taking_entries() {
-    let cluster = three().await;
+    let cluster = voters(3).await;
     let before = term(&cluster);
     let last_index = async || cluster.members[&3].status().await.expect("status").last_log_index;
     cluster.sims[&3].set_hung(true);
@@ -97,7 +98,7 @@ async fn a_follower_with_a_hung_disk_delays_no_write_and_stops_taking_entries() 
 
 #[tokio::test(start_paused = true)]
 async fn disks_that_are_all_slow_or_all_hung_cause_no_election() {
-    let cluster = three().await;
+    let cluster = voters(3).await;
     let before = term(&cluster);
 
     cluster.sims.values().for_each(|disk| disk.set_hung(true));
@@ -112,11 +113,87 @@ async fn disks_that_are_all_slow_or_all_hung_cause_no_election() {
     assert_eq!(term(&cluster), before);
 }
 
+/// Starts one voter for each sync latency, in milliseconds. Member 1 leads.
+async fn with_sync_latencies(seed: u64, latencies: &[u64]) -> RaftTestCluster {
+    crate::seed_thread(seed);
+    let cluster = voters(latencies.len() as u64).await;
+    for (id, latency) in (1..).zip(latencies) {
+        cluster.sims[&id].set_sync_latency(Duration::from_millis(*latency));
+    }
+
+    // Each seed meets the probes of the disks in another phase.
+    sleep(MAX_PAUSE + Duration::from_millis(seed * 700)).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failover_between_slow_disks_takes_one_election() {
+    let cases: [&[u64]; 7] = [&[100; 3], &[300; 3], &[900; 3], &[2000; 3], &[1, 1, 600], &[1, 900, 200], &[300; 5]];
+    for latencies in cases {
+        for seed in 0..4 {
+            let case = format!("{latencies:?}, seed {seed}");
+            let mut cluster = with_sync_latencies(seed, latencies).await;
+            let slowest = Duration::from_millis(*latencies.iter().max().expect("a member"));
+
+            cluster.kill(1).await;
+            let killed_at = Instant::now();
+            cluster.leader().await;
+            let took = killed_at.elapsed();
+            assert!(took < Duration::from_secs(1) + 5 * slowest, "{case}: {took:?}");
+
+            accepted(cluster.replica(2).propose(put("thing", "x")).await);
+            sleep(MAX_PAUSE).await;
+            assert_eq!(term(&cluster), 2, "{case}");
+            for id in 2..=latencies.len() as u64 {
+                cluster.kill(id).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_with_slow_disks_elect_a_leader_after_all_have_restarted() {
+    for seed in 0..4 {
+        let mut cluster = with_sync_latencies(seed, &[400; 3]).await;
+        for id in 1..=3 {
+            cluster.kill(id).await;
+        }
+        for id in 1..=3 {
+            cluster.start(id).await.expect("starts");
+        }
+
+        let started = Instant::now();
+        cluster.leader().await;
+        assert!(started.elapsed() < MAX_PAUSE, "seed {seed}: {:?}", started.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_between_slow_disks_takes_one_election() {
+    for (seed, latency) in (0..).zip([100, 200, 400, 600]) {
+        let cluster = with_sync_latencies(seed, &[latency; 3]).await;
+        for (to, is_writing) in [(2, false), (3, true), (1, false), (3, true)] {
+            let case = format!("{latency} ms, to member {to}");
+            let before = term(&cluster);
+            let replica = cluster.replica(to);
+            let write = is_writing.then(|| tokio::spawn(async move { replica.propose(put("thing", "x")).await }));
+            sleep(Duration::from_millis(10)).await;
+
+            cluster.members[&2].request_leader_transfer(to).await.expect(&case);
+            sleep(MAX_PAUSE).await;
+            assert_eq!((cluster.leader().await, term(&cluster)), (to, before + 1), "{case}");
+            if let Some(write) = write {
+                accepted(write.await.expect("no panic"));
+            }
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_peer_port_that_is_blocked_in_one_direction_does_not_stop_writes() {
     for (sick, is_inbound) in [(1, true), (1, false), (3, true), (3, false)] {
         let case = format!("member {sick}, inbound: {is_inbound}");
-        let cluster = three().await;
+        let cluster = voters(3).await;
         let others = (1..=3).filter(|id| *id != sick);
         cluster.net.set_blocked(others.map(|id| if is_inbound { (id, sick) } else { (sick, id) }).collect());
 
@@ -134,7 +211,7 @@ async fn a_peer_port_that_is_blocked_in_one_direction_does_not_stop_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_may_not_lead_does_so_only_if_no_other_can() {
-    let mut cluster = three().await;
+    let mut cluster = voters(3).await;
     cluster.members[&1].set_may_lead(false);
     cluster.members[&2].set_may_lead(false);
     sleep(MAX_PAUSE).await;
