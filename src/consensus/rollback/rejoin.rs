@@ -115,13 +115,20 @@ impl Rejoin {
         let own = self.guard.id;
         let mut membership = self.membership();
         let mut witnesses = BTreeMap::new();
+        // A voter that does not respond may be a candidate that still counts a vote which this member has forgotten.
+        let campaigns_end = Instant::now() + RESPONSE_TIMEOUT;
         loop {
+            let needs_all = Instant::now() < campaigns_end;
             let responses = self.ask_all(&membership).await;
             for response in responses {
                 witnesses.insert(response.member, response.witness);
                 if let Some(newer) = response.membership.filter(|theirs| theirs.log_id() > membership.log_id()) {
                     membership = newer;
                 }
+            }
+
+            if needs_all && membership.voter_ids().any(|id| id != own && !witnesses.contains_key(&id)) {
+                witnesses.clear();
             }
 
             // A member with an empty log knows nobody to ask, and must be replaced.

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{TEST_TIMEOUT, accepted, key, put};
 use super::{RaftTestCluster, TestDisk};
+use crate::raft::timers::RESPONSE_TIMEOUT;
 use crate::raft::types::{RaftTypes, RaftVote, log_id};
 use crate::raft::wire;
 use crate::rollback::report::{Acknowledged, Report};
@@ -62,6 +63,23 @@ async fn a_rolled_back_member_catches_up_and_leads_again() {
         }
         cluster.members[&victim].request_leader_transfer(victim).await.expect("leads");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rolled_back_member_outwaits_the_campaign_of_a_silent_voter() {
+    let mut cluster = RaftTestCluster::with_voters(5, TestDisk::Tasks).await;
+    cluster.write_and_settle("early").await;
+    let image = cluster.sims[&2].image();
+    cluster.write_and_settle("late").await;
+
+    cluster.kill(5).await;
+    cluster.power_off(2).await;
+    cluster.sims.insert(2, image);
+    let started = Instant::now();
+    cluster.start(2).await.expect("starts");
+
+    cluster.heals_with("late").await;
+    assert!(started.elapsed() >= RESPONSE_TIMEOUT, "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
