@@ -164,7 +164,10 @@ impl Fitness {
     /// Returns whether the election in which this member last voted may still be waiting for disks. Another campaign
     /// would cancel it, and take as long itself.
     pub fn is_election_pending(&self) -> bool {
-        self.disk.log.voted_at().is_some_and(|at| at.elapsed() < self.election_step_timeout())
+        let Some(voted_at) = self.disk.log.voted_at() else { return false };
+        let has_led = self.observed.lock().led_at > voted_at;
+        let has_followed = self.contact.age().is_some_and(|age| age < voted_at.elapsed());
+        !has_led && !has_followed && voted_at.elapsed() < self.election_step_timeout()
     }
 
     /// Returns whether the target of a transfer may still be waiting for its disk.

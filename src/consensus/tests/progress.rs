@@ -152,6 +152,19 @@ async fn a_failover_between_slow_disks_takes_one_election() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_finished_election_on_slow_disks_does_not_delay_the_next() {
+    let mut cluster = with_sync_latencies(0, &[1, 1, 900]).await;
+    cluster.members[&1].transfer_leader(2).await.expect("a transfer");
+    cluster.wait_for_leadership(3, "follows member 2", |leadership| leadership.leader == Some(2)).await;
+    sleep(Duration::from_secs(1)).await;
+
+    cluster.kill(2).await;
+    let killed_at = Instant::now();
+    cluster.wait_for_leadership(1, "a new term begins", |leadership| leadership.term > 2).await;
+    assert!(killed_at.elapsed() < Duration::from_secs(2), "{:?}", killed_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_with_slow_disks_elect_a_leader_after_all_have_restarted() {
     for seed in 0..4 {
         let mut cluster = with_sync_latencies(seed, &[400; 3]).await;
