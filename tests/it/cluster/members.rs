@@ -14,6 +14,14 @@ fn status(local: &LocalTestCluster) -> serde_json::Value {
     serde_json::from_str(&local.ok(&["cluster", "status", "-o", "json"])).expect("JSON")
 }
 
+/// Returns the first status without problems.
+fn wait_until_healthy(local: &LocalTestCluster) -> serde_json::Value {
+    eventually("nothing is wrong", || {
+        let status = status(local);
+        if status["problems"] == serde_json::json!([]) { Ok(status) } else { Err(status.to_string()) }
+    })
+}
+
 fn member<'a>(status: &'a serde_json::Value, name: &str) -> Option<&'a serde_json::Value> {
     status["members"].as_array().expect("members").iter().find(|member| member["name"] == name)
 }
@@ -47,7 +55,8 @@ async fn leadership_moves_a_lost_database_is_replaced_and_a_master_is_removed() 
         api.create(&PostParams::default(), &config_map(&format!("kept-{number}"), "1")).await.expect("create");
     }
 
-    // A running master cannot be replaced, either locally or from another machine.
+    // A healthy master cannot be replaced, either locally or from another machine. One with a slow disk can.
+    wait_until_healthy(&local);
     let rejected = replace(&local, "master-2", &[]);
     assert!(!rejected.status.success());
     assert!(text(&rejected.stderr).contains("is running and healthy"), "{}", text(&rejected.stderr));
@@ -129,10 +138,7 @@ fn up_replaces_a_master_whose_data_dir_is_gone() {
     let error = local.fails(&["local", "start", &victim]);
     assert!(error.contains("has no data any more") && error.contains("hactl local up --dir"), "{error}");
     local.ok(&["local", "up"]);
-    let after = eventually("nothing is wrong", || {
-        let status = status(&local);
-        if status["problems"] == serde_json::json!([]) { Ok(status) } else { Err(status.to_string()) }
-    });
+    let after = wait_until_healthy(&local);
     assert_eq!(after["members"].as_array().map(Vec::len), Some(3), "{after}");
     assert_ne!(member(&after, &victim).expect("listed")["id"], before, "under an id of its own");
 }
