@@ -11,6 +11,7 @@
 # make test-plug        pull the plug on each machine and measure what visitors notice (chaos/README.md); FILTER selects trials
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
+# make test-recovery   take nodes and masters through long series of faults, restarts and restores (docs/internals/testing.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, also with IPv6, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (docs/internals/testing.md)
 # make test-peers   run Prometheus, kube-scheduler, client-go and the ACME CA Pebble against a cluster (docs/internals/testing.md)
@@ -44,7 +45,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-LONG_TESTS = test-install test-backup test-stability test-plug test-matrix test-upgrade test-hosts test-operators test-peers test-applications test-wireguard test-simulation
+LONG_TESTS = test-install test-backup test-stability test-plug test-matrix test-upgrade test-recovery test-hosts test-operators test-peers test-applications test-wireguard test-simulation
 .PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
@@ -125,6 +126,10 @@ test-upgrade: test-programs
 
 # Debian unstable changes daily, so `make test` does not use its Docker.
 test-stability test-upgrade: export HACTL_NEWER_DOCKER = 1
+
+# A wrong clock needs a dynamically linked binary, so this ignores BINARY.
+test-recovery: rocksdb
+	$(CARGO_TEST) --test e2e -- --ignored kubelet::faults:: network::restarts:: cluster::disaster_recovery:: cluster::multi_machine::
 
 test-hosts: rocksdb
 	$(LONG_E2E) hosts::

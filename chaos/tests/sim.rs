@@ -139,13 +139,14 @@ fn a_hung_disk_and_a_rollback_are_deterministic() {
 /// Each injected bug is detected by its recorded seed, which passes without the bug. A checker that has never failed
 /// proves nothing.
 #[test]
+#[ignore = "takes minutes; `make test-simulation` runs it"]
 fn injected_bugs_are_detected() {
     // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
     assert_succeeds("mutants --seeds 20 --jobs 2");
 }
 
 #[test]
-#[ignore = "repeats a short test with more seeds; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-simulation` runs it"]
 fn drills_detect_their_injected_bugs_with_every_seed() {
     for mutant in mutants::ALL {
         let Some(drill) = mutant.drill else { continue };

@@ -43,12 +43,12 @@ macro_rules! for_each_provider {
 
 for_each_provider!(
     the_contract_holds_with_a_flaky_api,
+    #[ignore = "run by `make test-simulation`"]
     a_leader_may_die_at_any_call,
     #[ignore = "run by `make test-simulation`"]
     a_leader_may_die_at_any_call_with_a_flaky_api,
-    an_idle_cluster_makes_few_api_calls,
     #[ignore = "run by `make test-simulation`"]
-    a_large_idle_cluster_makes_few_api_calls,
+    an_idle_cluster_makes_few_api_calls,
     resources_of_other_owners_are_not_modified,
     api_errors_are_reported_with_advice,
     only_a_live_instance_of_the_cluster_proves_its_identity
@@ -175,18 +175,10 @@ fn outline(shown: Value) -> Value {
     json!([kinds, ports, Vec::from_iter(holders.map(|(name, _)| name))])
 }
 
-async fn an_idle_cluster_makes_few_api_calls(rig: Fixture) {
-    check_idle_hour(rig, 10).await;
-}
-
-async fn a_large_idle_cluster_makes_few_api_calls(rig: Fixture) {
-    check_idle_hour(rig, 100).await;
-}
-
-/// Counts the API calls of an idle cluster with `size` nodes, their routes and a load balancer. Then checks that the
+/// Counts the API calls of an idle cluster with 100 nodes, their routes and a load balancer. Then checks that the
 /// load balancer is restored after an external deletion.
-async fn check_idle_hour(mut rig: Fixture, size: u32) {
-    let (_, nodes) = rig.provision(size).await;
+async fn an_idle_cluster_makes_few_api_calls(mut rig: Fixture) {
+    let (_, nodes) = rig.provision(100).await;
     for (number, node) in nodes.iter().enumerate() {
         rig.create(
             "nodes",
