@@ -152,6 +152,7 @@ test-simulation: test-programs
 	$(CHAOS) sim --seeds 20 --duration 60s --jobs 2 --faults sick-master,kill,power,halves,transfer,snapshot,relieve
 	$(CARGO_TEST) --test sim -- --ignored
 	$(CARGO_TEST) --lib --test systemd --test clouds -- --ignored
+	PROPTEST_CASES=64 $(CARGO_TEST) --lib -- controllers:: scheduler::
 	HACTL_EVERY_STEP=1 $(CARGO_TEST) --test it killed_at_any_step
 
 TARGET ?= json

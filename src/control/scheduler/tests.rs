@@ -492,7 +492,7 @@ fn tolerating_a_failed_node_is_not_advised() {
 }
 
 proptest::proptest! {
-    #![proptest_config(proptest::test_runner::Config::with_cases(48))]
+    #![proptest_config(proptest::test_runner::Config::with_cases(12))]
     /// `explain` rebuilds its cache from the state, so it checks the cache that the scheduler has derived from events.
     #[test]
     fn no_pod_waits_that_would_fit_and_no_node_is_overfilled(steps in proptest::collection::vec(0..usize::MAX, 60)) {

@@ -130,7 +130,7 @@ fn run_one(world: &mut ControllerTestHarness, queued: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
     #[test]
     fn the_cluster_converges(steps in proptest::collection::vec(step(), 1..40)) {

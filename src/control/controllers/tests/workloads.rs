@@ -246,7 +246,7 @@ fn a_daemon_set_follows_nodes_and_rolls_within_its_limits() {
 }
 
 proptest::proptest! {
-    #![proptest_config(proptest::test_runner::Config::with_cases(64))]
+    #![proptest_config(proptest::test_runner::Config::with_cases(12))]
     #[test]
     fn no_pod_is_too_many_or_too_few_whenever_leaders_die(kind in 0..5_usize, steps in proptest::collection::vec(0..usize::MAX, 60)) {
         let mut world = ControllerTestHarness::with_nodes(3);

@@ -259,7 +259,7 @@ fn available_and_total(world: &ControllerTestHarness) -> (i64, i64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
     /// The limits hold for any interleaving of controllers, the scheduler and kubelets.
     #[test]

@@ -102,7 +102,7 @@ fn the_pods_of_a_deleted_job_lose_their_finalizer() {
 }
 
 proptest::proptest! {
-    #![proptest_config(proptest::test_runner::Config::with_cases(48))]
+    #![proptest_config(proptest::test_runner::Config::with_cases(12))]
     #[test]
     fn each_index_succeeds_once_and_each_pod_is_counted_whoever_dies(
         per_index: bool,
