@@ -76,6 +76,19 @@ impl Allocator {
         self.allocations.push(allocation);
     }
 
+    /// Takes the unhealthy devices from the containers that never run together with the container of `key`, which is
+    /// about to start. Otherwise the pod would hold both a device that recovers and its replacement.
+    pub fn release_unhealthy(&mut self, pod: &core::Pod, key: &AllocationKey, healthy: &DeviceIds) {
+        for other in self.allocations.iter_mut().filter(|other| other.key.resource == key.resource) {
+            let is_idle =
+                other.key.pod_uid == key.pod_uid && run_in_sequence(pod, &other.key.container, &key.container);
+            if is_idle && !other.ids.is_subset(healthy) {
+                other.ids.retain(|id| healthy.contains(id));
+                other.sandbox_id = None;
+            }
+        }
+    }
+
     /// Frees the devices of the pods that neither run nor are in `active_pods`, which may still start containers.
     /// Restores from the containers' labels what a lost checkpoint held.
     pub fn reconcile(&mut self, mut active_pods: BTreeSet<String>, containers: &[RuntimeContainer]) {

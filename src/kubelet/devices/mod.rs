@@ -240,6 +240,7 @@ impl DeviceManager {
         let mut checkpoint = self.checkpoint.lock().await;
         let current = self.registry.get(&key.resource).ok_or(DeviceError::NotRegistered)?;
         let ids = checkpoint.allocator.candidates(pod, &key, count, &current.healthy)?.choose(count, &preferred);
+        checkpoint.allocator.release_unhealthy(pod, &key, &current.healthy);
         let allocation = Allocation { key, ids, sandbox_id: None, edits: Default::default() };
         checkpoint.allocator.insert(allocation.clone());
         Ok(allocation)

@@ -160,6 +160,24 @@ async fn the_devices_of_init_containers_are_reused_and_those_of_sidecars_are_not
 }
 
 #[tokio::test]
+async fn an_init_container_does_not_keep_a_device_that_was_replaced() {
+    let mut node = Node::new();
+    let plugin = node.run_plugin("a b", false).await;
+    let pod = pod("p", json!([container("init", 1)]), 1);
+    assert_eq!(node.configure(&pod, "init", "s").await, "a");
+    assert_eq!(node.configure(&pod, "main", "s").await, "a");
+
+    plugin.devices.send_replace("!a b".into());
+    node.wait_for(2, 1).await;
+    assert_eq!(node.configure(&pod, "main", "s").await, "b");
+
+    plugin.devices.send_replace("a b".into());
+    node.wait_for(2, 2).await;
+    assert_eq!(node.start("q", "s").await, "a");
+    assert_eq!(node.configure(&pod, "init", "rebooted").await, "b");
+}
+
+#[tokio::test]
 async fn a_plugin_of_the_watcher_gets_its_optional_calls() {
     let mut node = Node::new();
     let plugin = FakePlugin::new("a b c", true);
