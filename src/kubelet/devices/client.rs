@@ -121,6 +121,10 @@ pub fn watch(socket: PathBuf) -> Updates {
     updates.boxed()
 }
 
+fn list_error(code: Code, message: &str) -> DeviceError {
+    DeviceError::Call("ListAndWatch", CallError { code, message: message.into() })
+}
+
 struct DeviceWatch {
     plugin: Plugin,
     lists: Option<Streaming<api::ListAndWatchResponse>>,
@@ -129,18 +133,20 @@ struct DeviceWatch {
 
 impl DeviceWatch {
     async fn receive(&mut self) -> Result<Plugin, DeviceError> {
-        let mut lists = match self.lists.take() {
-            Some(lists) => {
-                tokio::time::sleep(LIST_INTERVAL).await;
-                lists
-            }
-            None => self.connect().await?,
-        };
+        if let Some(lists) = self.lists.take() {
+            tokio::time::sleep(LIST_INTERVAL).await;
+            return self.next_list(lists).await;
+        }
 
-        let failed =
-            |code: Code, message: &str| DeviceError::Call("ListAndWatch", CallError { code, message: message.into() });
-        let list = lists.message().await.map_err(|status| failed(status.code(), status.message()))?;
-        let list = list.ok_or_else(|| failed(Code::Unavailable, "the plugin has ended the stream"))?;
+        // Only the first list has a timeout, because later ones report changes.
+        let lists = self.connect().await?;
+        let first = tokio::time::timeout(CALL_TIMEOUT, self.next_list(lists)).await;
+        first.map_err(|_| list_error(Code::DeadlineExceeded, "the plugin has sent no list of devices"))?
+    }
+
+    async fn next_list(&mut self, mut lists: Streaming<api::ListAndWatchResponse>) -> Result<Plugin, DeviceError> {
+        let list = lists.message().await.map_err(|status| list_error(status.code(), status.message()))?;
+        let list = list.ok_or_else(|| list_error(Code::Unavailable, "the plugin has ended the stream"))?;
         self.lists = Some(lists);
         self.plugin.with_devices(&list.devices)
     }

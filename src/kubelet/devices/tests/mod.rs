@@ -216,6 +216,25 @@ async fn a_faulty_plugin_fails_only_the_containers_that_need_a_call() {
 }
 
 #[tokio::test]
+async fn a_plugin_that_never_lists_its_devices_fails() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let socket = dir.path().join("fuse.sock");
+    let plugin = FakePlugin::new("silent", false);
+    let _server = plugin.serve(&socket);
+
+    let meanwhile = async {
+        plugin.calls.subscribe().wait_for(|calls| !calls.is_empty()).await.expect("called");
+        // The response's headers must arrive before the clock jumps.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::pause();
+    };
+    let mut updates = client::watch(socket);
+    let (update, ()) = tokio::join!(tokio::time::timeout(2 * TIMEOUT, updates.next()), meanwhile);
+    let error = update.expect("an update in time").and_then(Result::err).expect("an error");
+    assert_contains(error.to_string(), "ListAndWatch failed");
+}
+
+#[tokio::test]
 async fn a_client_may_send_a_path_as_its_authority() {
     let mut node = Node::new();
     node.run_plugin("a", false).await;

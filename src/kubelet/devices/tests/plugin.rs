@@ -25,6 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 type CallResult<T> = Result<Response<T>, Status>;
 
 /// `Allocate` never responds for the device `hangs`, and sends an empty response for the device `empty`.
+/// With only the device `silent`, `ListAndWatch` sends no list.
 pub struct FakePlugin {
     options: api::DevicePluginOptions,
     /// The IDs of the devices, separated by spaces. A leading `!` marks an unhealthy one.
@@ -95,6 +96,10 @@ impl DevicePlugin for FakePlugin {
 
     async fn list_and_watch(&self, request: Request<api::Empty>) -> CallResult<Self::ListAndWatchStream> {
         assert!(request.metadata().get("grpc-timeout").is_none(), "the stream must have no deadline");
+        if *self.devices.borrow() == "silent" {
+            self.record("ListAndWatch", &[]);
+            return Ok(Response::new(futures::stream::pending().boxed()));
+        }
         Ok(Response::new(WatchStream::new(self.devices.subscribe()).map(list).map(Ok::<_, Status>).boxed()))
     }
 
