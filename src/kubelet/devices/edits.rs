@@ -18,7 +18,8 @@ const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerEdits {
-    env: BTreeMap<String, String>,
+    /// The names and values of environment variables.
+    pub env: BTreeMap<String, String>,
     mounts: Vec<ContainerMount>,
     devices: Vec<ContainerDevice>,
     cdi_devices: BTreeSet<String>,
@@ -75,17 +76,11 @@ impl ContainerEdits {
         Ok(edits)
     }
 
-    /// Adds the edits to a container. The variables and paths that it already has take precedence.
+    /// Adds the mounts and devices to a container. The paths that it already has take precedence.
     pub fn apply(self, config: &mut ContainerConfig) {
         // Some plugins describe each device in both ways, for runtimes without CDI.
         config.requires_cdi |= !self.cdi_devices.is_empty() && self.devices.is_empty();
         config.cdi_devices.extend(self.cdi_devices);
-
-        let mut env = self.env;
-        for (name, _) in config.env.iter().filter_map(|variable| variable.split_once('=')) {
-            env.remove(name);
-        }
-        config.env.extend(env.into_iter().map(|(name, value)| format!("{name}={value}")));
 
         for mount in self.mounts {
             if config.mounts.iter().all(|other| Path::new(&other.target) != Path::new(&mount.target)) {

@@ -68,6 +68,31 @@ pub fn requests(container: &core::Container) -> BTreeMap<String, usize> {
     requests
 }
 
+/// The devices of one container, with what their plugins add to it.
+#[derive(Default)]
+pub struct Devices {
+    allocations: Vec<Allocation>,
+}
+
+impl Devices {
+    /// Returns the names and values of the plugins' environment variables.
+    pub fn variables(&self) -> BTreeMap<String, String> {
+        self.allocations.iter().flat_map(|allocation| allocation.edits.env.clone()).collect()
+    }
+
+    /// Adds everything but the variables to the container's configuration.
+    pub fn apply(self, config: &mut ContainerConfig) {
+        let mut ids = BTreeMap::new();
+        for allocation in self.allocations {
+            allocation.edits.apply(config);
+            ids.insert(allocation.key.resource, allocation.ids);
+        }
+        if !ids.is_empty() {
+            config.labels.insert(label::DEVICES.to_owned(), serde_json::json!(ids).to_string());
+        }
+    }
+}
+
 /// Follows a node's device plugins and allocates their devices.
 pub struct DeviceManager {
     runtime: Arc<dyn RuntimeService>,
@@ -154,43 +179,36 @@ impl DeviceManager {
         }
     }
 
-    /// Allocates the devices of a container that is about to be created, and adds them to its configuration.
+    /// Allocates the devices of a container that is about to be created in the sandbox with this ID.
     ///
     /// # Errors
     /// Fails if a plugin is missing or fails, if too few devices are available, or if the checkpoint cannot be written.
-    pub async fn configure(
+    pub async fn allocate(
         &self,
         pod: &core::Pod,
         container: &core::Container,
-        config: &mut ContainerConfig,
-    ) -> Result<(), AllocationError> {
-        let mut devices = BTreeMap::new();
+        sandbox_id: &str,
+    ) -> Result<Devices, AllocationError> {
+        let mut devices = Devices::default();
         for (resource, count) in requests(container) {
             let key = AllocationKey {
                 pod_uid: podspec::uid(pod).to_owned(),
                 container: container.name.clone(),
                 resource: resource.clone(),
             };
-            let allocated = self.allocate(pod, key, count, config.sandbox_id.clone()).await;
-            if let Some(allocation) = allocated.map_err(|cause| AllocationError { resource, cause })? {
-                allocation.edits.apply(config);
-                devices.insert(allocation.key.resource, allocation.ids);
-            }
+            let allocated = self.allocate_resource(pod, key, count, sandbox_id).await;
+            devices.allocations.extend(allocated.map_err(|cause| AllocationError { resource, cause })?);
         }
-
-        if !devices.is_empty() {
-            config.labels.insert(label::DEVICES.to_owned(), serde_json::json!(devices).to_string());
-        }
-        Ok(())
+        Ok(devices)
     }
 
     /// Returns `None` for a resource that no plugin provides.
-    async fn allocate(
+    async fn allocate_resource(
         &self,
         pod: &core::Pod,
         key: AllocationKey,
         count: usize,
-        sandbox_id: Option<String>,
+        sandbox_id: &str,
     ) -> Result<Option<Allocation>, DeviceError> {
         let mut checkpoint = self.reconcile().await?;
         if !checkpoint.allocator.resources.contains(&key.resource) {
@@ -201,8 +219,7 @@ impl DeviceManager {
         let plugin = self.registry.get(&key.resource);
         let previous = checkpoint.allocator.get(&key).cloned();
         if let Some(previous) = previous
-            && previous.sandbox_id.is_some()
-            && previous.sandbox_id == sandbox_id
+            && previous.sandbox_id.as_deref() == Some(sandbox_id)
             && plugin.as_ref().is_none_or(|plugin| previous.ids.is_subset(&plugin.healthy))
         {
             checkpoint.save().await?;
@@ -216,7 +233,7 @@ impl DeviceManager {
         allocation.edits = plugin.allocate(&allocation.ids).await?;
         plugin.pre_start(&allocation.ids).await?;
         if !plugin.options.pre_start_required {
-            allocation.sandbox_id = sandbox_id;
+            allocation.sandbox_id = Some(sandbox_id.to_owned());
         }
 
         let mut checkpoint = self.checkpoint.lock().await;

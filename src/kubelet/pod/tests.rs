@@ -57,7 +57,8 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
             mounts: Vec::new(),
             security: security::SecurityContextInputs { image_user: "1000", ..Default::default() },
         };
-        container::container_config(pod, desired, place, &env::build(pod, desired, &facts, scene).ok()?, scene).ok()
+        let environment = env::build(pod, desired, &facts, &Default::default(), scene).ok()?;
+        container::container_config(pod, desired, place, &environment, scene).ok()
     };
     let network = Some(crate::runtime::SandboxNetwork { bridge: "bridge".into(), address: [10, 1, 0, 5].into() });
     let sandbox = container::sandbox_config("abcd", pod, network, 0, scene);

@@ -232,7 +232,8 @@ mod tests {
             security: SecurityContextInputs::default(),
         };
         let desired = &pod.spec.as_ref().expect("spec").containers[0];
-        let environment = crate::spec::env::build(&pod, desired, &facts, &EmptySource).expect("an environment");
+        let environment =
+            crate::spec::env::build(&pod, desired, &facts, &Default::default(), &EmptySource).expect("an environment");
         let spec = container_config(&pod, desired, context, &environment, &EmptySource).expect("a spec");
         assert_eq!(spec.entrypoint, Some(vec!["run".to_owned(), "x".to_owned()]));
         assert_eq!(spec.args, Some(Vec::new()));

@@ -268,12 +268,16 @@ impl EnvVarBuilder {
 /// Builds a container's environment. Its size is limited to `MAX_CONTAINER_ENV_BYTES`, or to its share of
 /// `MAX_POD_ENV_BYTES` if that is less.
 ///
+/// As in Kubernetes, the container's own variables override those of device plugins and cannot refer to them, while its
+/// command and arguments can.
+///
 /// # Errors
 /// Fails if a required object or key is missing, a reference is invalid, or a limit is exceeded.
 pub fn build(
     pod: &core::Pod,
     container: &core::Container,
     facts: &DownwardApiValues,
+    device_variables: &BTreeMap<String, String>,
     source: &dyn ObjectSource,
 ) -> Result<ExpandedProcess, ContainerEnvError> {
     let limit = MAX_CONTAINER_ENV_BYTES.min(MAX_POD_ENV_BYTES / podspec::container_count(pod).max(1));
@@ -317,6 +321,11 @@ pub fn build(
             _ => all.set(name, ""),
         };
         defined.map_err(|reason| too_large(&format!("env[{index}]"), reason))?;
+    }
+    for (name, value) in device_variables {
+        if !all.values.contains_key(name) {
+            all.set(name.clone(), value).map_err(|reason| too_large("resources.limits", reason))?;
+        }
     }
     if let Some((name, value)) = all.values.iter().find(|(name, value)| name.len() + value.len() > MAX_VARIABLE_BYTES) {
         return Err(ContainerEnvError::VariableTooLarge { name: name.clone(), bytes: value.len() });
@@ -577,6 +586,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_the_command_and_arguments_can_refer_to_the_variables_of_a_device_plugin() {
+        let env = serde_json::json!([{"name": "A", "value": "own"}, {"name": "C", "value": "$(B)"}]);
+        let container = serde_json::json!({"name": "c", "env": env, "args": ["$(A)", "$(B)", "$$(B)"]});
+        let container = serde_json::from_value(container).expect("a container");
+        let device_variables = BTreeMap::from(["A", "B"].map(|name| (name.to_owned(), "plugin".to_owned())));
+
+        let built = build(&Default::default(), &container, &Default::default(), &device_variables, &FakeSource);
+        let built = built.expect("an environment");
+        let variables = Vec::from_iter(built.variables.iter().map(|(name, value)| format!("{name}={value}")));
+        assert_eq!(variables, ["A=own", "C=$(B)", "B=plugin"]);
+        assert_eq!(built.args.expect("arguments"), ["own", "plugin", "$(B)"]);
+    }
+
     struct FakeSource;
     impl ObjectSource for FakeSource {
         fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
@@ -613,8 +636,9 @@ mod tests {
             node: NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];
-        let got =
-            build(&pod, container, &facts, &FakeSource).map(|built| built.variables).map_err(|error| error.to_string());
+        let got = build(&pod, container, &facts, &BTreeMap::new(), &FakeSource)
+            .map(|built| built.variables)
+            .map_err(|error| error.to_string());
         let got = got
             .as_ref()
             .map(|all| all.iter().map(|(a, b)| (a.as_str(), b.as_str())).collect::<Vec<_>>())
@@ -718,7 +742,7 @@ mod tests {
             pod.metadata.annotations = Some([("a".to_owned(), "x".repeat(100_000))].into());
             pod.spec.get_or_insert_default().containers = vec![container.clone(); count];
             let source = LargeConfigMaps::default();
-            let found = build(&pod, &container, &DownwardApiValues::default(), &source)
+            let found = build(&pod, &container, &DownwardApiValues::default(), &BTreeMap::new(), &source)
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default();

@@ -90,10 +90,8 @@ impl Node {
     async fn configure(&self, pod: &core::Pod, name: &str, sandbox: &str) -> String {
         self.manager.store.set_pod_checkpoint(podspec::uid(pod), PodCheckpoint::default());
         let container = podspec::find_container(pod, name).expect("a container");
-        let mut config = ContainerConfig { sandbox_id: Some(sandbox.to_owned()), ..Default::default() };
-        let result = self.manager.configure(pod, &container, &mut config).await;
-        match result {
-            Ok(()) => config.env.concat().replace("DEVICES=", ""),
+        match self.manager.allocate(pod, &container, sandbox).await {
+            Ok(devices) => devices.variables().remove("DEVICES").unwrap_or_default(),
             Err(error) => error.to_string(),
         }
     }
@@ -322,9 +320,10 @@ fn responses_are_validated_and_merged_into_the_container() {
         assert!(ContainerEdits::parse(invalid).is_err());
     }
 
-    let mut config = ContainerConfig { env: vec!["A=pod".into()], ..Default::default() };
-    ContainerEdits::parse(valid).expect("valid").apply(&mut config);
-    assert_eq!(config.env, ["A=pod", "B=plugin"]);
+    let edits = ContainerEdits::parse(valid).expect("valid");
+    assert_eq!(Vec::from_iter(edits.env.keys()), ["A", "B"]);
+    let mut config = ContainerConfig::default();
+    edits.apply(&mut config);
     assert_eq!(config.mounts.len(), 1);
     assert_eq!(config.cdi_devices, ["a.io/gpu=0", "a.io/gpu=1"]);
     assert!(config.requires_cdi);

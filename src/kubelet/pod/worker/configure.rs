@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::PodWorker;
 use super::create::ContainerStartParams;
 use super::error::{ContainerStartFailure, reported_as};
+use crate::devices::Devices;
 use crate::runtime::{ContainerConfig, ContainerMount, RuntimeImage};
 use crate::spec::container::{self, ContainerCreateContext};
 use crate::spec::security::{self, SecurityContextInputs};
@@ -63,17 +64,20 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         downward_api: &env::DownwardApiValues,
+        devices: &Devices,
     ) -> Result<env::ExpandedProcess, ContainerStartFailure> {
         let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
         let context = self.context.clone();
         let pod = pod.clone();
         let mut desired = desired.clone();
         let downward_api = downward_api.clone();
+        let device_variables = devices.variables();
         if context.store.withheld_reason(&pod).is_some() {
             crate::pod::withheld::require_env_sources(&mut desired);
         }
         let built = blocking::call(move || {
-            env::build(&pod, &desired, &downward_api, &context.store.source(podspec::namespace(&pod)))
+            let source = context.store.source(podspec::namespace(&pod));
+            env::build(&pod, &desired, &downward_api, &device_variables, &source)
         });
         built.await.map_err(reported_as(CONFIG_ERROR))?.map_err(reported_as(CONFIG_ERROR))
     }
@@ -83,6 +87,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         ContainerStartParams { sandbox_id, target_id, attempt, back_off_step: step }: ContainerStartParams<'_>,
+        devices: Devices,
     ) -> Result<ContainerConfig, ContainerStartFailure> {
         let image_name = desired.image.as_deref().unwrap_or_default();
         // The tag may have moved since the pod's right to the image was checked.
@@ -99,7 +104,7 @@ impl PodWorker {
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         self.mount_aliases(pod).await;
         let downward_api = self.downward_api_values(pod);
-        let environment = Arc::new(self.environment(pod, desired, &downward_api).await?);
+        let environment = Arc::new(self.environment(pod, desired, &downward_api, &devices).await?);
         self.secrets.insert(desired.name.clone(), environment.secrets.clone());
         let context = self.context.clone();
         let pod_in = pod.clone();
@@ -179,8 +184,9 @@ impl PodWorker {
             security: security_inputs,
         };
         let source = self.context.store.source(podspec::namespace(pod));
-        let spec = container::container_config(pod, desired, inputs, &environment, &source)
+        let mut spec = container::container_config(pod, desired, inputs, &environment, &source)
             .map_err(reported_as(CONFIG_ERROR))?;
+        devices.apply(&mut spec);
         let pids_limit = Some(podspec::pids_limit(pod, crate::node::host::max_threads()));
         Ok(ContainerConfig { image_id: Some(image.id), pids_limit, ..spec })
     }

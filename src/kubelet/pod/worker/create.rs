@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
 use super::error::{ContainerStartFailure, reported_as};
-use crate::devices;
+use crate::devices::{self, Devices};
 use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook};
 use crate::spec::{container, podspec};
 
@@ -118,6 +118,20 @@ impl PodWorker {
         }
     }
 
+    async fn allocate_devices(
+        &mut self,
+        pod: &core::Pod,
+        desired: &core::Container,
+        sandbox_id: &str,
+    ) -> Result<Devices, ContainerStartFailure> {
+        if devices::requests(desired).is_empty() {
+            return Ok(Devices::default());
+        }
+        let manager = self.context.devices.clone();
+        let allocation = Box::pin(manager.allocate(pod, desired, sandbox_id));
+        self.while_probing(allocation).await.map_err(reported_as("CreateContainerError"))
+    }
+
     pub(super) async fn create_container(
         &mut self,
         pod: &Arc<core::Pod>,
@@ -128,14 +142,11 @@ impl PodWorker {
             self.context.leases.check_can_kill(params.sandbox_id).await.map_err(reported_as("CreateContainerError"))?;
         }
         self.prepare_network(pod, params.sandbox_id).await?;
-        let mut spec = self.configure(pod, desired, params).await?;
-        let context = self.context.clone();
         // A plugin that hangs must not occupy a slot of the runtime's operations.
-        if !devices::requests(desired).is_empty() {
-            let allocation = Box::pin(context.devices.configure(pod, desired, &mut spec));
-            self.while_probing(allocation).await.map_err(reported_as("CreateContainerError"))?;
-        }
+        let devices = self.allocate_devices(pod, desired, params.sandbox_id).await?;
+        let spec = self.configure(pod, desired, params, devices).await?;
 
+        let context = self.context.clone();
         let runtime = &context.runtime;
         let _slot = context.operations.acquire(podspec::namespace(pod)).await;
         let _pending = context.starts.calls.begin();
