@@ -277,8 +277,12 @@ pub fn add_vxlan_guard(network: &NodeNetworkConfig, family: IpFamily, out: &mut 
     let NodeNetworkConfig { bridge, prefix, .. } = network;
     let ip = family_keyword(family);
     let tunnelled = format!("udp dport {VXLAN_PORT} @th,96,24 {}", mesh::vni(prefix));
+    // The first fragment of a packet may end before the VNI. The kernel reassembles before this hook only if a rule of
+    // the family uses conntrack, which no other rule of `underlay` does.
+    let reassemble = if family == IpFamily::V6 { format!("{tunnelled} ct state invalid drop") } else { String::new() };
     let rules = format!(
         r#"type filter hook prerouting priority 0
+           {reassemble}
            {tunnelled} iifname "{bridge}" drop
            {tunnelled} {ip} saddr != @machines drop"#
     );

@@ -3,6 +3,8 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream, UdpSocket};
 
+use socket2::{Domain, Socket, Type};
+
 use super::fixtures::{TIMEOUT, connect, in_dual_pod, script, start_node};
 use super::*;
 use crate::kernel::{conntrack, netfilter};
@@ -209,6 +211,50 @@ fn only_nodes_reach_the_tunnel_over_ipv6() {
             udp(0).send_to(&[&header[..], address.as_bytes()].concat(), target)?;
         }
         assert_eq!(tunnel.recv(&mut [0; 64])?, header.len() + "::1".len());
+        Ok(())
+    });
+    ran.unwrap();
+}
+
+/// Sends a datagram of an even length to `port` of `::1`. The first of its two fragments has only the UDP header.
+fn send_in_fragments(port: u16, payload: &[u8], id: u8) -> std::io::Result<()> {
+    let length = 8 + payload.len() as u16;
+    let words = payload.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
+    let pseudo_header = [1, 1, length, 17];
+    let sum: u32 = words.chain(pseudo_header).chain([port, port, length]).map(u32::from).sum();
+    let checksum = 0xffff - (sum % 0xffff) as u16;
+    let header = [port, port, length, checksum].map(u16::to_be_bytes).concat();
+
+    let raw = Socket::new(Domain::IPV6, Type::RAW, Some(libc::IPPROTO_FRAGMENT.into()))?;
+    let target = SocketAddr::new(loopback(IpFamily::V6), 0);
+    for (offset_and_flags, data) in [(1, header.as_slice()), (8, payload)] {
+        let mut packet = vec![17, 0, 0, offset_and_flags, 0, 0, 0, id];
+        packet.extend_from_slice(data);
+        raw.send_to(&packet, &target.into())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn fragments_do_not_bypass_the_guard_of_the_tunnel_over_ipv6() {
+    let ran = isolated(async || {
+        crate::bench::shell("ip link set lo up")?;
+        let network = test_network_config();
+        let mut rules = underlay::UnderlayRules::new(&network);
+        let mut view = NetworkState::default();
+
+        let tunnel = udp(crate::mesh::VXLAN_PORT);
+        let header = (u64::from(crate::mesh::vni(&network.prefix)) << 8).to_be_bytes();
+        for (id, address, text) in [(1, "2001:db8::1", b"drop"), (2, "::1", b"pass")] {
+            let node = pb::NodeNetwork { address: address.into(), ..Default::default() };
+            view.set("node/here", Some(Item::Node(node)));
+            nft::NftRunner::default().run(&rules.transaction(view.clone())).await?;
+            send_in_fragments(crate::mesh::VXLAN_PORT, &[&header[..], &text[..]].concat(), id)?;
+        }
+
+        let mut received = [0; 12];
+        assert_eq!(tunnel.recv(&mut received)?, received.len());
+        assert!(received.ends_with(b"pass"));
         Ok(())
     });
     ran.unwrap();
