@@ -149,10 +149,9 @@ fn resource_conflict(
 }
 
 fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<PodFailure> {
-    let is_wildcard = |port: &ContainerHostPort| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
     let overlap = |one: &ContainerHostPort, other: &ContainerHostPort| {
         (one.host, &one.protocol) == (other.host, &other.protocol)
-            && (is_wildcard(one) || is_wildcard(other) || one.host_ip == other.host_ip)
+            && (one.is_wildcard() || other.is_wildcard() || one.host_ip == other.host_ip)
     };
     let mut used = others.iter().flat_map(|other| podspec::host_ports(&other.pod));
     used.any(|used| ports.iter().any(|port| overlap(port, &used))).then(|| {

@@ -245,6 +245,13 @@ pub struct ContainerHostPort {
     pub host_ip: String,
 }
 
+impl ContainerHostPort {
+    /// Returns whether the port is open on all of the node's addresses, in both families.
+    pub fn is_wildcard(&self) -> bool {
+        matches!(self.host_ip.as_str(), "" | "0.0.0.0" | "::")
+    }
+}
+
 /// The attachment of a sandbox's network namespace to the pod bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SandboxNetwork {

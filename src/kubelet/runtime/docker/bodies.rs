@@ -1,6 +1,7 @@
 //! Builds the Docker API request bodies for creating and updating containers. Does no IO.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv6Addr;
 
 use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, EndpointIpamConfig, EndpointSettings, HealthConfig, HostConfig,
@@ -122,6 +123,25 @@ fn sysctls(sandbox: &PodSandboxConfig, node: HostProperties) -> Option<HashMap<S
     (!sysctls.is_empty()).then_some(sysctls)
 }
 
+/// Returns the host ports that Docker publishes, by container port and protocol. Other machines reach them only over
+/// IPv4: Docker would relay IPv6 clients from an address that no NetworkPolicy restricts, so the proxy serves those.
+fn port_bindings(ports: &[ContainerHostPort]) -> HashMap<String, Option<Vec<PortBinding>>> {
+    let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
+    for port in ports {
+        let host_ip = match port.host_ip.parse::<Ipv6Addr>() {
+            _ if port.is_wildcard() => "0.0.0.0",
+            Ok(address) if !address.is_loopback() => continue,
+            _ => &port.host_ip,
+        };
+        let binding = PortBinding { host_ip: Some(host_ip.to_owned()), host_port: Some(port.host.to_string()) };
+        let list = bindings.entry(format!("{}/{}", port.container, port.protocol)).or_default().get_or_insert_default();
+        if !list.contains(&binding) {
+            list.push(binding);
+        }
+    }
+    bindings
+}
+
 fn security_options(spec: &ContainerConfig) -> Vec<String> {
     let mut options: Vec<String> = spec.selinux.iter().map(|option| format!("label={option}")).collect();
     options.push(format!("no-new-privileges={}", spec.no_new_privileges));
@@ -176,16 +196,7 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
     };
     let ports: BTreeMap<String, &ContainerHostPort> =
         sandbox.ports.iter().map(|p| (format!("{}/{}", p.container, p.protocol), p)).collect();
-    let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
-    for port in &sandbox.ports {
-        // By default Docker also listens on IPv6, and relays those clients from an address that no policy restricts.
-        let host_ip = if port.host_ip.is_empty() { "0.0.0.0" } else { &port.host_ip };
-        bindings
-            .entry(format!("{}/{}", port.container, port.protocol))
-            .or_insert_with(|| Some(Vec::new()))
-            .get_or_insert_with(Vec::new)
-            .push(PortBinding { host_ip: Some(host_ip.to_owned()), host_port: Some(port.host.to_string()) });
-    }
+    let bindings = port_bindings(&sandbox.ports);
     ContainerCreateBody {
         hostname: (!sandbox.hostname.is_empty()).then(|| sandbox.hostname.clone()),
         image: Some(spec.image_id.as_ref().unwrap_or(&spec.image).clone()),

@@ -43,6 +43,22 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
     }
 }
 
+#[test]
+fn docker_publishes_no_host_port_to_other_machines_over_ipv6() {
+    for (host_ips, expected) in [
+        (vec!["::"], vec!["0.0.0.0"]),
+        (vec!["0.0.0.0", "::"], vec!["0.0.0.0"]),
+        (vec!["192.0.2.1", "2001:db8::1", "::1"], vec!["192.0.2.1", "::1"]),
+    ] {
+        let port = |ip: &str| ContainerHostPort { container: 80, host: 80, protocol: "tcp".into(), host_ip: ip.into() };
+        let sandbox = PodSandboxConfig { ports: host_ips.into_iter().map(port).collect(), ..Default::default() };
+        let body = json!(bodies::create(&ContainerConfig::default(), &sandbox, bodies::HostProperties::default()));
+
+        let bindings = body["HostConfig"]["PortBindings"]["80/tcp"].as_array().expect("a list");
+        assert_eq!(Vec::from_iter(bindings.iter().filter_map(|binding| binding["HostIp"].as_str())), expected);
+    }
+}
+
 #[tokio::test]
 async fn docker_runtime_meets_the_contract() {
     let cluster = uuid::Uuid::new_v4().to_string();
