@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** the record never changes, because addresses have been allocated from its ranges.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use control::Settings;
@@ -74,6 +75,28 @@ pub fn check(own: &Settings, state: &State) -> Result<(), Error> {
     )))
 }
 
+/// Checks the IPv6 ranges that a master is about to add to a running cluster, which have passed no preflight check.
+///
+/// # Errors
+/// Fails if they contain one of the machine's `addresses`.
+pub fn check_unused(own: &Settings, addresses: &[IpAddr], state: &State) -> Result<(), Error> {
+    let is_new_cluster = state.version() < state::OLDEST_VERSION;
+    if is_new_cluster || recorded(state).is_some() {
+        return Ok(());
+    }
+
+    for (name, ranges) in [("cluster-cidr", own.cluster_cidr), ("service-cluster-ip-range", own.service_cidr)] {
+        let Some(range) = ranges.secondary else { continue };
+        if let Some(address) = addresses.iter().find(|address| range.contains(*address)) {
+            return Err(Error::Invalid(format!(
+                "the range {range} of {name} contains this machine's address {address}: choose a range that your \
+                 network does not use, because it cannot be changed later"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the message for `cluster status` if IPv6 was added after this master started. It follows the master's name.
 pub fn problem(own: &Settings, state: &State) -> Option<String> {
     let (pods, services) = recorded(state).filter(|_| own.cluster_cidr.secondary.is_none())?;
@@ -137,6 +160,27 @@ mod tests {
             assert_eq!(registered.is_ok(), is_used);
             assert_eq!(adopt(&own, &replica.local_state()).service_cidr.secondary.is_some(), is_used);
         }
+    }
+
+    #[tokio::test]
+    async fn added_ranges_must_not_contain_an_address_of_the_machine() {
+        let (replica, _controls) = replica::memory::start_controlled(State::default());
+        let own = dual_stack("fd00:1::/56");
+        let is_accepted = |address: &str| {
+            let address: IpAddr = address.parse().expect("an address");
+            check_unused(&own, &[address], &replica.local_state()).is_ok()
+        };
+        assert!(is_accepted("fd00:1::5"), "the preflight checks decide for a new cluster");
+
+        let kind = Some(state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: MIN_STATE_VERSION }));
+        let command = state::Command { ops: vec![state::StoreTransactionOp { kind }], ..Default::default() };
+        records::propose(&replica, command).await.expect("raised");
+        for (address, expected) in [("fd00:1::5", false), ("fd00:96::5", false), ("fd00:2::5", true)] {
+            assert_eq!(is_accepted(address), expected, "{address}");
+        }
+
+        register(&own, &replica).await.expect("recorded");
+        assert!(is_accepted("fd00:1::5"), "recorded ranges never keep a master from starting");
     }
 
     #[tokio::test]

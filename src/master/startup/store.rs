@@ -66,7 +66,9 @@ impl Store {
         }
 
         let replica = consensus.replica();
-        let checked = ranges::check(&config.settings, &replica.local_state());
+        let own_addresses = config.address.borrow().ipv6_addresses.clone();
+        let checked = ranges::check(&config.settings, &replica.local_state())
+            .and_then(|()| ranges::check_unused(&config.settings, &own_addresses, &replica.local_state()));
         if let Err(error) = checked {
             consensus.shutdown().await;
             return Err(error);
