@@ -4,10 +4,16 @@
 //! All nodes are reconciled under one key, because two separate reconciliations would pick the same CIDR and one would
 //! be rejected.
 //!
+//! A Node's two parts have the same index in their ranges, if possible. It then gets the IPv6 part that its pods use
+//! again after the restore of a snapshot from before IPv6.
+//!
 //! **Invariant:** a Node never loses a range, and gets its IPv4 range whether or not an IPv6 range is free.
+
+use std::collections::BTreeSet;
 
 use ipnet::{IpNet, IpSubnets};
 use k8s_openapi::api::core::v1::Node;
+use objects::ip;
 use objects::typed::DecodeError;
 use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
@@ -60,10 +66,12 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
         let mut cidrs = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
         if cidrs.is_empty() {
             let own = has_cidr(current).then(|| NodeHeader::new(current).pod_cidr().to_owned());
-            cidrs.extend(own.or_else(|| primaries.take(node.raw(), &mut plan, cx)));
+            cidrs.extend(own.or_else(|| primaries.take(None, node.raw(), &mut plan, cx)));
         }
-        if cidrs.len() == 1 {
-            cidrs.extend(secondaries.take(node.raw(), &mut plan, cx));
+        if let [primary] = cidrs.as_slice() {
+            let index = primary.parse().ok().and_then(|primary| part_index(cluster.primary, primary));
+            let preferred = cluster.secondary.zip(index).and_then(|(range, index)| part_at(range, index));
+            cidrs.extend(secondaries.take(preferred, node.raw(), &mut plan, cx));
         }
 
         let Some(primary) = cidrs.first().cloned() else { continue };
@@ -80,6 +88,8 @@ struct FreeCidrs<'a> {
     state: &'a State,
     /// The range and its parts that were not visited yet. `None` if the cluster has no such range, or it is exhausted.
     range: Option<(IpNet, IpSubnets)>,
+    /// The parts that this reconciliation has given away, which the state does not show yet.
+    taken: BTreeSet<IpNet>,
     /// The reason of the Event about an exhausted range.
     reason: &'static str,
 }
@@ -87,14 +97,26 @@ struct FreeCidrs<'a> {
 impl<'a> FreeCidrs<'a> {
     fn new(state: &'a State, range: Option<IpNet>, reason: &'static str) -> Self {
         let range = range.and_then(|range| Some((range, range.subnets(node_prefix_len(range)).ok()?)));
-        Self { state, range, reason }
+        Self { state, range, taken: BTreeSet::new(), reason }
     }
 
-    /// Returns the next free part for `node`. If there is none, plans a warning, unless the cluster has one already.
-    fn take(&mut self, node: &Value, plan: &mut ReconcilePlan, cx: &mut ReconcileContext) -> Option<String> {
+    /// Returns `preferred` if it is free, or else the next free part. If there is none for `node`, plans a warning,
+    /// unless the cluster has one already.
+    fn take(
+        &mut self,
+        preferred: Option<IpNet>,
+        node: &Value,
+        plan: &mut ReconcilePlan,
+        cx: &mut ReconcileContext,
+    ) -> Option<String> {
         let state = self.state;
         let (range, parts) = self.range.as_mut()?;
-        if let Some(free) = parts.find(|cidr| state.allocation_holder(&format!("podcidr/{cidr}")).is_none()) {
+        let taken = &self.taken;
+        let is_free =
+            |cidr: &IpNet| !taken.contains(cidr) && state.allocation_holder(&format!("podcidr/{cidr}")).is_none();
+        let free = preferred.into_iter().chain(parts).find(is_free);
+        if let Some(free) = free {
+            self.taken.insert(free);
             return Some(free.to_string());
         }
 
@@ -120,6 +142,19 @@ fn node_prefix_len(range: IpNet) -> u8 {
     range.prefix_len().max(length)
 }
 
+/// Returns the index of a node's part in a range, or `None` if it lies outside.
+fn part_index(range: IpNet, part: IpNet) -> Option<u128> {
+    let host_bits = range.max_prefix_len() - node_prefix_len(range);
+    Some(ip::offset(range, part.network())? >> host_bits)
+}
+
+/// Returns the part of a range with this index, or `None` if the range has fewer parts.
+fn part_at(range: IpNet, index: u128) -> Option<IpNet> {
+    let length = node_prefix_len(range);
+    let first = ip::nth(range, index << (range.max_prefix_len() - length))?;
+    IpNet::new(first, length).ok()
+}
+
 fn has_cidr(node: &Record) -> bool {
     !NodeHeader::new(node).pod_cidr().is_empty()
 }
@@ -131,8 +166,6 @@ fn lacks_secondary(node: &Record) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
     use crate::harness::{ControllerTestHarness, node};
     use crate::object::json;

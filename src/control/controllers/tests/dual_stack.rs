@@ -61,6 +61,20 @@ fn nodes_gain_a_second_range_and_get_ipv4_when_ipv6_is_exhausted() {
 }
 
 #[test]
+fn a_second_range_follows_the_first_and_not_the_order_of_the_nodes() {
+    let mut world = ControllerTestHarness::new();
+    for name in ["c", "b", "a"] {
+        world.create("", "nodes", node(name));
+        world.settle();
+    }
+    world.remove(&Key::node("b"));
+    world.add_ipv6();
+
+    assert_eq!(world.object(&Key::node("c"))["spec"]["podCIDRs"], json!(["10.244.0.0/24", "fd00:244::/64"]));
+    assert_eq!(world.object(&Key::node("a"))["spec"]["podCIDRs"], json!(["10.244.2.0/24", "fd00:244:0:2::/64"]));
+}
+
+#[test]
 fn a_narrow_range_gives_each_node_256_addresses() {
     let mut world = ControllerTestHarness::new();
     world.settings.cluster_cidr = "10.244.0.0/16,fd00::/64".parse().expect("ranges");
