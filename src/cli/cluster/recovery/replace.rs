@@ -156,7 +156,7 @@ impl ReplaceMasterArgs {
             name: prepare::machine_name(self.node_name.as_deref())?,
             address: from.clone(),
             token: token.clone(),
-            master: Some(advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?),
+            master: Some(advertise::advertised_addresses(self.advertise.as_deref(), Some(from), &settings)?),
             node: None,
             replaces: Some(dead.clone()),
             flags: self.flags.clone(),
