@@ -64,11 +64,6 @@ pub(crate) fn family_of(address: &str) -> IpFamily {
     master::host(address).parse().map_or(IpFamily::V4, IpFamily::of)
 }
 
-/// Returns `host:port` as a word of a shell command. A shell takes the brackets of an IPv6 address for a pattern.
-pub fn shell_word(address: &str) -> String {
-    if address.starts_with('[') { format!("'{address}'") } else { address.to_owned() }
-}
-
 /// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
 ///
 /// # Errors
@@ -406,7 +401,7 @@ impl HostAddressWatcher {
                     tracing::warn!(
                         "this master's address changed from {address} to {new}. Copies of its kubeconfig need the new \
                          address. On nodes that know no other master, run `hactl cluster set-address --master {}`",
-                        moved(api)
+                        master::shell_word(&moved(api))
                     );
                 }
             }

@@ -279,6 +279,11 @@ impl BootstrapFile {
     }
 }
 
+/// Returns `host:port` as a word of a shell command. A shell takes the brackets of an IPv6 address for a pattern.
+pub fn shell_word(address: &str) -> String {
+    if address.starts_with('[') { format!("'{address}'") } else { address.to_owned() }
+}
+
 /// Returns the host part of `host:port`, `[v6]:port` or a bare host.
 pub fn host(address: &str) -> &str {
     if let Some(rest) = address.strip_prefix('[') {

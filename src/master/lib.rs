@@ -42,7 +42,7 @@ pub mod snapshot;
 mod startup;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AcmeConfig, AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host};
+pub use config::{AcmeConfig, AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host, shell_word};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use manifests::ManifestFolderConfig;

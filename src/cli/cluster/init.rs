@@ -169,8 +169,8 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     }
     println!("\nThe tokens in these commands are secret and valid for 24 hours.");
     println!("On two more machines, to add them as masters (add --node to run pods there too):");
-    println!("  hactl cluster join {} --master --token {master}", advertise::shell_word(&info.api_address));
+    println!("  hactl cluster join {} --master --token {master}", master::shell_word(&info.api_address));
     println!("On every machine that should run pods:");
-    println!("  hactl cluster join {} --node --token {node}", advertise::shell_word(&info.api_address));
+    println!("  hactl cluster join {} --node --token {node}", master::shell_word(&info.api_address));
     init_secrets::create_recovery_key(&access).await
 }

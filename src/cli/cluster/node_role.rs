@@ -35,7 +35,7 @@ pub fn access(data_dir: &Path, address: &str) -> KubeconfigFlags {
 
 /// Returns the command that makes this master a node, through the master at `address`.
 pub fn command(data_dir: &Path, address: &str) -> String {
-    format!("hactl cluster join {address} --node --data-dir {}", data_dir.display())
+    format!("hactl cluster join {} --node --data-dir {}", master::shell_word(address), data_dir.display())
 }
 
 /// Registers this master as the node `name` through the master at `address`, and returns the saved installation. It

@@ -48,7 +48,7 @@ impl SetAddressArgs {
             } else {
                 println!("This master advertises {api} now; no restart is needed.");
             }
-            let api = advertise::shell_word(&api);
+            let api = master::shell_word(&api);
             println!("On nodes that cannot reach any master, run: hactl cluster set-address --master {api}");
         }
         if let Some(master) = &self.master {

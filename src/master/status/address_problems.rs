@@ -66,8 +66,9 @@ fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option
     if let Some((master, _)) = only_master.filter(|_| !lost.is_empty()) {
         problems.push(format!(
             "the master's address has changed, and these nodes have not connected since: {}. On each of them, run `hactl cluster \
-             set-address --master {master}`",
-            format_names(lost)
+             set-address --master {}`",
+            format_names(lost),
+            crate::config::shell_word(master)
         ));
     }
     problems

@@ -110,7 +110,7 @@ pub fn print_rejoin_commands(data_dir: &Path, api: &str) {
             println!("Then, on each other master that still has its data dir (its volumes are kept):");
             println!("  hactl cluster replace      # says what to do if the cluster does not know that node");
             println!("and on each new machine, with a token from `hactl cluster token create --master --node` here:");
-            let api = daemon::advertise::shell_word(api);
+            let api = master::shell_word(api);
             println!("  hactl cluster join {api} --master --node --token …      # without --node, it runs no pods");
         }
     }
@@ -154,7 +154,7 @@ pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
 
 fn print_absent_node_commands(data_dir: &Path, api: &str, nodes: &[String]) {
     println!("On each of them that still exists:");
-    println!("  hactl cluster set-address --master {}", daemon::advertise::shell_word(api));
+    println!("  hactl cluster set-address --master {}", master::shell_word(api));
     print_delete_command(data_dir, &nodes.join(" "));
 }
 

@@ -117,7 +117,7 @@ impl CreateArgs {
             (true, false) => "--master",
             _ => "--node",
         };
-        println!("hactl cluster join {} {roles} --token {token}", daemon::advertise::shell_word(address));
+        println!("hactl cluster join {} {roles} --token {token}", master::shell_word(address));
         Ok(())
     }
 }
