@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use rpc::device_plugin as api;
 use rpc::device_plugin::device_plugin_client::DevicePluginClient;
 use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Streaming};
 
 use super::allocator::{Candidates, DeviceIds};
@@ -19,7 +20,7 @@ use crate::plugins::{CallError, call};
 
 /// Timeout for each call. Kubernetes has this timeout for `PreStartContainer`, and none for the other calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Minimum time between two lists of one plugin, which limits the rate of Node updates.
+/// Time for which a list waits for a newer one, which limits the rate of Node updates.
 const LIST_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 const MAX_DEVICES: usize = 65_536;
@@ -45,7 +46,7 @@ fn message(ids: &DeviceIds) -> api::DeviceIds {
 impl Plugin {
     /// Waits for the allocations of other containers. Plugins expect one at a time, as in Kubernetes.
     pub async fn lock(&self) -> Result<MutexGuard<'_, ()>, DeviceError> {
-        tokio::time::timeout(CALL_TIMEOUT, self.allocating.lock()).await.map_err(|_| DeviceError::Busy)
+        timeout(CALL_TIMEOUT, self.allocating.lock()).await.map_err(|_| DeviceError::Busy)
     }
 
     /// Calls `GetPreferredAllocation`, if the plugin has it and there is a choice.
@@ -107,7 +108,7 @@ impl Plugin {
     }
 }
 
-/// The states of a plugin: one for each of its lists, and an error for each lost or failed connection.
+/// The states of a plugin: one for its newest list, and an error for each lost or failed connection.
 pub type Updates = BoxStream<'static, Result<Plugin, DeviceError>>;
 
 /// Follows the plugin on a socket. The stream reconnects after an error, and never ends.
@@ -125,6 +126,11 @@ fn list_error(code: Code, message: &str) -> DeviceError {
     DeviceError::Call("ListAndWatch", CallError { code, message: message.into() })
 }
 
+async fn next_list(lists: &mut Streaming<api::ListAndWatchResponse>) -> Result<api::ListAndWatchResponse, DeviceError> {
+    let list = lists.message().await.map_err(|status| list_error(status.code(), status.message()))?;
+    list.ok_or_else(|| list_error(Code::Unavailable, "the plugin has ended the stream"))
+}
+
 struct DeviceWatch {
     plugin: Plugin,
     lists: Option<Streaming<api::ListAndWatchResponse>>,
@@ -133,20 +139,27 @@ struct DeviceWatch {
 
 impl DeviceWatch {
     async fn receive(&mut self) -> Result<Plugin, DeviceError> {
-        if let Some(lists) = self.lists.take() {
-            tokio::time::sleep(LIST_INTERVAL).await;
-            return self.next_list(lists).await;
-        }
+        let is_new = self.lists.is_none();
+        let mut lists = match self.lists.take() {
+            Some(lists) => lists,
+            None => self.connect().await?,
+        };
 
         // Only the first list has a timeout, because later ones report changes.
-        let lists = self.connect().await?;
-        let first = tokio::time::timeout(CALL_TIMEOUT, self.next_list(lists)).await;
-        first.map_err(|_| list_error(Code::DeadlineExceeded, "the plugin has sent no list of devices"))?
-    }
+        let mut list = if is_new {
+            let first = timeout(CALL_TIMEOUT, next_list(&mut lists)).await;
+            first.map_err(|_| list_error(Code::DeadlineExceeded, "the plugin has sent no list of devices"))??
+        } else {
+            next_list(&mut lists).await?
+        };
 
-    async fn next_list(&mut self, mut lists: Streaming<api::ListAndWatchResponse>) -> Result<Plugin, DeviceError> {
-        let list = lists.message().await.map_err(|status| list_error(status.code(), status.message()))?;
-        let list = list.ok_or_else(|| list_error(Code::Unavailable, "the plugin has ended the stream"))?;
+        // Each list replaces the earlier ones, so a plugin that sends many causes no backlog.
+        let deadline = Instant::now() + LIST_INTERVAL;
+        while Instant::now() < deadline
+            && let Ok(newer) = timeout_at(deadline, next_list(&mut lists)).await
+        {
+            list = newer?;
+        }
         self.lists = Some(lists);
         self.plugin.with_devices(&list.devices)
     }

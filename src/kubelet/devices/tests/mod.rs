@@ -214,6 +214,14 @@ async fn a_faulty_plugin_fails_only_the_containers_that_need_a_call() {
 }
 
 #[tokio::test]
+async fn the_newest_list_does_not_wait_behind_a_backlog() {
+    let mut node = Node::new();
+    let plugin = node.run_plugin("a", false).await;
+    plugin.devices.send_replace("a b;".repeat(1000) + "!a");
+    node.wait_for(1, 0).await;
+}
+
+#[tokio::test]
 async fn a_plugin_that_never_lists_its_devices_fails() {
     let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("fuse.sock");

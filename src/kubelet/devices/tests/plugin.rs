@@ -78,7 +78,7 @@ pub fn registration() -> api::RegisterRequest {
     api::RegisterRequest { version: "v1beta1".into(), endpoint: "fuse.sock".into(), resource_name: RESOURCE.into() }
 }
 
-fn list(devices: String) -> api::ListAndWatchResponse {
+fn list(devices: &str) -> api::ListAndWatchResponse {
     let device = |id: &str| match id.strip_prefix('!') {
         Some(id) => api::Device { id: id.into(), health: "Unhealthy".into() },
         None => api::Device { id: id.into(), health: "Healthy".into() },
@@ -100,7 +100,9 @@ impl DevicePlugin for FakePlugin {
             self.record("ListAndWatch", &[]);
             return Ok(Response::new(futures::stream::pending().boxed()));
         }
-        Ok(Response::new(WatchStream::new(self.devices.subscribe()).map(list).map(Ok::<_, Status>).boxed()))
+        // A `;` separates lists that are sent at once.
+        let lists = |text: String| futures::stream::iter(Vec::from_iter(text.split(';').map(list)));
+        Ok(Response::new(WatchStream::new(self.devices.subscribe()).flat_map(lists).map(Ok::<_, Status>).boxed()))
     }
 
     /// Prefers the device `c`, even if it is in use, and one that does not exist.
