@@ -115,7 +115,9 @@ pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = ContainerHostPort> {
             host: port.host_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)?,
             protocol: port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
             // An IPv6 address has many spellings.
-            host_ip: host_ip.parse::<IpAddr>().map_or_else(|_| host_ip.to_owned(), |address| address.to_string()),
+            host_ip: host_ip
+                .parse::<IpAddr>()
+                .map_or_else(|_| host_ip.to_owned(), |address| address.to_canonical().to_string()),
         })
     })
 }
