@@ -4,8 +4,8 @@
 //! All nodes are reconciled under one key, because two separate reconciliations would pick the same CIDR and one would
 //! be rejected.
 //!
-//! A Node's two parts have the same index in their ranges, if possible. It then gets the IPv6 part that its pods use
-//! again after the restore of a snapshot from before IPv6.
+//! A Node's two parts have the same index in their ranges, if possible. So if a snapshot from before IPv6 is restored,
+//! the Node gets the same IPv6 part again, and the addresses of its running pods stay valid.
 //!
 //! **Invariant:** a Node never loses a range, and gets its IPv4 range whether or not an IPv6 range is free.
 
