@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
@@ -69,9 +69,12 @@ pub fn requests(container: &core::Container) -> BTreeMap<String, usize> {
 }
 
 /// The devices of one container, with what their plugins add to it.
+///
+/// Keep this value until the container has started. A master can end the pod meanwhile, which would free the devices.
 #[derive(Default)]
 pub struct Devices {
     allocations: Vec<Allocation>,
+    pod_uid: Arc<str>,
 }
 
 impl Devices {
@@ -81,11 +84,11 @@ impl Devices {
     }
 
     /// Adds everything but the variables to the container's configuration.
-    pub fn apply(self, config: &mut ContainerConfig) {
+    pub fn apply(&self, config: &mut ContainerConfig) {
         let mut ids = BTreeMap::new();
-        for allocation in self.allocations {
-            allocation.edits.apply(config);
-            ids.insert(allocation.key.resource, allocation.ids);
+        for allocation in &self.allocations {
+            allocation.edits.clone().apply(config);
+            ids.insert(&allocation.key.resource, &allocation.ids);
         }
         if !ids.is_empty() {
             config.labels.insert(label::DEVICES.to_owned(), serde_json::json!(ids).to_string());
@@ -100,6 +103,8 @@ pub struct DeviceManager {
     registry: Arc<Registry>,
     /// Never locked during a call to a plugin.
     checkpoint: Mutex<Checkpoint>,
+    /// The pod UID of each [`Devices`], whose container may be about to start.
+    starting: parking_lot::Mutex<Vec<Weak<str>>>,
 }
 
 impl DeviceManager {
@@ -110,7 +115,7 @@ impl DeviceManager {
         for resource in &checkpoint.allocator.resources {
             registry.set(resource.clone(), None);
         }
-        Self { runtime, store, registry, checkpoint: Mutex::new(checkpoint) }
+        Self { runtime, store, registry, checkpoint: Mutex::new(checkpoint), starting: Default::default() }
     }
 
     /// Returns the handler through which the plugin watcher registers device plugins.
@@ -189,7 +194,9 @@ impl DeviceManager {
         container: &core::Container,
         sandbox_id: &str,
     ) -> Result<Devices, AllocationError> {
-        let mut devices = Devices::default();
+        let mut devices = Devices { allocations: Vec::new(), pod_uid: podspec::uid(pod).into() };
+        self.starting.lock().push(Arc::downgrade(&devices.pod_uid));
+
         for (resource, count) in requests(container) {
             let key = AllocationKey {
                 pod_uid: podspec::uid(pod).to_owned(),
@@ -266,12 +273,22 @@ impl DeviceManager {
     /// Locks the allocations, and reconciles them with the node's pods and containers.
     async fn reconcile(&self) -> Result<MutexGuard<'_, Checkpoint>, DeviceError> {
         let mut checkpoint = self.checkpoint.lock().await;
-        // The pods are read first: one that has finished by now starts no container that the listing could miss.
-        let active_pods: BTreeSet<String> = self.store.read_checkpoint(|node| {
-            node.pods.iter().filter(|(_, pod)| !pod.finished).map(|(uid, _)| uid.clone()).collect()
-        });
+        // The pods are read first: one that is inactive by now starts no container that the listing could miss.
+        let active_pods = self.active_pods();
         let containers = self.runtime.profile().with_timeout(self.runtime.list_containers(None)).await?;
         checkpoint.allocator.reconcile(active_pods, &containers);
         Ok(checkpoint)
+    }
+
+    /// Returns the UIDs of the pods that may still start a container.
+    fn active_pods(&self) -> BTreeSet<String> {
+        let mut active: BTreeSet<String> = self.store.read_checkpoint(|node| {
+            node.pods.iter().filter(|(_, pod)| !pod.finished).map(|(uid, _)| uid.clone()).collect()
+        });
+
+        let mut starting = self.starting.lock();
+        starting.retain(|uid| uid.strong_count() > 0);
+        active.extend(starting.iter().filter_map(Weak::upgrade).map(|uid| uid.to_string()));
+        active
     }
 }

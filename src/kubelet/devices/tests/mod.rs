@@ -124,6 +124,20 @@ async fn a_healthy_device_belongs_to_one_pod_until_that_has_finished() {
 }
 
 #[tokio::test]
+async fn a_pod_that_ends_during_a_start_keeps_its_device_until_that_is_over() {
+    let mut node = Node::new();
+    node.run_plugin("a", false).await;
+    let pod = pod("p", json!([]), 1);
+    let container = podspec::find_container(&pod, "main").expect("a container");
+    let devices = node.manager.allocate(&pod, &container, "s").await.expect("allocated");
+
+    node.manager.store.set_pod_checkpoint("p", PodCheckpoint { finished: true, ..Default::default() });
+    assert_contains(node.start("q", "s").await, "Requested: 1, Available: 0");
+    drop(devices);
+    assert_eq!(node.start("q", "s").await, "a");
+}
+
+#[tokio::test]
 async fn allocations_survive_a_restart_and_a_new_sandbox_waits_for_the_plugin() {
     let mut node = Node::new();
     node.run_plugin("a b", false).await;

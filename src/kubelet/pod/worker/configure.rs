@@ -87,7 +87,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         ContainerStartParams { sandbox_id, target_id, attempt, back_off_step: step }: ContainerStartParams<'_>,
-        devices: Devices,
+        devices: &Devices,
     ) -> Result<ContainerConfig, ContainerStartFailure> {
         let image_name = desired.image.as_deref().unwrap_or_default();
         // The tag may have moved since the pod's right to the image was checked.
@@ -104,7 +104,7 @@ impl PodWorker {
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         self.mount_aliases(pod).await;
         let downward_api = self.downward_api_values(pod);
-        let environment = Arc::new(self.environment(pod, desired, &downward_api, &devices).await?);
+        let environment = Arc::new(self.environment(pod, desired, &downward_api, devices).await?);
         self.secrets.insert(desired.name.clone(), environment.secrets.clone());
         let context = self.context.clone();
         let pod_in = pod.clone();

@@ -144,7 +144,7 @@ impl PodWorker {
         self.prepare_network(pod, params.sandbox_id).await?;
         // A plugin that hangs must not occupy a slot of the runtime's operations.
         let devices = self.allocate_devices(pod, desired, params.sandbox_id).await?;
-        let spec = self.configure(pod, desired, params, devices).await?;
+        let spec = self.configure(pod, desired, params, &devices).await?;
 
         let context = self.context.clone();
         let runtime = &context.runtime;
@@ -163,6 +163,8 @@ impl PodWorker {
         self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
 
         let started = runtime.start_container(&id).await;
+        // From here on, the running container holds its devices.
+        drop(devices);
         context.starts.record(started.is_ok());
         match started {
             Ok(()) => {
