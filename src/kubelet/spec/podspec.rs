@@ -194,6 +194,16 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_host_ip_has_one_spelling() {
+        for (written, expected) in [("::ffff:10.0.0.1", "10.0.0.1"), ("FD00:0::01", "fd00::1"), ("", "")] {
+            let ports = json!([{"containerPort": 80, "hostPort": 8080, "hostIP": written}]);
+            let spec = json!({"containers": [{"name": "web", "ports": ports}]});
+            let pod: core::Pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
+            assert_eq!(Vec::from_iter(host_ports(&pod).map(|port| port.host_ip)), [expected]);
+        }
+    }
+
+    #[test]
     fn the_containers_of_a_pod_share_half_of_the_threads() {
         let mut pod = pod(json!({}));
         assert_eq!(pids_limit(&pod, 32_768), 16_384);
