@@ -5,7 +5,7 @@
 //! one that is. A node probes the masters itself only while it lacks the feed, so that they have no work for each node.
 //! A master on a suspected node is tried after the other ready ones, but keeps its connections.
 //!
-//! A connection to the [`published_address`] of one master goes only to that master.
+//! A connection to the `published_address` of one master goes only to that master.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
