@@ -21,6 +21,7 @@ use rtnetlink::packet_route::link::{InfoBridgePort, InfoPortData, LinkAttribute,
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use rtnetlink::{Handle, LinkBridgePort, LinkUnspec, LinkVxlan, LinkWireguard, MulticastGroup, RouteMessageBuilder};
+use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
@@ -94,6 +95,8 @@ pub fn tunnel_name(prefix: &str, underlay: IpFamily) -> String {
 pub struct RtnetlinkConnection {
     /// The handle through which rtnetlink requests are sent.
     pub handle: Handle,
+    /// The kernel serves one dump per socket at a time, and rejects others with `EBUSY`.
+    dumping: Mutex<()>,
     _connection: AbortOnDropHandle<()>,
 }
 
@@ -144,7 +147,12 @@ impl RtnetlinkConnection {
     /// Opens an rtnetlink connection in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::context("netlink"))?;
-        Ok(Self { handle, _connection: AbortOnDropHandle::new(task::spawn("netlink-connection", connection)) })
+        Ok(Self::spawn(handle, connection))
+    }
+
+    fn spawn(handle: Handle, connection: impl Future<Output = ()> + Send + 'static) -> Self {
+        let _connection = AbortOnDropHandle::new(task::spawn("netlink-connection", connection));
+        Self { handle, dumping: Mutex::default(), _connection }
     }
 
     async fn routes(&self, family: IpFamily) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
@@ -159,6 +167,7 @@ impl RtnetlinkConnection {
 
     /// Reads all interfaces and addresses, and the routes of IPv4 and of `family`.
     async fn snapshot(&self, family: IpFamily) -> Result<NetlinkSnapshot, Error> {
+        let _one_at_a_time = self.dumping.lock().await;
         let read = async {
             let messages: Vec<_> = self.handle.address().get().execute().try_collect().await?;
             let addresses = Vec::from_iter(messages.iter().filter_map(|message| {
@@ -237,10 +246,7 @@ impl HostNetworkWatcher {
         };
         let (connection, handle, events) =
             rtnetlink::new_multicast_connection(&groups).map_err(Error::context("netlink"))?;
-        let _netlink = RtnetlinkConnection {
-            handle,
-            _connection: AbortOnDropHandle::new(task::spawn("netlink-connection", connection)),
-        };
+        let _netlink = RtnetlinkConnection::spawn(handle, connection);
         Ok(Self { events: events.map(drop).chain(futures::stream::pending()).boxed(), _netlink })
     }
 
@@ -601,6 +607,25 @@ mod tests {
 
     fn reconciler(family: IpFamily) -> PodRouteReconciler {
         PodRouteReconciler::new(test_network(family), IpAddr::from([192, 0, 2, 1]), PathBuf::new()).expect("netlink")
+    }
+
+    #[test]
+    fn routes_can_be_read_concurrently() {
+        let ran = isolated(async || {
+            shell(MACHINE)?;
+            // A dump of so many routes takes several messages, between which other requests arrive.
+            shell(
+                "for n in $(seq 2000); do echo route add 10.$((n / 256)).$((n % 256)).0/24 dev eth0; done |
+                 ip -batch -",
+            )?;
+            let netlink = RtnetlinkConnection::open()?;
+            let subnet = "10.1.2.0/24".parse()?;
+            for interface in futures::future::join_all((0..8).map(|_| netlink.route_interface(subnet))).await {
+                assert_eq!(interface?.as_deref(), Some("eth0"));
+            }
+            Ok(())
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
     }
 
     #[test]
