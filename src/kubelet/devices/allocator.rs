@@ -89,7 +89,7 @@ impl Allocator {
         }
     }
 
-    /// Frees the devices of the pods that neither run nor are in `active_pods`, which may still start containers.
+    /// Frees the devices of the pods whose containers have exited, except for `active_pods`, which may start more.
     /// Restores from the containers' labels what a lost checkpoint held.
     pub fn reconcile(&mut self, mut active_pods: BTreeSet<String>, containers: &[RuntimeContainer]) {
         for container in containers {
@@ -97,7 +97,8 @@ impl Allocator {
             let devices: BTreeMap<String, DeviceIds> =
                 serde_json::from_str(container.label(label::DEVICES)).unwrap_or_default();
             self.resources.extend(devices.keys().cloned());
-            if container.state != RuntimeContainerState::Running {
+            // A created container may still start, although the call to start it has failed.
+            if container.state == RuntimeContainerState::Exited {
                 continue;
             }
 

@@ -278,14 +278,14 @@ async fn a_client_may_send_a_path_as_its_authority() {
 }
 
 #[test]
-fn a_running_container_keeps_its_device_without_any_checkpoint() {
+fn a_container_keeps_its_device_until_it_exits_without_any_checkpoint() {
     let dir = tempfile::tempdir().expect("a directory");
     base::fs::replace_private(&dir.path().join(checkpoint::FILE), "{damaged").expect("written");
     let mut allocator = Checkpoint::load(dir.path()).allocator;
     let labels = [(label::POD_UID, "p"), (label::CONTAINER, "main"), (label::DEVICES, r#"{"example.com/fuse":["a"]}"#)];
     let key = AllocationKey { pod_uid: "q".into(), container: "main".into(), resource: RESOURCE.into() };
 
-    for (state, is_free) in [(RuntimeContainerState::Running, false), (RuntimeContainerState::Exited, true)] {
+    for state in [RuntimeContainerState::Created, RuntimeContainerState::Running, RuntimeContainerState::Exited] {
         let container = RuntimeContainer {
             id: "id".into(),
             name: "name".into(),
@@ -304,7 +304,7 @@ fn a_running_container_keeps_its_device_without_any_checkpoint() {
         allocator.reconcile(BTreeSet::new(), &[container]);
         assert!(allocator.resources.contains(RESOURCE));
         let candidates = allocator.candidates(&core::Pod::default(), &key, 1, &DeviceIds::from(["a".to_owned()]));
-        assert_eq!(candidates.is_ok(), is_free);
+        assert_eq!(candidates.is_ok(), state == RuntimeContainerState::Exited, "{state:?}");
     }
 }
 

@@ -250,6 +250,10 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
                 plan.push(PodSyncAction::Kill { id: sandbox.id.clone() });
             }
         }
+        // A created container holds its devices, because the runtime may complete a start whose call has failed.
+        for unstarted in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Created) {
+            plan.push(PodSyncAction::Remove { id: unstarted.id.clone() });
+        }
         return;
     }
     remove_old(inputs, &newest, plan);

@@ -163,7 +163,7 @@ impl PodWorker {
         self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
 
         let started = runtime.start_container(&id).await;
-        // From here on, the running container holds its devices.
+        // From here on, the container holds its devices.
         drop(devices);
         context.starts.record(started.is_ok());
         match started {

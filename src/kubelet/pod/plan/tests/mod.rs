@@ -235,6 +235,13 @@ fn after_a_reboot_ordinary_pods_start_and_finished_ones_do_not() {
 }
 
 #[test]
+fn a_finished_pod_loses_a_container_that_has_not_started() {
+    let containers = vec![exited("web", 0, 1), container("web", 1, Created)];
+    let case = TestCase::with_sandbox(containers).with_state(|memory| memory.finished = true);
+    case.check("kill S0, remove web1, finished");
+}
+
+#[test]
 fn containers_without_a_pod_object_are_left_alone() {
     let containers = [container("S", 0, Running), container("web", 0, Running)];
     let memory = &PodWorkerState::default();
