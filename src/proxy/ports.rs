@@ -423,16 +423,20 @@ impl NodePortServers {
         }))
     }
 
+    /// Binds and serves `port`. A TCP port needs only its listening socket, so an inherited one is kept even if another
+    /// program has since bound the same number on another address.
     fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
         let everywhere = SocketAddr::new(port.family.unspecified(), port.number);
         let local = SocketAddr::new(loopback(port.family), port.number);
-        let socket = port.bind(true)?;
         let draining = self.channels.connections.clone();
         let task = match port.target {
-            _ if port.protocol == Protocol::Udp => task::spawn("node-port", async move {
-                let _held = socket;
-                std::future::pending().await
-            }),
+            _ if port.protocol == Protocol::Udp => {
+                let socket = port.bind(true)?;
+                task::spawn("node-port", async move {
+                    let _held = socket;
+                    std::future::pending().await
+                })
+            }
             Some(target) => self.serve(local, move |client| {
                 draining.track_future(async move {
                     let attempts = Vec::from([target; MAX_RELAY_ATTEMPTS].map(TcpStream::connect));

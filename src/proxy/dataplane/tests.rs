@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use super::listeners::{DataplaneListeners, FamilyListeners};
 use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, SupervisorMessage};
 use super::*;
-use crate::bench::{dns_query, service, slice};
+use crate::bench::{dns_query, isolated, service, shell, slice};
 use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{NodePorts, ServiceHostPort};
@@ -144,29 +144,37 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
     tokio::time::timeout(TIMEOUT, old).await.expect("it exits").expect("no panic").expect("ok");
 }
 
-#[tokio::test]
-async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
-    let dir = LongDataDir::new();
-    let listeners = bind();
-    let backend = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-    let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
-    socket.listen(8).expect("listening");
-    let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
-    let port = ServiceHostPort {
-        family: IpFamily::V4,
-        protocol: pb::Protocol::Tcp,
-        number: address.port(),
-        target: backend.local_addr().ok(),
-    };
-    let mut state = DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
-    state.node_ports.insert("a/web".into(), [port].into());
+#[test]
+fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
+    let ran = isolated(async || {
+        shell("ip link set lo up")?;
+        let dir = LongDataDir::new();
+        let listeners = bind();
+        let backend = TcpListener::bind("127.0.0.1:0").await?;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 30080));
+        let socket = crate::sockets::listening(address)?;
+        // Another program has since bound the same number on another address, so a bind to 0.0.0.0 would fail.
+        let _other = TcpListener::bind(("127.0.0.2", address.port())).await?;
 
-    let _queued = TcpStream::connect(address).await.expect("connected");
-    let _server = dir.start(&listeners, state).await;
-    tokio::time::timeout(TIMEOUT, backend.accept()).await.expect("it is forwarded").expect("accepted");
-    let (mut stream, _) = connect(&dir.0).await.expect("connected").expect("it runs");
-    let (_, state) = protocol::receive_handshake(&mut stream).await.expect("a handshake");
-    assert_eq!(state.node_port_sockets.len(), 1, "the next server gets it too");
+        let port = ServiceHostPort {
+            family: IpFamily::V4,
+            protocol: pb::Protocol::Tcp,
+            number: address.port(),
+            target: Some(backend.local_addr()?),
+        };
+        let mut state =
+            DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
+        state.node_ports.insert("a/web".into(), [port].into());
+
+        let _queued = TcpStream::connect(address).await?;
+        let _server = dir.start(&listeners, state).await;
+        tokio::time::timeout(TIMEOUT, backend.accept()).await.expect("it is forwarded")?;
+        let (mut stream, _) = connect(&dir.0).await?.expect("it runs");
+        let (_, state) = protocol::receive_handshake(&mut stream).await?;
+        assert_eq!(state.node_port_sockets.len(), 1, "the next server gets it too");
+        Ok(())
+    });
+    ran.expect("it ran");
 }
 
 #[tokio::test]
