@@ -1,6 +1,6 @@
-//! Reserves the host ports that Services use. Each node port is bound, so that no other program can bind it and then
-//! lose its traffic. A port that another program bound first is left to it, and one that a pod requests as a host port
-//! is released.
+//! Reserves the host ports that Services use. Each node port is bound, so that no other program can bind it on all
+//! addresses and then lose its traffic. A port that another program bound first is left to it, and one that a pod
+//! requests as a host port is released.
 //!
 //! The Ingress proxy's ports 80 and 443 are never bound. They are only translated, and only while nothing else listens
 //! on them.
@@ -64,9 +64,22 @@ pub struct ServiceHostPort {
 pub type NodePorts = imbl::OrdMap<String, BTreeSet<ServiceHostPort>>;
 
 impl ServiceHostPort {
-    fn bind(self, shared: bool) -> io::Result<Socket> {
+    fn wildcard_address(self) -> SocketAddr {
+        SocketAddr::new(self.family.unspecified(), self.number)
+    }
+
+    /// Returns the address on which the dataplane holds the port. For a TCP node port that is loopback, because the
+    /// kernel translates the traffic to all other addresses.
+    fn held_address(self) -> SocketAddr {
+        match (self.protocol, self.target) {
+            (Protocol::Tcp, Some(_)) => SocketAddr::new(loopback(self.family), self.number),
+            _ => self.wildcard_address(),
+        }
+    }
+
+    fn bind(self, address: SocketAddr, shared: bool) -> io::Result<Socket> {
         let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-        sockets::bound((self.family.unspecified(), self.number).into(), kind, shared)
+        sockets::bound(address, kind, shared)
     }
 
     fn report_in_use(self, problems: &ProxyProblemReporter, node: &str, service: &str, error: &io::Error) {
@@ -237,8 +250,9 @@ impl PortTracker {
         if let Some(service) = self.service_on_node_address(port) {
             return Some(format!("Service {service}"));
         }
+        let is_shared = self.ingress_held_at.is_some_and(|at| at.elapsed() < RELEASE_TIMEOUT);
         // This socket has SO_REUSEADDR and never listens, so a server that starts at the same moment can still bind.
-        let error = port.bind(self.ingress_held_at.is_some_and(|at| at.elapsed() < RELEASE_TIMEOUT)).err()?;
+        let error = port.bind(port.wildcard_address(), is_shared).err()?;
         Some(match error.kind() {
             io::ErrorKind::AddrInUse => "another program".to_owned(),
             _ => format!("the system ({error})"),
@@ -321,11 +335,14 @@ impl PortTracker {
         if let Some(pod) = self.claimant(port) {
             return Err(io::Error::other(format!("pod {pod} has it as a host port")));
         }
-        // The bind fails if any program has the port on any address. Sharing is allowed only with this dataplane or
-        // another node on the machine.
-        let beside =
-            || self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
-        port.bind(is_ours || beside()).map(drop)
+        // A program that has since bound the same number on another address does not take the port from its Service.
+        if is_ours {
+            return port.bind(port.held_address(), true).map(drop);
+        }
+        // The bind fails if any program has the port on any address. Only another node on the machine may share it.
+        let is_shared =
+            self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
+        port.bind(port.wildcard_address(), is_shared).map(drop)
     }
 }
 
@@ -426,18 +443,17 @@ impl NodePortServers {
     /// Binds and serves `port`. A TCP port needs only its listening socket, so an inherited one is kept even if another
     /// program has since bound the same number on another address.
     fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
-        let everywhere = SocketAddr::new(port.family.unspecified(), port.number);
-        let local = SocketAddr::new(loopback(port.family), port.number);
+        let address = port.held_address();
         let draining = self.channels.connections.clone();
         let task = match port.target {
             _ if port.protocol == Protocol::Udp => {
-                let socket = port.bind(true)?;
+                let socket = port.bind(address, true)?;
                 task::spawn("node-port", async move {
                     let _held = socket;
                     std::future::pending().await
                 })
             }
-            Some(target) => self.serve(local, move |client| {
+            Some(target) => self.serve(address, move |client| {
                 draining.track_future(async move {
                     let attempts = Vec::from([target; MAX_RELAY_ATTEMPTS].map(TcpStream::connect));
                     match dial::first_success(attempts, |_| dial::HEDGE_DELAY).await {
@@ -465,7 +481,7 @@ impl NodePortServers {
                 http.timer(TokioTimer::new()).keep_alive(false);
                 let serve =
                     move |client| draining.track_future(http.serve_connection(TokioIo::new(client), handler.clone()));
-                self.serve(everywhere, serve)?
+                self.serve(address, serve)?
             }
         };
         Ok(AbortOnDropHandle::new(task))
@@ -507,5 +523,45 @@ fn a_failing_edge_fails_the_health_checks_of_its_services() {
             |edge: ingress::Status| health_check_response(&view, &edge, "here", "a/b", IpFamily::V4).unwrap().status();
         assert_eq!(status(ingress::Status::Starting).as_u16(), 200);
         assert_eq!(status(ingress::Status::Failing(String::new())).as_u16(), expected);
+    }
+}
+
+#[test]
+fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
+    use crate::bench::{isolated, service};
+
+    let mut web = service("10.96.0.5");
+    web.ports[0].node_port = 30080;
+    web.cluster_ips.push("fd00:96::5".into());
+    let mut view = NetworkState::default();
+    view.set("service/a/web", Some(Item::Service(web)));
+
+    // A program can bind the wildcard address of a held port only while no dataplane runs.
+    for (program, was_held, has_dataplane, is_yielded) in [
+        ("192.0.2.1:30080", false, false, true),
+        ("192.0.2.1:30080", true, true, false),
+        ("0.0.0.0:30080", true, false, true),
+        ("[fd00::1]:30080", false, false, true),
+        ("[fd00::1]:30080", true, true, false),
+        ("[::]:30080", true, false, true),
+    ] {
+        let view = view.clone();
+        let taken = isolated(async move || {
+            let address: SocketAddr = program.parse()?;
+            let family = IpFamily::of(address.ip());
+            let held = watch::Sender::new(NodePorts::new());
+            let (problems, _) = ProxyProblemReporter::new();
+            let tracker = || PortTracker::new(Arc::default(), held.clone(), problems.clone(), "here".into(), family);
+            if was_held {
+                tracker().reconcile(&view);
+            }
+
+            let local = SocketAddr::new(loopback(family), address.port());
+            let _dataplane = has_dataplane.then(|| sockets::listening(local)).transpose()?;
+            let socket = sockets::bound(address, Type::STREAM, false)?;
+            socket.listen(1)?;
+            Ok(tracker().reconcile(&view))
+        });
+        assert_eq!(taken.unwrap().contains(&(Protocol::Tcp, 30080)), is_yielded, "{program}, held: {was_held}");
     }
 }
