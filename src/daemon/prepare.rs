@@ -321,7 +321,7 @@ mod tests {
         };
         let error = ranges("198.18.0.0/16", "198.18.128.0/24").expect_err("they overlap");
         assert!(error.contains("198.18.128.0/24 overlap") && error.contains("--service-cluster-ip-range"), "{error}");
-        assert_eq!(ranges("198.18.0.0/16", "198.19.0.0/16"), Ok(()));
+        assert_eq!(ranges("198.18.0.0/16", "198.19.0.0/17"), Ok(()));
         assert!(free_range("10.128.0.0/9".parse().expect("a range")).is_err(), "nothing is left beside the Services");
     }
 }

@@ -14,12 +14,13 @@ use crate::image::builtin;
 
 const MISSING_IMAGE: &str = "hactl.local/none:1";
 
-/// Derives a subnet from `of`, so that parallel tests do not share one. It lies in the range reserved for benchmarks.
+/// Derives a subnet from `of`, so that parallel tests do not share one. It lies in 198.19.128.0/17, a part of the range
+/// reserved for benchmarks that no other test may use on the host, because a failed test leaves its bridge behind.
 pub fn subnet(of: &str) -> ipnet::Ipv4Net {
     let digest = ring::digest::digest(&ring::digest::SHA256, of.as_bytes());
     let a = digest.as_ref()[0];
     let b = digest.as_ref()[1];
-    format!("198.{}.{a}.{}/28", 18 + (b & 1), b & 0xf0).parse().expect("a network")
+    format!("198.19.{}.{}/28", a | 0x80, b & 0xf0).parse().expect("a network")
 }
 
 /// Returns the labels of the first attempt of a container or sandbox.

@@ -204,7 +204,7 @@ fn a_data_dir_of_another_cluster_is_rejected() {
     // Neither `init` nor `join` accepts a data directory that is in use.
     let token = rpc::token::JoinToken::generate(&"0".repeat(64)).expect("a token").to_string();
     let name = ["--foreground", "--node-name", "m"];
-    let ranges = ["--cluster-cidr", "198.18.0.0/16", "--service-cluster-ip-range", "198.19.0.0/16"];
+    let ranges = ["--cluster-cidr", "198.18.0.0/16", "--service-cluster-ip-range", "198.19.0.0/17"];
     let free = [&["--listen-api", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"][..], &ranges].concat();
     let init = [&["cluster", "init", "--advertise", "127.0.0.1"][..], &free[..]].concat();
     let join = ["cluster", "join", "127.0.0.1:1", "--token", &token];
