@@ -424,7 +424,9 @@ impl RaftLogStorage<RaftTypes> for RaftLogStore {
 
     async fn purge(&mut self, log_id: LogIdOf<RaftTypes>) -> Result<(), io::Error> {
         self.tail.purge(log_id);
-        self.write_and_wait(|done| WriteJob::Purge { upto: log_id, done }).await
+        // openraft's core handles no heartbeat until this returns, so it must not wait for the disk. Readers already
+        // skip the purged entries, and a failure also fails the next write or probe.
+        self.thread.send(WriteJob::Purge { upto: log_id })
     }
 }
 

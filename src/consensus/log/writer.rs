@@ -35,8 +35,8 @@ pub enum WriteJob {
     Vote { bytes: Bytes, done: WriteResultSender },
     /// Deletes the entries that follow `after`.
     Truncate { after: Option<LogId>, done: WriteResultSender },
-    /// Deletes the entries up to and including `upto`.
-    Purge { upto: LogId, done: WriteResultSender },
+    /// Deletes the entries up to and including `upto`, without a sync.
+    Purge { upto: LogId },
     /// Syncs something, to prove that the disk works.
     Probe { done: WriteResultSender },
     /// Stops the thread after the earlier jobs.
@@ -302,10 +302,9 @@ impl GroupCommit {
                 self.sync = true;
                 self.has_vote = true;
             }
-            WriteJob::Purge { upto, done } => {
+            WriteJob::Purge { upto } => {
                 self.writes.push(DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));
                 self.writes.push(DatabaseWriteOp::DeleteRange(entry_key(0), entry_key(upto.index + 1)));
-                self.done.push(done);
             }
             WriteJob::Probe { done } => {
                 self.done.push(done);

@@ -6,14 +6,23 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{accepted, put};
 use super::{RaftTestCluster, TestDisk};
+use crate::Config;
 use crate::storage::RaftDatabaseKind;
 
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Starts this many voters, of which member 1 leads.
 async fn voters(count: u64) -> RaftTestCluster {
+    tuned_voters(count, use_default_timers).await
+}
+
+fn use_default_timers(config: &mut Config) {
+    (config.heartbeat_ms, config.election_ms_min, config.election_ms_max) = (75, 150, 200);
+}
+
+async fn tuned_voters(count: u64, tune: fn(&mut Config)) -> RaftTestCluster {
     let mut cluster = RaftTestCluster::new(TestDisk::Tasks);
-    cluster.tune = |config| (config.heartbeat_ms, config.election_ms_min, config.election_ms_max) = (75, 150, 200);
+    cluster.tune = tune;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
     for id in 2..=count {
@@ -94,6 +103,27 @@ async fn a_follower_with_a_hung_disk_delays_no_write_and_stops_taking_entries() 
     cluster.sims[&3].set_hung(false);
     cluster.catch_up(3, 1).await;
     assert_eq!(term(&cluster), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn purging_the_log_on_slow_disks_delays_no_heartbeat() {
+    let cluster = tuned_voters(3, |config| {
+        use_default_timers(config);
+        (config.snapshot_entries, config.keep_entries) = (4, 2);
+    })
+    .await;
+    let before = term(&cluster);
+    let snapshot_index = async || cluster.members[&1].status().await.expect("status").snapshot_index;
+    let snapshot_before = snapshot_index().await;
+    cluster.sims.values().for_each(|disk| disk.set_sync_latency(Duration::from_millis(900)));
+
+    let mut leadership = cluster.replica(1).leadership();
+    leadership.mark_unchanged();
+    load(&cluster).await;
+
+    assert!(snapshot_index().await > snapshot_before, "no snapshot was taken");
+    assert_eq!(term(&cluster), before);
+    assert!(!leadership.has_changed().expect("it runs"), "the lease lapsed");
 }
 
 #[tokio::test(start_paused = true)]
