@@ -71,7 +71,8 @@ pub struct GrpcChannelConfig {
     pub name: String,
     /// Timeout for the TCP connection and the TLS handshake together.
     pub connect_timeout: Duration,
-    /// A connection with open calls is pinged after this long without data.
+    /// A connection is pinged after this long without data, even if it has no open call. Otherwise an idle connection
+    /// that died in a partition would stall its first call afterwards.
     pub ping_interval: Duration,
     /// The connection is closed when a ping gets no response within this time.
     pub keep_alive: Duration,
@@ -136,6 +137,7 @@ impl GrpcChannelConfig {
         // The `http` scheme keeps tonic from setting up its own TLS. The authority is not used.
         Endpoint::from_static("http://hactl")
             .http2_keep_alive_interval(self.ping_interval)
+            .keep_alive_while_idle(true)
             .keep_alive_timeout(self.keep_alive)
             .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))

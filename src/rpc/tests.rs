@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status};
 
+use crate::channel::GrpcChannelConfig;
 use crate::identity::AuthenticatedCertIdentity;
 use crate::pb;
 use crate::pki::{
@@ -456,21 +457,53 @@ async fn a_client_fails_over_to_a_reachable_master() {
     assert!(error.contains(&closed), "{error}");
 }
 
-#[tokio::test]
-async fn a_failure_to_connect_is_distinguishable_from_a_broken_connection() {
-    let pki = TestPki::new();
-    let closed = TcpTransport.listen("127.0.0.1:0").await.expect("a port").local_address().expect("bound");
-    let target = crate::channel::GrpcChannelConfig {
+fn channel_config(pki: &TestPki, address: String) -> GrpcChannelConfig {
+    GrpcChannelConfig {
         transport: Arc::new(TcpTransport),
         tls: tls::api_client(&pki.bundles.client, None).expect("a configuration").into(),
-        address: closed.to_string(),
+        address,
         name: tls::API_NAME.to_owned(),
         connect_timeout: Duration::from_secs(5),
         ping_interval: crate::channel::PING_INTERVAL,
         keep_alive: Duration::from_secs(5),
         bulk: false,
         cancel: Default::default(),
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_that_died_in_a_partition_is_not_used_after_it() {
+    let pki = TestPki::new();
+    let server = serve_issuers(&pki, pki.bundles.clone()).await;
+    let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
+    let config = channel_config(&pki, relay.local_addr().expect("address").to_string());
+    let client = pb::cluster_client::ClusterClient::new(config.connect_lazy());
+
+    // Relays a new connection until one call has completed. Afterwards the connection is open, but silent.
+    let call = async || {
+        let mut client = client.clone();
+        let response = tokio::spawn(async move { client.issuers(pb::IssuersRequest::default()).await });
+        let (mut near, _) = relay.accept().await.expect("the client connects");
+        let mut far = tokio::net::TcpStream::connect(&server).await.expect("connects");
+        tokio::select! {
+            response = response => response.expect("no panic").expect("a response"),
+            ended = tokio::io::copy_bidirectional(&mut near, &mut far) => panic!("the connection ended: {ended:?}"),
+        };
+        near
     };
+
+    let mut silent = call().await;
+    let limit = 3 * (config.ping_interval + config.keep_alive);
+    let closed = tokio::time::timeout(limit, tokio::io::copy(&mut silent, &mut tokio::io::sink())).await;
+    assert!(closed.is_ok(), "the client keeps the dead connection");
+    tokio::time::timeout(limit, call()).await.expect("the next call uses a new connection");
+}
+
+#[tokio::test]
+async fn a_failure_to_connect_is_distinguishable_from_a_broken_connection() {
+    let pki = TestPki::new();
+    let closed = TcpTransport.listen("127.0.0.1:0").await.expect("a port").local_address().expect("bound");
+    let target = channel_config(&pki, closed.to_string());
     let mut client = pb::cluster_client::ClusterClient::new(target.connect_lazy());
     let refused = client.issuers(pb::IssuersRequest::default()).await.expect_err("nobody listens");
     assert!(crate::channel::NeverConnectedError::is_cause_of(&refused), "{refused:?}");

@@ -233,6 +233,11 @@ pub async fn false_alarm(cluster: &Cluster, name: &str, fault: Fault, duration: 
 /// Makes the victim the leader, which is the worst case. A cut between two nodes has a leader that reaches both, so
 /// that the control plane notices nothing.
 async fn prepare(cluster: &Cluster, failure: Failure, roles: &Roles) -> Result<Site> {
+    if failure == Failure::UnplugWithoutQuorum {
+        // A former leader keeps idle connections to its peers, which the partition then breaks.
+        cluster.elect(roles.entry).await?;
+        cluster.elect(roles.third).await?;
+    }
     cluster.elect(if failure == Failure::Sever { roles.third } else { roles.victim }).await?;
     let loses_quorum = matches!(failure, Failure::UnplugWithoutQuorum | Failure::UnplugTwo);
     let site = Site::open(cluster, roles.entry, if loses_quorum { "/livez" } else { "/healthz" }).await?;
