@@ -26,6 +26,7 @@ mod workload;
 
 use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser, Subcommand};
+use futures::future::LocalBoxFuture;
 
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
@@ -122,47 +123,52 @@ enum TopLevelCommand {
 
 impl HactlCli {
     /// Runs the selected subcommand and returns its error, if any.
-    pub async fn run(self) -> Result<()> {
+    ///
+    /// This is not an `async fn`: without optimization, each poll of a role would enter a stack frame that has space
+    /// for the futures of all commands.
+    pub fn run(self) -> LocalBoxFuture<'static, Result<()>> {
         match self.command {
-            TopLevelCommand::Cluster(command) => command.run().await,
-            TopLevelCommand::Cloud(command) => command.run().await,
-            TopLevelCommand::Run(command) => command.run().await,
-            TopLevelCommand::Guard { dir } => {
+            TopLevelCommand::Cluster(command) => Box::pin(command.run()),
+            TopLevelCommand::Cloud(command) => Box::pin(command.run()),
+            TopLevelCommand::Run(command) => Box::pin(command.run()),
+            TopLevelCommand::Guard { dir } => Box::pin(async move {
                 kubelet::fencing::guard::run(dir).context("the guard is started by its node, not by hand")
-            }
-            TopLevelCommand::Dataplane(command) => command.run().await,
-            TopLevelCommand::Edge => {
+            }),
+            TopLevelCommand::Dataplane(command) => Box::pin(command.run()),
+            TopLevelCommand::Edge => Box::pin(async move {
                 let dataplane = proxy::parent_connection().context("the edge is started by its node, not by hand")?;
                 Ok(edge::run(dataplane).await?)
+            }),
+            TopLevelCommand::UpgradeWatchdog { dir } => {
+                Box::pin(async move { Ok(daemon::upgrade::run_watchdog(&dir)?) })
             }
-            TopLevelCommand::UpgradeWatchdog { dir } => Ok(daemon::upgrade::run_watchdog(&dir)?),
-            TopLevelCommand::Local(command) => command.run().await,
-            TopLevelCommand::Ui(command) => Box::pin(command.run()).await,
-            TopLevelCommand::Get(command) => command.run().await,
-            TopLevelCommand::Apply(command) => command.run().await,
-            TopLevelCommand::Delete(command) => command.run().await,
-            TopLevelCommand::Logs(command) => command.run().await,
-            TopLevelCommand::Exec(command) => command.run().await,
-            TopLevelCommand::Attach(command) => command.run().await,
-            TopLevelCommand::PortForward(command) => command.run().await,
-            TopLevelCommand::Create(command) => command.run().await,
-            TopLevelCommand::Scale(command) => command.run().await,
-            TopLevelCommand::Autoscale(command) => command.run().await,
-            TopLevelCommand::Why(command) => command.run().await,
-            TopLevelCommand::WhatIf(command) => Box::pin(command.run()).await,
-            TopLevelCommand::Set(command) => command.run().await,
-            TopLevelCommand::Rollout(command) => command.run().await,
-            TopLevelCommand::Expose(command) => command.run().await,
-            TopLevelCommand::Events(command) => command.run().await,
-            TopLevelCommand::Describe(command) => command.run().await,
-            TopLevelCommand::Top(command) => command.run().await,
-            TopLevelCommand::Bench(command) => command.run().await,
-            TopLevelCommand::Doctor(command) => Box::pin(command.run()).await,
-            TopLevelCommand::SupportBundle(command) => Box::pin(command.run()).await,
-            TopLevelCommand::Completion(command) => command.run(Self::command()),
-            TopLevelCommand::ManPages(command) => command.run(Self::command()),
-            TopLevelCommand::Settings(command) => command.run(),
-            TopLevelCommand::Version(command) => command.run(),
+            TopLevelCommand::Local(command) => Box::pin(command.run()),
+            TopLevelCommand::Ui(command) => Box::pin(command.run()),
+            TopLevelCommand::Get(command) => Box::pin(command.run()),
+            TopLevelCommand::Apply(command) => Box::pin(command.run()),
+            TopLevelCommand::Delete(command) => Box::pin(command.run()),
+            TopLevelCommand::Logs(command) => Box::pin(command.run()),
+            TopLevelCommand::Exec(command) => Box::pin(command.run()),
+            TopLevelCommand::Attach(command) => Box::pin(command.run()),
+            TopLevelCommand::PortForward(command) => Box::pin(command.run()),
+            TopLevelCommand::Create(command) => Box::pin(command.run()),
+            TopLevelCommand::Scale(command) => Box::pin(command.run()),
+            TopLevelCommand::Autoscale(command) => Box::pin(command.run()),
+            TopLevelCommand::Why(command) => Box::pin(command.run()),
+            TopLevelCommand::WhatIf(command) => Box::pin(command.run()),
+            TopLevelCommand::Set(command) => Box::pin(command.run()),
+            TopLevelCommand::Rollout(command) => Box::pin(command.run()),
+            TopLevelCommand::Expose(command) => Box::pin(command.run()),
+            TopLevelCommand::Events(command) => Box::pin(command.run()),
+            TopLevelCommand::Describe(command) => Box::pin(command.run()),
+            TopLevelCommand::Top(command) => Box::pin(command.run()),
+            TopLevelCommand::Bench(command) => Box::pin(command.run()),
+            TopLevelCommand::Doctor(command) => Box::pin(command.run()),
+            TopLevelCommand::SupportBundle(command) => Box::pin(command.run()),
+            TopLevelCommand::Completion(command) => Box::pin(async move { command.run(Self::command()) }),
+            TopLevelCommand::ManPages(command) => Box::pin(async move { command.run(Self::command()) }),
+            TopLevelCommand::Settings(command) => Box::pin(async move { command.run() }),
+            TopLevelCommand::Version(command) => Box::pin(async move { command.run() }),
         }
     }
 }
