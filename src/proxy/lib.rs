@@ -33,6 +33,7 @@ mod health;
 mod host;
 mod ingress;
 mod kernel;
+pub mod local_forwarder;
 mod mesh;
 mod ports;
 mod priority;
