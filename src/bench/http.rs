@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use hactl::cli::bench::options::LoadTestFlags;
 use hactl::cli::client::admin;
 use hactl::cli::client::credentials::{self, KubeconfigFlags};
 use http::{HeaderValue, Method, Request, Response, header};
@@ -21,6 +20,8 @@ use rpc::transport::{ByteStreamTransport, TcpTransport, connect_tls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 use tokio_util::io::StreamReader;
+
+use super::flags::LoadTestFlags;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 4 << 20;

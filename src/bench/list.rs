@@ -1,16 +1,16 @@
 //! `hactl-bench list`: benchmarks full, uncompressed lists through the Kubernetes API.
 
 use anyhow::Result;
-use hactl::cli::bench::kv::run_name;
-use hactl::cli::bench::load::{self, LoadGeneratorClient};
-use hactl::cli::bench::options::LoadTestFlags;
-use hactl::cli::bench::report::BenchReport;
 use hactl::cli::client::credentials::KubeconfigFlags;
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
+use super::flags::LoadTestFlags;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
+use super::kv::run_name;
+use super::load::{self, LoadGeneratorClient};
+use super::report::BenchReport;
 
 /// List many objects repeatedly through the Kubernetes API
 #[derive(Debug, clap::Args)]

@@ -2,6 +2,8 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | `flags`, `load`, `report` | Shared flags, the load generator, and text or JSON output |
+//! | `kv`, `etcd` | Key-value reads and writes on hactl or etcd |
 //! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
 //! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
 //! | `fleet`, `nodes`, `scale` | Hollow nodes, alone or filled with pods |
@@ -10,16 +12,21 @@
 //! | `proxy`, `schedule` | Services and DNS; the scheduler, in memory and through Raft |
 
 mod api;
+mod etcd;
 #[cfg(test)]
 #[path = "../cli/examples.rs"]
 mod examples;
+mod flags;
 mod fleet;
 mod http;
+mod kv;
 mod list;
+mod load;
 mod memory;
 mod nodes;
 mod pods;
 mod proxy;
+mod report;
 mod scale;
 mod schedule;
 mod watch;
@@ -34,6 +41,10 @@ use clap::Parser;
   # Measure the Kubernetes API of the current cluster
   hactl-bench api")]
 enum BenchCommand {
+    Put(kv::KvPutArgs),
+    Get(kv::KvGetArgs),
+    EtcdPut(etcd::EtcdPutArgs),
+    EtcdGet(etcd::EtcdGetArgs),
     List(list::ListBenchArgs),
     Watch(watch::WatchBenchArgs),
     Api(api::ApiBenchArgs),
@@ -48,6 +59,10 @@ impl BenchCommand {
     /// Runs the selected benchmark.
     async fn run(self) -> Result<()> {
         match self {
+            BenchCommand::Put(command) => command.run().await,
+            BenchCommand::Get(command) => command.run().await,
+            BenchCommand::EtcdPut(command) => command.run().await,
+            BenchCommand::EtcdGet(command) => command.run().await,
             BenchCommand::List(command) => command.run().await,
             BenchCommand::Watch(command) => command.run().await,
             BenchCommand::Api(command) => command.run().await,

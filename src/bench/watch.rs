@@ -14,10 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
-use hactl::cli::bench::kv::run_name;
-use hactl::cli::bench::load::{self, LoadTestResults, micros};
-use hactl::cli::bench::options::LoadTestFlags;
-use hactl::cli::bench::report::{BenchReport, ms};
+use hactl::cli::bench::results::{self, LoadTestResults, micros, ms};
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::Progress;
 use http::Method;
@@ -26,7 +23,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::flags::LoadTestFlags;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
+use super::kv::run_name;
+use super::load;
+use super::report::BenchReport;
 
 /// Time to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,10 +90,10 @@ impl LatencyRecorder {
         let now = self.now();
         self.arrived.fetch_add(1, Ordering::Relaxed);
         let mut latencies = self.latencies.lock();
-        load::record(&mut latencies.from_send.latencies, now.saturating_sub(sent));
+        results::record(&mut latencies.from_send.latencies, now.saturating_sub(sent));
         match self.acked.get(number as usize).map(|acked| acked.load(Ordering::Relaxed)) {
             Some(0) => latencies.early.push((number, now)),
-            Some(acked) => load::record(&mut latencies.after_ack, now.saturating_sub(acked)),
+            Some(acked) => results::record(&mut latencies.after_ack, now.saturating_sub(acked)),
             None => {}
         }
     }
@@ -154,7 +155,7 @@ impl WatchBenchArgs {
             arrived: AtomicU64::new(0),
             latencies: Mutex::new(WatchLatencies {
                 from_send: LoadTestResults::new(),
-                after_ack: load::histogram(),
+                after_ack: results::histogram(),
                 early: Vec::new(),
             }),
         });
@@ -195,7 +196,7 @@ impl WatchBenchArgs {
         let mut measured = std::mem::replace(&mut latencies.from_send, LoadTestResults::new());
         for (number, arrived) in std::mem::take(&mut latencies.early) {
             let acked = recorder.acked[number as usize].load(Ordering::Relaxed);
-            load::record(&mut latencies.after_ack, if acked == 0 { 0 } else { arrived.saturating_sub(acked) });
+            results::record(&mut latencies.after_ack, if acked == 0 { 0 } else { arrived.saturating_sub(acked) });
         }
         measured.time = time;
         if let Some(error) = errors.first() {

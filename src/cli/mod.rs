@@ -94,7 +94,7 @@ enum TopLevelCommand {
     Settings(settings::ListSettingsArgs),
     /// Run the master and node roles configured in a data directory, in the foreground
     Run(run::DaemonRunArgs),
-    /// Run benchmarks against a cluster
+    /// Measure the failover of a local cluster
     #[command(subcommand)]
     Bench(bench::BenchCommand),
     Doctor(Box<diagnostics::DoctorArgs>),

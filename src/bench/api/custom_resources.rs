@@ -5,8 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::load::{self, LoadGeneratorClient};
-use hactl::cli::bench::report::{ms, summary_json};
+use hactl::cli::bench::results::{self, ms, summary_json};
 use hactl::cli::output::ProgressLine;
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -14,6 +13,7 @@ use serde_json::{Map, Value, json};
 use super::ApiBenchRun;
 use super::targets::{BenchRequestStats, CustomResourceStats};
 use crate::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::load::LoadGeneratorClient;
 use crate::memory::ResidentMemory;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -186,14 +186,14 @@ impl ApiBenchRun<'_> {
         let progress = ProgressLine::start(format!("installing {} CustomResourceDefinitions", self.options.crds));
         let servers = (0..self.masters.endpoints.len()).map(|number| self.masters.connect(number));
         let servers = futures::future::try_join_all(servers).await?;
-        let mut served = load::histogram();
+        let mut served = results::histogram();
         for number in 0..self.options.crds {
             let resource = BenchCustomResource { run: self.namespace.clone(), number };
             let definition = resource.definition();
             let sent = Instant::now();
             self.first.json(Method::POST, DEFINITIONS, Some(&definition)).await.context("cannot create a CRD")?;
             futures::future::try_join_all(servers.iter().map(|server| resource.wait_until_served(server))).await?;
-            load::record(&mut served, load::micros(sent.elapsed()));
+            results::record(&mut served, results::micros(sent.elapsed()));
         }
         // A server may compile a schema only when it is first used, and that memory must count. This is a second pass,
         // because Kubernetes delays creates by two seconds if their definition is new.

@@ -21,11 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::etcd;
-use hactl::cli::bench::kv::{self, run_name};
-use hactl::cli::bench::load::{self, LoadGeneratorClient, LoadTestResults};
-use hactl::cli::bench::options::{LoadTestFlags, duration};
-use hactl::cli::bench::report::{ms, summary_json};
+use hactl::cli::bench::options::duration;
+use hactl::cli::bench::results::{LoadTestResults, ms, summary_json};
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::ProgressLine;
 use http::Method;
@@ -36,8 +33,12 @@ use tokio_util::sync::CancellationToken;
 
 use targets::ApiBenchResults;
 
+use super::etcd;
+use super::flags::LoadTestFlags;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
+use super::kv::{self, run_name};
 use super::list;
+use super::load::{self, LoadGeneratorClient};
 use super::memory::ResidentMemory;
 use super::watch::WatchBenchArgs;
 

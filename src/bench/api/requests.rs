@@ -6,9 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::kv;
-use hactl::cli::bench::load::{LoadGeneratorClient, LoadTestResults};
-use hactl::cli::bench::report::summary_json;
+use hactl::cli::bench::results::{LoadTestResults, summary_json};
 use http::{Method, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -17,7 +15,9 @@ use serde_json::{Value, json};
 use super::ApiBenchRun;
 use super::targets::BenchRequestStats;
 use crate::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::kv;
 use crate::list;
+use crate::load::LoadGeneratorClient;
 
 /// Number of objects that the GETs choose from, and that one LIST returns.
 pub const READ_OBJECTS: usize = 1000;

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use hactl::cli::bench::load::LoadTestResults;
-use hactl::cli::bench::report::ms;
+use hactl::cli::bench::results::{LoadTestResults, ms};
 use hactl::cli::output::table;
 use serde::Serialize;
 

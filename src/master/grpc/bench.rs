@@ -1,4 +1,4 @@
-//! The key-value API that `hactl bench` measures. Its values are ordinary objects in a separate group, which use the
+//! The key-value API that `hactl-bench` measures. Its values are ordinary objects in a separate group, which use the
 //! same proposals, records, history and reads as all others, but bypass the Kubernetes API.
 //!
 //! **Invariant:** every call is limited in size, requires an administrator and touches no object outside that group.
@@ -36,7 +36,7 @@ const MAX_SYNC_BYTES: u32 = 64 << 10;
 const HEAD: &str = r#"{"metadata":{"name":""#;
 const TAIL: &str = r#"},"spec":{"value":""#;
 
-/// The gRPC service behind `hactl bench`: a key-value store on Raft and an fsync latency test.
+/// The gRPC service behind `hactl-bench`: a key-value store on Raft and an fsync latency test.
 #[derive(Clone)]
 pub struct BenchGrpcService {
     pub replica: Replica,

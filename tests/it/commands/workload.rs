@@ -87,16 +87,16 @@ fn benchmarks_report_figures_and_clean_up() {
     let short = ["--duration", "1s", "--warm-up", "0s", "--clients", "4", "-o", "json"];
     let measure = |arguments: &[&str]| {
         let all = [arguments, &short[..]].concat();
-        let printed = if arguments[0] == "bench" { local.ok(&all) } else { bench::ok(&local.kubeconfig(), &all) };
+        let printed = bench::ok(&local.kubeconfig(), &all);
         let report: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
         assert_common_figures(&report);
         assert_eq!(report["errors"], 0, "{report}");
         report
     };
-    let report = measure(&["bench", "put", "--keys", "100"]);
+    let report = measure(&["put", "--keys", "100"]);
     assert!(report["fsync_p50_ms"].as_f64() > Some(0.0), "{report}");
     assert_eq!(report["disks"].as_array().map(Vec::len), Some(3), "{report}");
-    measure(&["bench", "get", "--keys", "1200"]);
+    measure(&["get", "--keys", "1200"]);
     let report = measure(&["list", "--objects", "50", "--value-size", "2000"]);
     assert!(report["mb_per_s"].as_f64() > Some(0.0), "{report}");
     let report = measure(&["watch", "--watchers", "40", "--connections", "4", "--rate", "20"]);
@@ -129,8 +129,8 @@ fn benchmarks_report_figures_and_clean_up() {
         let now = local.ok(&["get", "ns", "-o", "name"]);
         if now == before { Ok(()) } else { Err(now) }
     });
-    assert!(local.fails(&["bench", "etcd-put"]).contains("--endpoints"));
-    assert!(local.fails(&["bench", "etcd-put", "--endpoints", "127.0.0.1:1"]).contains("127.0.0.1:1"));
+    assert!(bench::fails(&local.kubeconfig(), &["etcd-put"]).contains("--endpoints"));
+    assert!(bench::fails(&local.kubeconfig(), &["etcd-put", "--endpoints", "127.0.0.1:1"]).contains("127.0.0.1:1"));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::writer::{AcknowledgedWrites, FailoverBenchWriter};
 use super::options::duration;
-use super::report::summary_json;
+use super::results::summary_json;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::{KubeconfigFlags, client_for_master};
 use crate::cli::local::{self, LocalClusterLayout};

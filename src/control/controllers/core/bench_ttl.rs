@@ -1,4 +1,4 @@
-//! Deletes the objects that a killed or disconnected `hactl bench` run left behind.
+//! Deletes the objects that a killed or disconnected `hactl-bench` run left behind.
 //!
 //! Object names start with the start time of their run, so the first object is among the oldest. Checking it is enough
 //! to know that nothing has expired, however many objects a benchmark is writing.
@@ -11,7 +11,7 @@ use state::{ChangeEvent, Key, State};
 use crate::object::write;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
-/// The API group in which `hactl bench` stores its objects.
+/// The API group in which `hactl-bench` stores its objects.
 pub const GROUP: &str = "bench.hactl.io";
 /// The only resource of the benchmark API group.
 pub const RESOURCE: &str = "keys";

@@ -1,13 +1,12 @@
 //! Benchmark output: a few lines of text, or one JSON object for scripts.
 
 use anyhow::Result;
-use hdrhistogram::Histogram;
+use hactl::cli::bench::results::{LoadTestResults, ops_per_s, quantiles, summary_json};
+use hactl::cli::output::pluralize;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::load::LoadTestResults;
-use super::options::LoadTestFlags;
-use crate::cli::output::pluralize;
+use super::flags::LoadTestFlags;
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]
@@ -34,47 +33,6 @@ pub struct BenchReport {
     pub endpoints: Vec<String>,
     /// Additional benchmark-specific results, by JSON key.
     pub extra: Map<String, Value>,
-}
-
-/// Converts microseconds to fractional milliseconds.
-pub fn ms(micros: u64) -> f64 {
-    micros as f64 / 1000.0
-}
-
-fn quantiles(latencies: &Histogram<u64>) -> [(&'static str, f64); 5] {
-    let at = |part: f64| ms(latencies.value_at_quantile(part));
-    [
-        ("p50_ms", at(0.5)),
-        ("p90_ms", at(0.9)),
-        ("p99_ms", at(0.99)),
-        ("p999_ms", at(0.999)),
-        ("max_ms", ms(latencies.max())),
-    ]
-}
-
-fn ops_per_s(measured: &LoadTestResults) -> f64 {
-    (measured.latencies.len() as f64 / measured.time.as_secs_f64().max(1e-9) * 10.0).round() / 10.0
-}
-
-/// Returns the throughput, latency and error results that every benchmark reports, by JSON key.
-pub fn summary_json(measured: &LoadTestResults) -> Map<String, Value> {
-    let mut out = Map::new();
-    out.insert("ops".into(), measured.latencies.len().into());
-    out.insert("seconds".into(), json!(measured.time.as_secs_f64()));
-    out.insert("ops_per_s".into(), json!(ops_per_s(measured)));
-    for (name, value) in quantiles(&measured.latencies) {
-        out.insert(name.into(), json!(value));
-    }
-    out.insert("errors".into(), measured.errors.into());
-    if let Some(error) = &measured.first_error {
-        out.insert("first_error".into(), error.as_str().into());
-    }
-    if measured.bytes > 0 {
-        let rate = measured.bytes as f64 / measured.time.as_secs_f64().max(1e-9);
-        out.insert("bytes".into(), measured.bytes.into());
-        out.insert("mb_per_s".into(), json!((rate / 1e5).round() / 10.0));
-    }
-    out
 }
 
 impl BenchReport {

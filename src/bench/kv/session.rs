@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result};
+use hactl::cli::client::admin;
 use parking_lot::Mutex;
 use rpc::pb::bench_client::BenchClient;
 use rpc::pb::bench_request::Ask;
@@ -14,8 +15,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
-
-use crate::cli::client::admin;
 
 /// Maximum number of requests queued for sending.
 const MAX_QUEUED_REQUESTS: usize = 1024;

@@ -1,4 +1,4 @@
-//! `hactl bench etcd-put` and `etcd-get`: runs the `put` and `get` workloads against etcd, to compare both stores on
+//! `hactl-bench etcd-put` and `etcd-get`: runs the `put` and `get` workloads against etcd, to compare both stores on
 //! the same disk.
 
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use hactl::cli::bench::results::LoadTestResults;
 use rpc::channel::{GrpcChannelConfig, PING_INTERVAL};
 use rpc::etcd::kv_client::KvClient;
 use rpc::etcd::maintenance_client::MaintenanceClient;
@@ -17,9 +18,9 @@ use rustls::ClientConfig;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
+use super::flags::{KeySpaceFlags, LoadTestFlags};
 use super::kv::{disk_latency, random_value, run_name, scattered_key, stamped};
-use super::load::{self, LoadGeneratorClient, LoadTestResults};
-use super::options::{KeySpaceFlags, LoadTestFlags};
+use super::load::{self, LoadGeneratorClient};
 use super::report::BenchReport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +34,7 @@ const FILL_CONCURRENCY: u32 = 64;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Write to an etcd on this machine
-  hactl bench etcd-put --endpoints 127.0.0.1:2379")]
+  hactl-bench etcd-put --endpoints 127.0.0.1:2379")]
 pub struct EtcdPutArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
@@ -43,7 +44,7 @@ pub struct EtcdPutArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Read from an etcd on this machine
-  hactl bench etcd-get --endpoints 127.0.0.1:2379")]
+  hactl-bench etcd-get --endpoints 127.0.0.1:2379")]
 pub struct EtcdGetArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
@@ -58,7 +59,7 @@ struct EtcdBenchFlags {
     /// A directory on etcd's disk; its fsync latency is measured and reported with the results
     #[arg(long, value_name = "DIR")]
     disk: Option<PathBuf>,
-    /// Connect with TLS, as `bench put` and `get` do, and verify etcd with the CA certificate in this PEM file
+    /// Connect with TLS, as `put` and `get` do, and verify etcd with the CA certificate in this PEM file
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// Authenticate with the client certificate in this PEM file

@@ -1,10 +1,13 @@
-//! `hactl bench put` and `get`: benchmarks the replicated store through the masters' gRPC key-value service.
+//! `hactl-bench put` and `get`: benchmarks the replicated store through the masters' gRPC key-value service.
 
 pub(crate) mod session;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use hactl::cli::bench::results::{self, LoadTestResults, micros, ms};
+use hactl::cli::client::admin;
+use hactl::cli::client::credentials::KubeconfigFlags;
 use rpc::pb;
 use rpc::pb::bench_client::BenchClient;
 use rpc::pb::bench_request::Ask;
@@ -13,11 +16,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use self::session::BenchGrpcStream;
-use super::load::{self, LoadGeneratorClient, LoadTestResults, micros};
-use super::options::{KeySpaceFlags, LoadTestFlags};
-use super::report::{BenchReport, ServerLatency, ms};
-use crate::cli::client::admin;
-use crate::cli::client::credentials::KubeconfigFlags;
+use super::flags::{KeySpaceFlags, LoadTestFlags};
+use super::load::{self, LoadGeneratorClient};
+use super::report::{BenchReport, ServerLatency};
 
 /// Maximum number of keys that one pre-population call writes; `FILL_BYTES` limits their total size.
 const FILL_KEYS: u64 = 500;
@@ -34,7 +35,7 @@ const ROUND_TRIPS: usize = 50;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Write from 64 clients for 30 seconds
-  hactl bench put --clients 64 --duration 30s")]
+  hactl-bench put --clients 64 --duration 30s")]
 pub struct KvPutArgs {
     #[command(flatten)]
     load: LoadTestFlags,
@@ -50,7 +51,7 @@ pub struct KvPutArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Read from 64 clients for 30 seconds
-  hactl bench get --clients 64 --duration 30s")]
+  hactl-bench get --clients 64 --duration 30s")]
 pub struct KvGetArgs {
     #[command(flatten)]
     load: LoadTestFlags,
@@ -180,12 +181,12 @@ impl KvBenchConnections {
         let mut disks = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate().take(self.channels.len()) {
             let mut client = self.client(number);
-            let mut trips = load::histogram();
+            let mut trips = results::histogram();
             for _ in 0..ROUND_TRIPS {
                 let sent = Instant::now();
                 let nothing = pb::BenchDiskRequest { syncs: 0, bytes: 0 };
                 client.disk(with_timeout(nothing)).await.map_err(admin::rpc_error)?;
-                load::record(&mut trips, micros(sent.elapsed()));
+                results::record(&mut trips, micros(sent.elapsed()));
             }
             let request = pb::BenchDiskRequest { syncs: SYNCS, bytes: SYNC_BYTES };
             let response = client.disk(with_timeout(request)).await.map_err(admin::rpc_error)?.into_inner();
@@ -197,8 +198,8 @@ impl KvBenchConnections {
 
 /// Summarizes the fsync times (`micros`, in microseconds) of one endpoint.
 pub fn disk_latency(endpoint: &str, micros: &[u64], round_trip_p50_ms: f64) -> ServerLatency {
-    let mut syncs = load::histogram();
-    micros.iter().for_each(|micros| load::record(&mut syncs, *micros));
+    let mut syncs = results::histogram();
+    micros.iter().for_each(|micros| results::record(&mut syncs, *micros));
     ServerLatency {
         endpoint: endpoint.to_owned(),
         fsync_p50_ms: ms(syncs.value_at_quantile(0.5)),
@@ -306,7 +307,7 @@ impl KvGetArgs {
     }
 }
 
-/// Measures direct writes to the store under `load`, as `hactl bench put` does. They are the baseline for writes
+/// Measures direct writes to the store under `load`, as `hactl-bench put` does. They are the baseline for writes
 /// through the API.
 pub async fn measure_writes(
     load: &LoadTestFlags,

@@ -7,88 +7,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use daemon::process;
-use hdrhistogram::Histogram;
+use hactl::cli::bench::results::LoadTestResults;
+use hactl::cli::output::Progress;
 use tokio_util::sync::CancellationToken;
 
-use super::options::LoadTestFlags;
-use crate::cli::output::Progress;
+use super::flags::LoadTestFlags;
 
 /// Pause after a failed request, to avoid a busy loop while a server is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// Timeout of a benchmark request, after which it counts as an error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Significant digits of the latency histograms, which hold microseconds.
-const DIGITS: u8 = 3;
 
 /// A client that the load generator calls in a loop.
 pub trait LoadGeneratorClient: Send + 'static {
     /// Sends one request and returns the number of response bytes to count. `number` is unique within the run.
     fn send_request(&mut self, number: u64) -> impl Future<Output = Result<u64>> + Send;
-}
-
-/// Latencies, errors and transferred bytes of a benchmark run.
-#[derive(Debug)]
-pub struct LoadTestResults {
-    /// Latencies of the successful requests, in microseconds.
-    pub latencies: Histogram<u64>,
-    /// Number of failed requests.
-    pub errors: u64,
-    /// The message of the first failure, which may be from the warm-up.
-    pub first_error: Option<String>,
-    /// Number of response bytes that the clients counted.
-    pub bytes: u64,
-    /// Duration of the measurement, without the warm-up.
-    pub time: Duration,
-}
-
-impl LoadTestResults {
-    /// Creates empty results.
-    pub fn new() -> Self {
-        Self { latencies: histogram(), errors: 0, first_error: None, bytes: 0, time: Duration::ZERO }
-    }
-
-    /// Records the latency of a successful request.
-    pub fn record_latency(&mut self, latency: Duration) {
-        record(&mut self.latencies, micros(latency));
-    }
-
-    fn merge(&mut self, other: Self) {
-        // Cannot fail: both histograms have the same precision and resize automatically.
-        let _ = self.latencies.add(&other.latencies);
-        self.errors += other.errors;
-        self.bytes += other.bytes;
-        self.first_error = self.first_error.take().or(other.first_error);
-    }
-
-    /// Counts a failed request, and keeps its message if it is the first.
-    pub fn record_error(&mut self, error: impl std::fmt::Display) {
-        self.errors += 1;
-        self.first_error.get_or_insert_with(|| error.to_string());
-    }
-}
-
-impl Default for LoadTestResults {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// Creates an empty latency histogram that resizes automatically.
-pub fn histogram() -> Histogram<u64> {
-    let mut histogram = Histogram::new(DIGITS).expect("3 digits are allowed");
-    histogram.auto(true);
-    histogram
-}
-
-/// Adds a latency in microseconds to a histogram.
-pub fn record(latencies: &mut Histogram<u64>, micros: u64) {
-    // Cannot fail: the histogram resizes automatically.
-    let _ = latencies.record(micros);
-}
-
-/// Converts a duration to microseconds, saturating at `u64::MAX`.
-pub fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Runs the clients for the warm-up and the measured time, or until the user interrupts.
