@@ -42,11 +42,11 @@ impl ListSettingsArgs {
 }
 
 fn matches_word(setting: &SettingDefinition, word: &str) -> bool {
-    setting.names.iter().any(|name| name.key.contains(word)) || setting.help.to_lowercase().contains(word)
+    setting.name.contains(word) || setting.help.to_lowercase().contains(word)
 }
 
 fn to_json(setting: &SettingDefinition) -> serde_json::Value {
-    json!({ "name": setting.name, "variable": setting.variable(), "default": setting.default, "help": setting.help })
+    json!({ "name": setting.name, "variable": setting.variable, "default": setting.default, "help": setting.help })
 }
 
 fn render(settings: &[&SettingDefinition]) -> String {

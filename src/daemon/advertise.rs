@@ -484,7 +484,8 @@ mod tests {
 
     #[test]
     fn a_master_listens_on_ipv6_only_if_it_uses_ipv6() {
-        let dual = vec![("cluster-cidr", "10.1.0.0/16,fd00:1::/56"), ("service-cidr", "10.2.0.0/16,fd00:2::/112")];
+        let dual =
+            vec![("cluster-cidr", "10.1.0.0/16,fd00:1::/56"), ("service-cluster-ip-range", "10.2.0.0/16,fd00:2::/112")];
         for (recorded, advertised, expected) in [
             (vec![], "10.0.0.5:6443", "0.0.0.0:6443"),
             (vec![], "[fd00::5]:6443", "[::]:6443"),

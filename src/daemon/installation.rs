@@ -38,7 +38,7 @@ pub struct Installation {
     /// The node role, if this machine has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<InstalledNodeConfig>,
-    /// Settings given to `init` or `join`, by their stored names.
+    /// Settings given to `init` or `join`, by name.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }

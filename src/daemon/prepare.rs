@@ -216,9 +216,9 @@ pub fn settings_to_record(
         // A newer master may share settings that this version does not know.
         let Some(setting) = settings::find(&name) else { continue };
         if setting.is_immutable {
-            recorded.insert(setting.stored_name.to_owned(), value);
+            recorded.insert(setting.name.to_owned(), value);
         } else if setting.is_inherited {
-            recorded.entry(setting.stored_name.to_owned()).or_insert(value);
+            recorded.entry(setting.name.to_owned()).or_insert(value);
         }
     }
     recorded
@@ -287,18 +287,19 @@ mod tests {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
-        let given = map(&[("service-cidr", "10.1.0.0/16"), ("node-silence", "9s"), ("log", "debug")]);
+        let given =
+            map(&[("service-cluster-ip-range", "10.1.0.0/16"), ("node-monitor-grace-period", "9s"), ("log", "debug")]);
         let shared = map(&[
-            ("service-cidr", "10.96.0.0/16"),
-            ("node-silence", "5000ms"),
-            ("eviction-after", "5000ms"),
+            ("service-cluster-ip-range", "10.96.0.0/16"),
+            ("node-monitor-grace-period", "5000ms"),
+            ("pod-eviction-timeout", "5000ms"),
             ("of-a-newer-version", "1"),
         ]);
         let want = map(&[
-            ("service-cidr", "10.96.0.0/16"),
-            ("node-silence", "9s"),
+            ("service-cluster-ip-range", "10.96.0.0/16"),
+            ("node-monitor-grace-period", "9s"),
             ("log", "debug"),
-            ("eviction-after", "5000ms"),
+            ("pod-eviction-timeout", "5000ms"),
         ]);
         assert_eq!(settings_to_record(given, shared), want);
     }

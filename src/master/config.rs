@@ -59,7 +59,7 @@ impl AcmeConfig {
         rpc::pki::inspect::short_fingerprint(self.directory.as_bytes())
     }
 
-    /// Returns the settings under their stored names, for joining masters and for snapshots.
+    /// Returns the settings by name, for joining masters and for snapshots.
     pub(crate) fn to_pairs(&self) -> Vec<(String, String)> {
         let mut pairs = vec![("acme-directory".into(), self.directory.clone())];
         pairs.push(("acme-accept-terms".into(), "true".into()));
@@ -300,13 +300,13 @@ pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
     objects::ip::nth(settings.service_cidr.primary, 1).into_iter().chain(settings.network.virtual_ip).collect()
 }
 
-/// Returns the cluster's network settings under their stored names (`docs/reference/settings.md`). They are sent to joining
+/// Returns the cluster's network settings by name (`docs/reference/settings.md`). They are sent to joining
 /// machines and stored in snapshots.
 pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;
     let all = [
         ("cluster-cidr", settings.cluster_cidr.to_string()),
-        ("service-cidr", settings.service_cidr.to_string()),
+        ("service-cluster-ip-range", settings.service_cidr.to_string()),
         ("pod-network", network.mode.clone()),
         ("load-balancer-pool", network.load_balancer_pool.to_string()),
         ("external-ips", network.external_ips.to_string()),

@@ -177,7 +177,10 @@ fn resource_counts(local: &LocalTestCluster, kubectl: &KubectlWithContext<'_>) -
     };
     for master in local.masters() {
         let page = KubectlWithContext { context: &master, ..*kubectl }.ok(&["get", "--raw", "/metrics"]);
-        counts.insert(format!("streams of {master}"), metric(&page, "hactl_bound_used{setting=\"api-logs\"}"));
+        counts.insert(
+            format!("streams of {master}"),
+            metric(&page, "hactl_bound_used{setting=\"api-streaming-sessions\"}"),
+        );
         counts.insert(format!("tasks of {master}"), metric(&page, "hactl_tasks"));
         counts.insert(format!("descriptors of {master}"), descriptors(local.dir(), &master));
     }

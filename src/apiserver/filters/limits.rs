@@ -265,15 +265,18 @@ impl InflightLimiter {
         metrics::gauge!("hactl_bound", "setting" => "api-body").set(limits.body_bytes as f64);
         Self {
             requests: PermitPool::with_system(
-                ("api-requests", limits.requests),
-                ("api-requests-per-user", limits.requests_per_user),
-                ("api-requests-system", limits.requests_system),
+                ("max-requests-inflight", limits.requests),
+                ("max-requests-inflight-per-user", limits.requests_per_user),
+                ("max-requests-inflight-system", limits.requests_system),
             ),
             watches: PermitPool::new(
                 ("api-watches", limits.watches),
                 ("api-watches-per-user", limits.watches_per_user),
             ),
-            logs: PermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
+            logs: PermitPool::new(
+                ("api-streaming-sessions", limits.logs),
+                ("api-streaming-sessions-per-user", limits.logs_per_user),
+            ),
             large_bodies: PermitPool::new(
                 ("api-large-bodies", limits.large_bodies),
                 ("", limits.large_bodies.div_ceil(2)),
@@ -390,8 +393,7 @@ fn is_system(route: &RequestInfo, user: &UserIdentity) -> bool {
 }
 
 fn limit_error(full: ConcurrencyLimitError) -> StatusError {
-    // A limit is identified by its metric label, which for these settings is an alias.
-    let setting = full.0.replace("api-requests", "max-requests-inflight").replace("api-logs", "api-streaming-sessions");
+    let setting = full.0;
     StatusError::too_many_requests(format!(
         "too many requests, please try again later: the limit `{setting}` of this master is reached"
     ))
@@ -519,7 +521,7 @@ mod tests {
         assert_eq!(counts.iter().filter(|permits| permits[0].is_ok()).count(), 4);
         assert_eq!(
             limiter.acquire_from(&limiter.requests, &account("a", "z")).expect_err("full"),
-            ConcurrencyLimitError("api-requests-per-user")
+            ConcurrencyLimitError("max-requests-inflight-per-user")
         );
         let user = UserIdentity::authenticated("jane", vec![]);
         let admin = UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]);

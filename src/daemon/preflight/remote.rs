@@ -75,7 +75,7 @@ pub(super) async fn check(
             host::ipv6(preflight.findings).await;
         }
         // A master of an earlier version does not send its settings.
-        if let Some(pod_network) = fixed.get(setting!(pod_network).stored_name) {
+        if let Some(pod_network) = fixed.get(setting!(pod_network).name) {
             let routes = routes::read()?;
             let prefix = rpc::link::interface_prefix(&cluster.cluster_id);
             ranges(&fixed, &routes, &prefix, preflight.findings);
@@ -352,7 +352,7 @@ pub(super) fn clock(master_ms: i64, request_ms: Range<i64>, is_master: bool, fin
 }
 
 fn fixed_ranges(fixed: &BTreeMap<String, String>, setting: &SettingDefinition) -> Option<DualCidr> {
-    fixed.get(setting.stored_name)?.parse().ok()
+    fixed.get(setting.name)?.parse().ok()
 }
 
 /// Compares the cluster's ranges with the routes of a machine. The names of the cluster's own interfaces start with
@@ -366,7 +366,7 @@ pub(super) fn ranges(
     let is_own = |route: &HostRoute| route.interface.starts_with(prefix);
     // Routes to pods through a gateway are normal where another node of the cluster runs, or where the operator routes.
     let expects_routes = routes.iter().any(is_own)
-        || fixed.get(setting!(pod_network).stored_name).is_some_and(|mode| mode == "none" || mode == "cloud");
+        || fixed.get(setting!(pod_network).name).is_some_and(|mode| mode == "none" || mode == "cloud");
     let all = [setting!(cluster_cidr), setting!(service_cluster_ip_range)].into_iter().flat_map(|setting| {
         fixed_ranges(fixed, setting).into_iter().flat_map(DualCidr::iter).map(move |range| (setting.name, range))
     });

@@ -37,12 +37,11 @@ macro_rules! setting {
 #[derive(Debug)]
 pub struct SettingDefinition {
     field: &'static str,
-    /// The name of the flag and of the key in the settings file, such as `max-pods`.
+    /// The flag without `--`, such as `max-pods`. It is also the key in the settings file, `hactl.json`, join responses
+    /// and snapshots, and the label in metrics.
     pub name: &'static str,
-    /// The key in `hactl.json`, join responses, snapshots and metric labels: the first alias, or else `name`.
-    pub stored_name: &'static str,
-    /// All accepted names: `name`, followed by the aliases.
-    pub names: Vec<SettingName>,
+    /// The environment variable, such as `HACTL_MAX_PODS`.
+    pub variable: String,
     /// The default as a user would write it. If there is none, the help text says what applies.
     pub default: Option<&'static str>,
     /// The field's doc comment.
@@ -61,23 +60,9 @@ pub struct SettingDefinition {
     pub is_inherited: bool,
 }
 
-/// A name of a setting, with the environment variable that is derived from it.
-#[derive(Debug)]
-pub struct SettingName {
-    /// The flag without `--`, and the key in the settings file, such as `node-cpu`.
-    pub key: &'static str,
-    /// The environment variable, such as `HACTL_NODE_CPU`.
-    pub variable: String,
-}
-
 impl SettingDefinition {
     fn new(arg: &'static Arg, section: &'static str) -> Self {
         let name = arg.get_long().expect("every field has the attribute `long`");
-        let aliases = arg.get_all_aliases().unwrap_or_default();
-        let with_variable = |key: &'static str| {
-            let variable = format!("HACTL_{}", key.to_uppercase().replace('-', "_"));
-            SettingName { key, variable }
-        };
         let is_in = |wanted: &str| {
             let mut groups = PARSER.get_groups().filter(|group| group.get_id().as_str() == wanted);
             groups.any(|group| group.get_args().any(|member| member == arg.get_id()))
@@ -85,8 +70,7 @@ impl SettingDefinition {
         Self {
             field: arg.get_id().as_str(),
             name,
-            stored_name: aliases.first().copied().unwrap_or(name),
-            names: std::iter::once(name).chain(aliases).map(with_variable).collect(),
+            variable: format!("HACTL_{}", name.to_uppercase().replace('-', "_")),
             default: arg.get_default_values().first().and_then(|default| default.to_str()),
             help: arg.get_help().map(ToString::to_string).unwrap_or_default(),
             value_name: arg.get_value_names().and_then(<[_]>::first).map_or("VALUE", |name| name.as_str()),
@@ -97,11 +81,6 @@ impl SettingDefinition {
             is_inherited: is_in(INHERITED),
         }
     }
-
-    /// Returns the environment variable of the setting's current name.
-    pub fn variable(&self) -> &str {
-        &self.names[0].variable
-    }
 }
 
 /// Returns all settings, in the order of the fields of [`Settings`].
@@ -109,10 +88,10 @@ pub fn definitions() -> &'static [SettingDefinition] {
     &DEFINITIONS
 }
 
-/// Returns the setting that has this name or alias. Use it for names that come from files or other machines; code
+/// Returns the setting that has this name. Use it for names that come from files or other machines; code
 /// refers to a setting with [`setting!`](crate::setting).
 pub fn find(key: &str) -> Option<&'static SettingDefinition> {
-    definitions().iter().find(|setting| setting.names.iter().any(|name| name.key == key))
+    definitions().iter().find(|setting| setting.name == key)
 }
 
 /// Implements [`setting!`](crate::setting), which checks at compile time that `field` exists.
@@ -121,7 +100,7 @@ pub fn definition_of_field(field: &str) -> &'static SettingDefinition {
     definitions().iter().find(|setting| setting.field == field).expect("every field of Settings is a setting")
 }
 
-/// Parses pairs of a setting's current name and its value. All other fields get their defaults.
+/// Parses pairs of a setting's name and its value. All other fields get their defaults.
 pub(super) fn parse(values: &[(&str, &str)]) -> Result<Settings, clap::Error> {
     let arguments = values.iter().map(|(name, value)| format!("--{name}={value}"));
     Settings::from_arg_matches(&PARSER.clone().try_get_matches_from(arguments)?)

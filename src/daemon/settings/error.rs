@@ -49,16 +49,6 @@ pub enum SettingsError {
         /// The shape that the value must have.
         expected: &'static str,
     },
-    /// A setting and its alias have different values at the same precedence.
-    #[error("{origin} and {other} give different values to {name}; remove one of them")]
-    Ambiguous {
-        /// The flag, the variable or the `file:line` that set the value.
-        origin: String,
-        /// The origin of the other value.
-        other: String,
-        /// The name of the setting.
-        name: &'static str,
-    },
     /// The value does not parse.
     #[error("{origin}: {name} = {value:?}: {invalid}; write for example {}", .invalid.example)]
     Invalid {

@@ -3,7 +3,6 @@
 //! - The doc comment, a single paragraph, is the help text.
 //! - `value_parser` is a function of [`units`]. Sizes are in bytes, CPU amounts in millicores, percentages 0 to 100.
 //! - `help_heading` starts a section of the reference page, which lasts until the next one.
-//! - `alias` keeps an earlier name working. The first alias is the name under which the setting is stored.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +30,7 @@ pub struct Settings {
     #[arg(value_name = "TEXT", group = COMMON, help_heading = "Every machine")]
     pub log: String,
     /// Format of log lines.
-    #[arg(long, alias = "log-format", default_value = "text", value_parser = units::logging_format)]
+    #[arg(long, default_value = "text", value_parser = units::logging_format)]
     pub logging_format: units::LoggingFormat,
     /// Whether `hactl cluster upgrade` may replace this machine's binary. Only the machine itself can set this.
     #[arg(long, default_value = "true", value_parser = units::boolean, action = clap::ArgAction::Set)]
@@ -44,7 +43,7 @@ pub struct Settings {
     pub cluster_cidr: DualCidr,
     /// CIDR range for Service cluster IPs. For dual stack, append a comma and an IPv6 range. Fixed by `init`, except
     /// that IPv6 can be added.
-    #[arg(long, alias = "service-cidr", default_value = "10.96.0.0/16", value_parser = units::service_cidr)]
+    #[arg(long, default_value = "10.96.0.0/16", value_parser = units::service_cidr)]
     #[arg(value_name = "CIDR", groups = [COMMON, IMMUTABLE])]
     pub service_cluster_ip_range: DualCidr,
     /// How pod traffic crosses nodes: `routes` (nodes share a link), `vxlan`, `auto` (either, as needed), `wireguard`
@@ -102,14 +101,14 @@ pub struct Settings {
     #[arg(long, value_parser = units::text, group = INHERITED)]
     pub cloud_endpoint: Option<String>,
     /// Time without a heartbeat before a node becomes Unknown.
-    #[arg(long, alias = "node-silence", default_value = "5s", value_parser = units::duration, group = INHERITED)]
+    #[arg(long, default_value = "5s", value_parser = units::duration, group = INHERITED)]
     pub node_monitor_grace_period: Duration,
     /// How long a stateless or at-most-once pod may be down on a failed node before it is replaced.
-    #[arg(long, alias = "eviction-after", default_value = "5s", value_parser = units::duration, group = INHERITED)]
+    #[arg(long, default_value = "5s", value_parser = units::duration, group = INHERITED)]
     pub pod_eviction_timeout: Duration,
     /// Maximum failed nodes per zone whose pods are evicted within ten seconds; none while most of the zone is not
     /// ready.
-    #[arg(long, alias = "eviction-nodes", default_value = "5", value_parser = units::count::<usize>, group = INHERITED)]
+    #[arg(long, default_value = "5", value_parser = units::count::<usize>, group = INHERITED)]
     pub node_eviction_limit: usize,
     /// `off` removes the StorageClass `local-path` (`disk` in a cloud), so that another provisioner can take its name.
     /// Existing volumes keep working.
@@ -131,23 +130,23 @@ pub struct Settings {
     #[arg(long, value_parser = units::host, value_delimiter = ',', value_name = "HOST", groups = [COMMON, INHERITED])]
     pub tls_san: Vec<String>,
     /// Interval of the Raft leader's heartbeats to the other masters.
-    #[arg(long, alias = "heartbeat", default_value = "75ms", value_parser = units::duration)]
+    #[arg(long, default_value = "75ms", value_parser = units::duration)]
     pub raft_heartbeat_interval: Duration,
     /// A master starts an election after hearing nothing from the leader for `raft-election-timeout-max` plus a random
     /// time between this value and `raft-election-timeout-max`: by default after 350 to 400 ms.
-    #[arg(long, alias = "election-min", default_value = "150ms", value_parser = units::duration)]
+    #[arg(long, default_value = "150ms", value_parser = units::duration)]
     pub raft_election_timeout_min: Duration,
     /// Time without a heartbeat during which no master starts an election (see `raft-election-timeout-min`); also the
     /// leader lease. Both settings are minimums: they are raised automatically when the latency between masters exceeds
     /// half a `raft-heartbeat-interval`.
-    #[arg(long, alias = "election-max", default_value = "200ms", value_parser = units::duration)]
+    #[arg(long, default_value = "200ms", value_parser = units::duration)]
     pub raft_election_timeout_max: Duration,
     /// Minimum free space on the data dir's file system; below it a master transfers leadership and accepts no writes
     /// until space is freed.
     #[arg(long, default_value = "256MiB", value_parser = units::size)]
     pub disk_reserve: u64,
     /// A disk is reported as slow when its typical sync takes longer than this.
-    #[arg(long, alias = "disk-slow", default_value = "100ms", value_parser = units::duration)]
+    #[arg(long, default_value = "100ms", value_parser = units::duration)]
     pub disk_slow_threshold: Duration,
     /// Number of Raft log entries after which the state is flushed and the log is compacted; a tenth as many are
     /// retained for lagging masters.
@@ -161,7 +160,7 @@ pub struct Settings {
     #[arg(long, default_value = "2MiB", value_parser = units::size)]
     pub raft_batch_bytes: u64,
     /// How long old versions of objects stay readable, for resumed watches and paginated lists; at least 5m.
-    #[arg(long, alias = "history", default_value = "5m", value_parser = units::duration)]
+    #[arg(long, default_value = "5m", value_parser = units::duration)]
     pub history_retention: Duration,
     /// Maximum total size of old object versions; above it they are compacted early, with a warning.
     #[arg(long, default_value = "128MiB", value_parser = units::size)]
@@ -172,7 +171,7 @@ pub struct Settings {
     pub store_quota: u64,
     /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key; `off` turns automatic
     /// snapshots off.
-    #[arg(long, alias = "snapshot-every", default_value = "12h", value_parser = units::duration_or_off)]
+    #[arg(long, default_value = "12h", value_parser = units::duration_or_off)]
     #[arg(value_name = "DURATION", group = COMMON)]
     pub snapshot_interval: Duration,
     /// Destination of automatic snapshots: a directory on the leader's machine, or `s3://bucket/folder` with `AWS_…`
@@ -181,23 +180,23 @@ pub struct Settings {
     pub snapshot_dir: Option<String>,
     /// Number of automatic snapshots to keep; the oldest are deleted first. Other files are not touched. Defaults to 5,
     /// or to 24 if `snapshot-dir` is set.
-    #[arg(long, alias = "snapshot-keep", value_parser = units::count::<usize>, value_name = "COUNT", group = COMMON)]
+    #[arg(long, value_parser = units::count::<usize>, value_name = "COUNT", group = COMMON)]
     pub snapshot_retention: Option<usize>,
     /// Folder of manifests that this master applies and keeps in sync. Defaults to `/etc/hactl/manifests` on an
     /// installed machine; a local cluster has none.
     #[arg(long, value_parser = units::absolute_path, value_name = "DIR", group = COMMON)]
     pub manifests_dir: Option<PathBuf>,
     /// Lifetime of master and node certificates; they are renewed automatically after two thirds of it. At least 10s.
-    #[arg(long, alias = "certificate-life", default_value = "90d", value_parser = units::duration)]
+    #[arg(long, default_value = "90d", value_parser = units::duration)]
     pub certificate_ttl: Duration,
     /// How long an expired node certificate can still be used to request a new one (and for nothing else).
-    #[arg(long, alias = "certificate-grace", default_value = "30d", value_parser = units::duration)]
+    #[arg(long, default_value = "30d", value_parser = units::duration)]
     pub certificate_grace_period: Duration,
     /// Lifetime of administrator certificates.
-    #[arg(long, alias = "kubeconfig-life", default_value = "365d", value_parser = units::duration)]
+    #[arg(long, default_value = "365d", value_parser = units::duration)]
     pub kubeconfig_ttl: Duration,
     /// Lifetime of new certificate authorities.
-    #[arg(long, alias = "issuer-life", default_value = "3650d", value_parser = units::duration)]
+    #[arg(long, default_value = "3650d", value_parser = units::duration)]
     pub ca_ttl: Duration,
     /// How long Events are kept after their last occurrence.
     #[arg(long, default_value = "1h", value_parser = units::duration)]
@@ -222,13 +221,13 @@ pub struct Settings {
     pub console_oidc_scopes: Vec<String>,
     /// Path of the API audit log: JSON lines that record who did what to objects and to the cluster, never request or
     /// response bodies. By default there is no audit log.
-    #[arg(long, alias = "audit-file", value_parser = units::path)]
+    #[arg(long, value_parser = units::path)]
     pub audit_log_path: Option<PathBuf>,
     /// Size at which the audit log file is rotated.
-    #[arg(long, alias = "audit-size", default_value = "100MiB", value_parser = units::size)]
+    #[arg(long, default_value = "100MiB", value_parser = units::size)]
     pub audit_log_maxsize: u64,
     /// Number of rotated audit log files to keep.
-    #[arg(long, alias = "audit-keep", default_value = "10", value_parser = units::count::<u32>)]
+    #[arg(long, default_value = "10", value_parser = units::count::<u32>)]
     pub audit_log_maxbackup: u32,
     /// Maximum size of a request body; a larger one gets 413.
     #[arg(long, default_value = "3MiB", value_parser = units::size)]
@@ -238,15 +237,15 @@ pub struct Settings {
     pub api_large_bodies: usize,
     /// Maximum in-flight user requests; further ones get 429 with `Retry-After`. Watches and followed logs are counted
     /// separately.
-    #[arg(long, alias = "api-requests", default_value = "600", value_parser = units::count::<usize>)]
+    #[arg(long, default_value = "600", value_parser = units::count::<usize>)]
     pub max_requests_inflight: usize,
     /// Maximum in-flight requests per user. In all per-user limits, the ServiceAccounts of a namespace count as one
     /// user.
-    #[arg(long, alias = "api-requests-per-user", default_value = "300", value_parser = units::count::<usize>)]
+    #[arg(long, default_value = "300", value_parser = units::count::<usize>)]
     pub max_requests_inflight_per_user: usize,
     /// In-flight requests reserved, in addition to `max-requests-inflight`, for nodes and for administrators reading
     /// nodes, status and metrics.
-    #[arg(long, alias = "api-requests-system", default_value = "200", value_parser = units::count::<usize>)]
+    #[arg(long, default_value = "200", value_parser = units::count::<usize>)]
     pub max_requests_inflight_system: usize,
     /// Number of requests, watches, sessions and large bodies (each) reserved for administrators (group
     /// `system:masters`) in addition to all other limits, so that they keep access under overload.
@@ -259,10 +258,10 @@ pub struct Settings {
     #[arg(long, default_value = "12000", value_parser = units::count::<usize>)]
     pub api_watches_per_user: usize,
     /// Maximum streaming sessions: followed logs, exec, attach, port-forward and upgraded proxy connections.
-    #[arg(long, alias = "api-logs", default_value = "1000", value_parser = units::count::<usize>)]
+    #[arg(long, default_value = "1000", value_parser = units::count::<usize>)]
     pub api_streaming_sessions: usize,
     /// Maximum streaming sessions per user.
-    #[arg(long, alias = "api-logs-per-user", default_value = "200", value_parser = units::count::<usize>)]
+    #[arg(long, default_value = "200", value_parser = units::count::<usize>)]
     pub api_streaming_sessions_per_user: usize,
     /// Maximum open connections to the API. At this limit a new connection replaces one that is not authenticated.
     #[arg(long, default_value = "10000", value_parser = units::count::<usize>)]
@@ -271,24 +270,24 @@ pub struct Settings {
     #[arg(long, default_value = "4000", value_parser = units::count::<usize>)]
     pub api_connections_per_address: usize,
     /// Maximum concurrent requests, watches and node streams per HTTP/2 connection.
-    #[arg(long, alias = "api-streams", default_value = "2000", value_parser = units::count::<u32>)]
+    #[arg(long, default_value = "2000", value_parser = units::count::<u32>)]
     pub http2_max_streams_per_connection: u32,
     /// Maximum concurrent TLS handshakes; one address may use half of them, and further ones are queued. A client that
     /// stalls for more than 100 ms is no longer counted.
     #[arg(long, default_value = "256", value_parser = units::count::<usize>)]
     pub api_handshakes: usize,
     /// Timeout for a TLS handshake.
-    #[arg(long, alias = "api-handshake-time", default_value = "10s", value_parser = units::duration)]
+    #[arg(long, default_value = "10s", value_parser = units::duration)]
     pub api_handshake_timeout: Duration,
     /// Timeout for receiving a request's headers, or the first request of a connection.
-    #[arg(long, alias = "api-header-time", default_value = "30s", value_parser = units::duration)]
+    #[arg(long, default_value = "30s", value_parser = units::duration)]
     pub api_header_timeout: Duration,
     /// Timeout for connections without an open request.
-    #[arg(long, alias = "api-idle", default_value = "5m", value_parser = units::duration)]
+    #[arg(long, default_value = "5m", value_parser = units::duration)]
     pub api_idle_timeout: Duration,
     /// Timeout after which a connection whose client reads none of a response is closed; watches and followed logs may
     /// pause.
-    #[arg(long, alias = "api-stalled", default_value = "1m", value_parser = units::duration)]
+    #[arg(long, default_value = "1m", value_parser = units::duration)]
     pub api_stall_timeout: Duration,
 
     /// The Docker engine that runs the pods. If it is not set, a new node takes it from `DOCKER_HOST` or the Docker
@@ -310,13 +309,13 @@ pub struct Settings {
     #[arg(long, value_parser = units::size, value_name = "SIZE", group = COMMON)]
     pub node_memory: Option<u64>,
     /// Maximum number of pods on the node.
-    #[arg(long, alias = "node-pods", default_value = "110", value_parser = units::count::<u32>)]
+    #[arg(long, default_value = "110", value_parser = units::count::<u32>)]
     pub max_pods: u32,
     /// CPU reserved for the system, which pods cannot request.
-    #[arg(long, alias = "reserved-cpu", value_parser = units::cpu)]
+    #[arg(long, value_parser = units::cpu)]
     pub system_reserved_cpu: Option<u64>,
     /// Memory reserved for the system, in addition to `eviction-hard-memory`.
-    #[arg(long, alias = "reserved-memory", value_parser = units::size)]
+    #[arg(long, value_parser = units::size)]
     pub system_reserved_memory: Option<u64>,
     /// The node's label `topology.kubernetes.io/zone`.
     #[arg(long, value_parser = units::label_value)]
@@ -328,7 +327,7 @@ pub struct Settings {
     #[arg(long, value_parser = units::labels)]
     pub node_labels: Option<BTreeMap<String, String>>,
     /// Directory of static Pod manifests, which the node runs even when no master is available.
-    #[arg(long, alias = "static-pods", value_parser = units::path)]
+    #[arg(long, value_parser = units::path)]
     pub pod_manifest_path: Option<PathBuf>,
     /// Directory in which CSI drivers and device plugins register and backup tools find the pods' volumes. Each node
     /// on a machine needs its own.
@@ -338,30 +337,30 @@ pub struct Settings {
     #[arg(long, default_value = "/var/log/pods", value_parser = units::path)]
     pub pod_logs_dir: PathBuf,
     /// Total time that pods have to terminate when the machine shuts down.
-    #[arg(long, alias = "shutdown-grace", default_value = "30s", value_parser = units::duration)]
+    #[arg(long, default_value = "30s", value_parser = units::duration)]
     pub shutdown_grace_period: Duration,
     /// Disk usage of the container runtime above which the node removes unused images that it pulled, least recently
     /// used first.
-    #[arg(long, alias = "image-gc-high", default_value = "85%", value_parser = units::percent)]
+    #[arg(long, default_value = "85%", value_parser = units::percent)]
     pub image_gc_high_threshold: u64,
     /// Disk usage at which image garbage collection stops.
-    #[arg(long, alias = "image-gc-low", default_value = "80%", value_parser = units::percent)]
+    #[arg(long, default_value = "80%", value_parser = units::percent)]
     pub image_gc_low_threshold: u64,
     /// Minimum time that an image is kept after its last use.
-    #[arg(long, alias = "image-gc-age", default_value = "2m", value_parser = units::duration)]
+    #[arg(long, default_value = "2m", value_parser = units::duration)]
     pub minimum_image_ttl_duration: Duration,
     /// Available memory below which the node reports MemoryPressure: it rejects new pods without requests and evicts
     /// pods one at a time.
-    #[arg(long, alias = "pressure-memory", default_value = "100MiB", value_parser = units::size)]
+    #[arg(long, default_value = "100MiB", value_parser = units::size)]
     pub eviction_hard_memory: u64,
     /// Free space on the disk of the data dir or the container runtime below which the node reports DiskPressure: it
     /// rejects new pods and evicts pods one at a time; `0%` disables this. If unset, 10% but at most 5 GiB.
-    #[arg(long, alias = "pressure-disk", value_parser = units::percent)]
+    #[arg(long, value_parser = units::percent)]
     pub eviction_hard_disk: Option<u64>,
     /// Free process IDs below which the node reports PIDPressure.
-    #[arg(long, alias = "pressure-pids", default_value = "10%", value_parser = units::percent)]
+    #[arg(long, default_value = "10%", value_parser = units::percent)]
     pub eviction_hard_pids: u64,
     /// How long a pressure condition stays set after it ends.
-    #[arg(long, alias = "pressure-hold", default_value = "5m", value_parser = units::duration)]
+    #[arg(long, default_value = "5m", value_parser = units::duration)]
     pub eviction_pressure_transition_period: Duration,
 }

@@ -21,22 +21,8 @@ pub(super) struct UnparsedSettingValue {
     pub origin: String,
 }
 
-/// Unparsed values by the current names of their settings.
+/// Unparsed values by the names of their settings.
 pub(super) type SettingValues = BTreeMap<&'static str, UnparsedSettingValue>;
-
-/// Adds a value to one level of precedence. Fails if another name of the same setting has given it another value.
-pub(super) fn insert_once(
-    values: &mut SettingValues,
-    name: &'static str,
-    value: UnparsedSettingValue,
-) -> Result<(), SettingsError> {
-    match values.insert(name, value.clone()) {
-        Some(other) if other.text != value.text => {
-            Err(SettingsError::Ambiguous { origin: value.origin, other: other.origin, name })
-        }
-        _ => Ok(()),
-    }
-}
 
 /// Reads the file at `path`, or else the default file if it exists.
 pub(super) fn read(path: Option<&Path>) -> Result<SettingValues, SettingsError> {
@@ -70,7 +56,7 @@ fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
             }
             _ => return Err(SettingsError::WrongShape { origin, name, expected: "one value" }),
         };
-        insert_once(&mut values, setting.name, UnparsedSettingValue { text, origin })?;
+        values.insert(setting.name, UnparsedSettingValue { text, origin });
     }
     Ok(values)
 }
@@ -79,8 +65,9 @@ fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
 fn similar_name(unknown: &str) -> Option<&'static str> {
     let letters = |name: &str| -> String { name.to_lowercase().chars().filter(char::is_ascii_alphanumeric).collect() };
     let wanted = letters(unknown);
-    let all = definitions().iter().flat_map(|setting| setting.names.iter().map(move |name| (setting.name, name.key)));
-    all.map(|(name, key)| (name, letters(key)))
+    definitions()
+        .iter()
+        .map(|setting| (setting.name, letters(setting.name)))
         .filter(|(_, known)| known.starts_with(&wanted) || wanted.starts_with(known))
         .min_by_key(|(_, known)| known.len().abs_diff(wanted.len()))
         .map(|(name, _)| name)

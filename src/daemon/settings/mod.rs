@@ -7,9 +7,6 @@
 //!
 //! **Invariant:** an unknown or invalid setting prevents startup, and the error names its flag, variable or line. No
 //! value is silently replaced.
-//!
-//! **Invariant:** a setting is stored and sent under its first name, whatever it is called now, so that an older hactl
-//! can read it after a rollback.
 
 mod catalog;
 mod error;
@@ -23,7 +20,7 @@ mod template;
 mod tests;
 pub mod units;
 
-pub use catalog::{SettingDefinition, SettingName, definition_of_field, definitions, find};
+pub use catalog::{SettingDefinition, definition_of_field, definitions, find};
 pub use error::SettingsError;
 pub use fields::Settings;
 pub use file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};

@@ -20,16 +20,6 @@ node-memory: 6GiB
 ```
 ";
 
-const ALIASES: &str = "
-## Aliases
-
-An alias works as a flag, a variable and a key. It is also the setting's name in `hactl.json` and in the `setting`
-label of metrics. Use it in a settings file that an older hactl must be able to read after a rollback.
-
-| Alias | Setting |
-|---|---|
-";
-
 /// Returns the Markdown text of the settings reference page.
 fn page() -> String {
     let mut page = INTRODUCTION.to_owned();
@@ -39,15 +29,9 @@ fn page() -> String {
         for setting in section {
             let default = setting.default.map(|default| format!("`{default}`")).unwrap_or_default();
             let name = setting.name;
-            let variable = setting.variable();
+            let variable = &setting.variable;
             let help = &setting.help;
             page.push_str(&format!("| `--{name}` | `{variable}` | {default} | {help} |\n"));
-        }
-    }
-    page.push_str(ALIASES);
-    for setting in definitions() {
-        for alias in &setting.names[1..] {
-            page.push_str(&format!("| `{}` | `{}` |\n", alias.key, setting.name));
         }
     }
     page

@@ -36,19 +36,16 @@ impl clap::Args for SettingFlags {
         let mut command = command.arg(config).after_help(HELP_FOOTER);
         for setting in definitions() {
             let default = setting.default.map(|default| format!(" [default: {default}]")).unwrap_or_default();
-            // An alias is an argument of its own, because an argument can have only one environment variable.
-            for name in &setting.names {
-                let arg = Arg::new(name.key)
-                    .long(name.key)
-                    .env(name.variable.as_str())
-                    .hide_env(true)
-                    .action(if setting.is_list { ArgAction::Append } else { ArgAction::Set })
-                    .value_name(setting.value_name)
-                    .help_heading("Settings")
-                    .hide(!setting.is_common || name.key != setting.name)
-                    .help(format!("{}{default}", setting.help));
-                command = command.arg(arg);
-            }
+            let arg = Arg::new(setting.name)
+                .long(setting.name)
+                .env(setting.variable.as_str())
+                .hide_env(true)
+                .action(if setting.is_list { ArgAction::Append } else { ArgAction::Set })
+                .value_name(setting.value_name)
+                .help_heading("Settings")
+                .hide(!setting.is_common)
+                .help(format!("{}{default}", setting.help));
+            command = command.arg(arg);
         }
         command
     }
@@ -60,22 +57,17 @@ impl clap::Args for SettingFlags {
 
 impl clap::FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let mut variables = SettingValues::new();
-        let mut flags = SettingValues::new();
+        let mut given = SettingValues::new();
         for setting in definitions() {
-            for name in &setting.names {
-                let Some(values) = matches.get_many::<String>(name.key) else { continue };
-                let text = Vec::from_iter(values.map(String::as_str)).join(",");
-                let (level, origin) = match matches.value_source(name.key) {
-                    Some(ValueSource::EnvVariable) => (&mut variables, name.variable.clone()),
-                    _ => (&mut flags, format!("--{}", name.key)),
-                };
-                file::insert_once(level, setting.name, UnparsedSettingValue { text, origin })
-                    .map_err(|error| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, error))?;
-            }
+            let Some(values) = matches.get_many::<String>(setting.name) else { continue };
+            let text = Vec::from_iter(values.map(String::as_str)).join(",");
+            let origin = match matches.value_source(setting.name) {
+                Some(ValueSource::EnvVariable) => setting.variable.clone(),
+                _ => format!("--{}", setting.name),
+            };
+            given.insert(setting.name, UnparsedSettingValue { text, origin });
         }
-        variables.extend(flags);
-        Ok(Self { config: matches.get_one::<String>("config").map(PathBuf::from), given: variables })
+        Ok(Self { config: matches.get_one::<String>("config").map(PathBuf::from), given })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -90,19 +82,16 @@ impl SettingFlags {
         Self { config: Some(PathBuf::from("/dev/null")), ..Self::default() }
     }
 
-    /// Returns the given values by their stored names, as `init` and `join` record them in the data directory.
+    /// Returns the given values by name, as `init` and `join` record them in the data directory.
     pub fn given(&self) -> BTreeMap<String, String> {
-        let entry = |setting: &SettingDefinition| {
-            Some((setting.stored_name.to_owned(), self.given.get(setting.name)?.text.clone()))
-        };
-        definitions().iter().filter_map(entry).collect()
+        self.given.iter().map(|(name, value)| ((*name).to_owned(), value.text.clone())).collect()
     }
 
     /// Returns the flags, such as `--log`, whose values are not the `recorded` ones. Omits environment variables.
     pub fn unrecorded_flags(&self, recorded: &BTreeMap<String, String>) -> Vec<String> {
         let unrecorded = |setting: &SettingDefinition| {
             let flag = self.given.get(setting.name).filter(|value| value.origin.starts_with("--"))?;
-            let is_recorded = recorded.get(setting.stored_name).is_some_and(|text| is_same(&flag.text, text));
+            let is_recorded = recorded.get(setting.name).is_some_and(|text| is_same(&flag.text, text));
             (!is_recorded).then(|| flag.origin.clone())
         };
         definitions().iter().filter_map(unrecorded).collect()
@@ -130,7 +119,7 @@ impl SettingFlags {
         recorded: &BTreeMap<String, String>,
     ) -> Result<(), SettingsError> {
         for (setting, fixed) in saved.iter().filter_map(|(name, value)| Some((find(name)?, value))) {
-            let own = recorded.get(setting.stored_name);
+            let own = recorded.get(setting.name);
             let fixed = own.filter(|own| setting.is_immutable && may_replace(own, fixed)).unwrap_or(fixed);
             match self.given.get(setting.name) {
                 Some(given) if setting.is_immutable && !may_replace(&given.text, fixed) => {
@@ -316,11 +305,11 @@ impl ResolvedSettings {
         Ok(())
     }
 
-    /// Returns the values of the settings that `init` fixes, by their stored names.
+    /// Returns the values of the settings that `init` fixes, by name.
     pub fn immutable_values(&self) -> BTreeMap<String, String> {
         let entry = |setting: &SettingDefinition| {
             let text = self.explicit.get(setting.name).map(|value| value.text.as_str()).or(setting.default)?;
-            Some((setting.stored_name.to_owned(), text.to_owned()))
+            Some((setting.name.to_owned(), text.to_owned()))
         };
         definitions().iter().filter(|setting| setting.is_immutable).filter_map(entry).collect()
     }

@@ -64,7 +64,7 @@ pub(super) fn create(path: &Path, text: &str) -> io::Result<bool> {
     linked.and(fs::remove_file(&pending)).map(|()| true)
 }
 
-/// Returns the text of the file. `recorded` holds the settings in the data directory, by their stored names.
+/// Returns the text of the file. `recorded` holds the settings in the data directory, by name.
 pub(super) fn render(recorded: &BTreeMap<String, String>) -> String {
     let mut text = INTRODUCTION.to_owned();
     let mut section = "";
@@ -73,7 +73,7 @@ pub(super) fn render(recorded: &BTreeMap<String, String>) -> String {
             text.push_str(&format!("\n# ----- {section} -----\n"));
         }
         let mut description = format!("{}.", setting.help.trim_end_matches('.'));
-        let own = recorded.get(setting.stored_name).map(String::as_str).filter(|value| Some(*value) != setting.default);
+        let own = recorded.get(setting.name).map(String::as_str).filter(|value| Some(*value) != setting.default);
         description.extend(own.map(|value| format!(" Set to `{value}` when this machine was installed.")));
         let mut column = WIDTH;
         for word in description.split_whitespace() {

@@ -6,15 +6,6 @@ use clap::{Args, FromArgMatches};
 use super::*;
 use crate::setting;
 
-/// Names that existing files, units and data directories use. None of them may ever stop working.
-const ALIASES: &str = "\
-    log-format service-cidr node-silence eviction-after eviction-nodes heartbeat election-min election-max disk-slow \
-    history snapshot-every snapshot-keep certificate-life certificate-grace kubeconfig-life issuer-life audit-file \
-    audit-size audit-keep api-requests api-requests-per-user api-requests-system api-logs api-logs-per-user \
-    api-streams api-handshake-time api-header-time api-idle api-stalled node-pods reserved-cpu reserved-memory \
-    static-pods shutdown-grace image-gc-high image-gc-low image-gc-age pressure-memory pressure-disk pressure-pids \
-    pressure-hold";
-
 fn command() -> clap::Command {
     SettingFlags::augment_args(clap::Command::new("hactl").no_binary_name(true))
 }
@@ -59,7 +50,7 @@ fn tls_san_takes_a_list_of_names_and_addresses() {
 
 #[test]
 fn the_first_settings_file_sets_nothing_and_its_defaults_can_be_uncommented() {
-    let text = template::render(&map(&[("snapshot-every", "1h"), ("log", "a\nmax-pods: 1")]));
+    let text = template::render(&map(&[("snapshot-interval", "1h"), ("log", "a\nmax-pods: 1")]));
     let settings = resolve(&text).expect("only comments");
     assert!(definitions().iter().all(|setting| settings.is_default(setting)), "{text}");
     assert!(text.contains("`1h`") && text.contains("\n#snapshot-interval: 12h\n"), "{text}");
@@ -114,7 +105,6 @@ fn errors_in_the_config_file_name_their_line() {
         ("acme-email: a@example.com,b@example.com\n", "it must be one email address"),
         ("console-oidc-client-id: hactl\n", "needs authentication-config"),
         ("console-oidc-issuer: https://id.example.com\n", "needs console-oidc-client-id"),
-        ("max-pods: 1\nnode-pods: 2\n", "give different values to max-pods"),
     ] {
         let error = base::error::chain(&resolve(text).expect_err(text));
         assert!(error.contains(expected), "{text:?}: {error}");
@@ -125,7 +115,7 @@ fn errors_in_the_config_file_name_their_line() {
 fn help_shows_common_flags_and_points_to_the_others() {
     let help = command().render_long_help().to_string();
     assert!(help.contains("--docker-host") && help.contains("--service-cluster-ip-range <CIDR>"), "{help}");
-    assert!(!help.contains("--event-ttl") && !help.contains("--service-cidr"), "{help}");
+    assert!(!help.contains("--event-ttl"), "{help}");
     assert!(help.ends_with("lists them with their defaults.\n"), "{help}");
     assert!(flags(&["--event-ttl", "20s"]).is_given(setting!(event_ttl)));
 }
@@ -133,13 +123,13 @@ fn help_shows_common_flags_and_points_to_the_others() {
 #[test]
 fn immutable_settings_cannot_be_overridden() {
     let file = "log: info\nservice-cluster-ip-range: 10.97.0.0/16\n";
-    let recorded = [("service-cidr", "10.96.0.0/16")];
+    let recorded = [("service-cluster-ip-range", "10.96.0.0/16")];
     let error = resolve_all(file, &[], &recorded).expect_err("another value").to_string();
     assert!(error.contains("hactl.yaml:2: service-cluster-ip-range = 10.97.0.0/16"), "{error}");
     assert!(error.contains("fixed it at 10.96.0.0/16"), "{error}");
     resolve_all(file, &["--service-cluster-ip-range=10.96.0.0/16"], &recorded).expect("the same value");
 
-    let other = [("service-cidr", "10.55.0.0/16")];
+    let other = [("service-cluster-ip-range", "10.55.0.0/16")];
     resolve("").expect("defaults").check_immutable(&map(&other)).expect("a default never conflicts");
     let settings = resolve_all("", &[], &other).expect("recorded");
     let fixed = map(&[("cluster-cidr", "10.244.0.0/14"), ("pod-network", "auto"), other[0]]);
@@ -156,10 +146,12 @@ fn the_default_pod_range_fits_500_nodes_and_an_existing_cluster_keeps_its_range(
     assert_eq!(existing.cluster_cidr.to_string(), "10.244.0.0/16");
 }
 
-const IPV4_RANGES: [(&str, &str); 2] = [("cluster-cidr", "10.244.0.0/16"), ("service-cidr", "10.96.0.0/16")];
+const IPV4_RANGES: [(&str, &str); 2] =
+    [("cluster-cidr", "10.244.0.0/16"), ("service-cluster-ip-range", "10.96.0.0/16")];
 const DUAL_RANGES: [(&str, &str); 2] =
-    [("cluster-cidr", "10.244.0.0/16,fd00:1::/56"), ("service-cidr", "10.96.0.0/16,fd00:2::/112")];
-const DUAL_FILE: &str = "cluster-cidr: 10.244.0.0/16, FD00:1:0::/56\nservice-cidr: 10.96.0.0/16,fd00:2::/112\n";
+    [("cluster-cidr", "10.244.0.0/16,fd00:1::/56"), ("service-cluster-ip-range", "10.96.0.0/16,fd00:2::/112")];
+const DUAL_FILE: &str =
+    "cluster-cidr: 10.244.0.0/16, FD00:1:0::/56\nservice-cluster-ip-range: 10.96.0.0/16,fd00:2::/112\n";
 
 #[test]
 fn flags_that_differ_from_the_recorded_values_are_named() {
@@ -173,13 +165,13 @@ fn flags_that_differ_from_the_recorded_values_are_named() {
 fn ipv6_settings_are_validated() {
     for (flag, expected) in [
         ("--cluster-cidr=10.244.0.0/16", "cluster-cidr needs one too"),
-        ("--service-cidr=10.96.0.0/16", "service-cluster-ip-range needs one too"),
+        ("--service-cluster-ip-range=10.96.0.0/16", "service-cluster-ip-range needs one too"),
         ("--cluster-cidr=fd00:1::/56", "IPv6 cannot be the only"),
         ("--cluster-cidr=10.244.0.0/16,fd00:1::/116", "between /32 and /112"),
         ("--cluster-cidr=10.244.0.0/16,fd00:1:0:1::/56", "bits set beyond /56"),
         ("--cluster-cidr=10.244.0.0/16,fe80::/56", "unique local"),
-        ("--service-cidr=10.96.0.0/16,fd00:2::/56", "between /64 and /124"),
-        ("--service-cidr=10.96.0.0/16,fd00:1::/112", "overlap"),
+        ("--service-cluster-ip-range=10.96.0.0/16,fd00:2::/56", "between /64 and /124"),
+        ("--service-cluster-ip-range=10.96.0.0/16,fd00:1::/112", "overlap"),
         ("--pod-network=cloud", "pod-network cloud"),
         ("--node-ip=fd00::1,fd00::2", "one address of each family"),
         ("--virtual-ip=::ffff:192.0.2.1", "unique local"),
@@ -217,51 +209,41 @@ fn a_restore_keeps_the_ipv6_ranges_of_the_snapshot_or_of_the_machine() {
 
 #[test]
 fn a_snapshot_provides_the_settings_that_are_not_given() {
-    let saved = map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1"), ("of-a-newer-version", "1")]);
+    let saved =
+        map(&[("service-cluster-ip-range", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1"), ("of-a-newer-version", "1")]);
     let mut given = flags(&["--virtual-ip=192.0.2.2"]);
     given.add_from_snapshot(&saved, &map(&[])).expect("no conflict");
-    assert_eq!(given.given(), map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.2")]));
+    assert_eq!(given.given(), map(&[("service-cluster-ip-range", "10.55.0.0/16"), ("virtual-ip", "192.0.2.2")]));
     assert!(flags(&["--service-cluster-ip-range=10.56.0.0/16"]).add_from_snapshot(&saved, &map(&[])).is_err());
 }
 
 #[test]
 fn a_flag_overrides_the_file_which_overrides_a_recorded_value() {
-    let pods = |file, arguments: &[&str]| resolve_all(file, arguments, &[("node-pods", "20")]).expect("valid").max_pods;
+    let pods = |file, arguments: &[&str]| resolve_all(file, arguments, &[("max-pods", "20")]).expect("valid").max_pods;
     assert_eq!(pods("", &[]), 20);
     assert_eq!(pods("max-pods: 30", &[]), 30);
-    assert_eq!(pods("max-pods: 30", &["--node-pods=40"]), 40);
-    assert_eq!(pods("node-pods: 30", &["--max-pods=40"]), 40);
+    assert_eq!(pods("max-pods: 30", &["--max-pods=40"]), 40);
 }
 
 #[test]
-fn a_flag_overrides_a_variable_under_either_name() {
+fn a_flag_overrides_a_variable() {
     // A test cannot safely change its environment, so the argument reads a variable that is always set.
     let path = std::env::var("PATH").expect("PATH is set");
-    for (variable_of, flag) in [("node-pods", "--max-pods=7"), ("max-pods", "--node-pods=7")] {
-        let given = |arguments: &[&str]| {
-            let matches = command().mut_arg(variable_of, |arg| arg.env("PATH")).try_get_matches_from(arguments);
-            SettingFlags::from_arg_matches(&matches.expect("known flags")).expect("flags").given()
-        };
-        assert_eq!(given(&[]), map(&[("node-pods", path.as_str())]));
-        assert_eq!(given(&[flag]), map(&[("node-pods", "7")]));
-    }
+    let given = |arguments: &[&str]| {
+        let matches = command().mut_arg("max-pods", |arg| arg.env("PATH")).try_get_matches_from(arguments);
+        SettingFlags::from_arg_matches(&matches.expect("known flags")).expect("flags").given()
+    };
+    assert_eq!(given(&[]), map(&[("max-pods", path.as_str())]));
+    assert_eq!(given(&["--max-pods=7"]), map(&[("max-pods", "7")]));
 }
 
 #[test]
-fn an_alias_is_a_flag_a_variable_a_key_and_the_stored_name() {
+fn a_setting_has_the_same_name_as_a_flag_as_a_variable_and_in_the_data_dir() {
     let command = command();
-    for alias in ALIASES.split_whitespace() {
-        let setting = find(alias).expect(alias);
-        assert_ne!(setting.name, alias);
-        for key in [alias, setting.name] {
-            let arg = command.get_arguments().find(|arg| arg.get_long() == Some(key)).expect(key);
-            let variable = format!("HACTL_{}", key.to_uppercase().replace('-', "_"));
-            assert_eq!(arg.get_env().and_then(|name| name.to_str()), Some(variable.as_str()));
-            assert!(arg.is_hide_set() || key != alias, "{alias} is hidden");
-            assert_eq!(flags(&[&format!("--{key}=1")]).given(), map(&[(alias, "1")]));
-        }
-        // The file's key reaches the field's parser, which rejects the empty value.
-        let error = resolve(&format!("{alias}: ''")).expect_err(alias).to_string();
-        assert!(error.contains(&format!("hactl.yaml:1: {} = \"\"", setting.name)), "{error}");
+    for name in definitions().iter().map(|setting| setting.name) {
+        let arg = command.get_arguments().find(|arg| arg.get_long() == Some(name)).expect(name);
+        let variable = format!("HACTL_{}", name.to_uppercase().replace('-', "_"));
+        assert_eq!(arg.get_env().and_then(|name| name.to_str()), Some(variable.as_str()));
+        assert_eq!(flags(&[&format!("--{name}=1")]).given(), map(&[(name, "1")]));
     }
 }

@@ -395,14 +395,14 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
     port_probe::connect(address).await.err().map(|error| error.to_string()).unwrap_or_default()
 }
 
-/// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/reference/settings.md`).
+/// Returns the settings that must be equal on all masters, keyed by name (`docs/reference/settings.md`).
 fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
     BTreeMap::from([
-        ("node-silence", text(settings.node_monitor_grace_period)),
-        ("eviction-after", text(toleration)),
-        ("eviction-nodes", settings.eviction_nodes.to_string()),
+        ("node-monitor-grace-period", text(settings.node_monitor_grace_period)),
+        ("pod-eviction-timeout", text(toleration)),
+        ("node-eviction-limit", settings.eviction_nodes.to_string()),
     ])
     .into_iter()
     .map(|(name, value)| (name.to_owned(), value))

@@ -166,7 +166,7 @@ pub struct ClusterJoinResult {
     pub member_id: Option<u64>,
     /// The UID of the new Node, if the machine joined as a node.
     pub node_uid: Option<String>,
-    /// The cluster-wide settings, keyed by their stored names (`docs/reference/settings.md`).
+    /// The cluster-wide settings, keyed by name (`docs/reference/settings.md`).
     pub settings: std::collections::BTreeMap<String, String>,
 }
 

@@ -63,11 +63,11 @@ impl ListenerConnectionLimits {
     /// Exports the timeouts (in seconds) and the stream limit as metrics. The pools export their own limits.
     pub fn export_metrics(&self) {
         for (setting, limit) in [
-            ("api-handshake-time", self.handshake_timeout.as_secs_f64()),
-            ("api-header-time", self.header_timeout.as_secs_f64()),
-            ("api-idle", self.idle_timeout.as_secs_f64()),
-            ("api-stalled", self.stall_timeout.as_secs_f64()),
-            ("api-streams", f64::from(self.streams)),
+            ("api-handshake-timeout", self.handshake_timeout.as_secs_f64()),
+            ("api-header-timeout", self.header_timeout.as_secs_f64()),
+            ("api-idle-timeout", self.idle_timeout.as_secs_f64()),
+            ("api-stall-timeout", self.stall_timeout.as_secs_f64()),
+            ("http2-max-streams-per-connection", f64::from(self.streams)),
         ] {
             metrics::gauge!("hactl_bound", "setting" => setting).set(limit);
         }

@@ -45,11 +45,11 @@ impl StoreLimits {
     pub fn export_metrics(&self) {
         for (setting, limit) in [
             ("disk-reserve", self.disk_reserve as f64),
-            ("disk-slow", self.disk_slow.as_secs_f64()),
+            ("disk-slow-threshold", self.disk_slow.as_secs_f64()),
             ("raft-log-entries", self.log_entries as f64),
             ("raft-log-bytes", self.log_bytes as f64),
             ("raft-batch-bytes", self.batch_bytes as f64),
-            ("history", self.history.as_secs_f64()),
+            ("history-retention", self.history.as_secs_f64()),
             ("history-bytes", self.history_bytes as f64),
             ("store-quota", self.quota as f64),
         ] {

@@ -140,9 +140,9 @@ async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
     let metrics = flood.text("/metrics").await;
     // Other masters in this process record into the same registry, so only check that the series exist.
     for line in [
-        "hactl_bound{setting=\"api-requests-per-user\"}",
-        "hactl_bound_used{setting=\"api-requests\"}",
-        "hactl_bound_refused_total{setting=\"api-requests-per-user\"}",
+        "hactl_bound{setting=\"max-requests-inflight-per-user\"}",
+        "hactl_bound_used{setting=\"max-requests-inflight\"}",
+        "hactl_bound_refused_total{setting=\"max-requests-inflight-per-user\"}",
     ] {
         assert!(metrics.contains(line), "{line} is not in\n{metrics}");
     }

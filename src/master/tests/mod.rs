@@ -192,7 +192,7 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
     let first_answer = join(&options).await.expect("joins");
     let joined = join(&options).await.expect("joins again");
     assert_eq!((joined.member_id, first_answer.member_id), (Some(2), Some(2)));
-    assert_eq!(joined.settings["service-cidr"], control::Settings::default().service_cidr.to_string());
+    assert_eq!(joined.settings["service-cluster-ip-range"], control::Settings::default().service_cidr.to_string());
     let two = start(on_loopback(Config::new(data.path(), joined.cluster_id, 2)), data).await;
     let voters = async {
         loop {

@@ -104,7 +104,8 @@ impl Drop for Master {
 
 #[test]
 fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_in_turn() {
-    let mut one = Master::install("one", &["init", "--cluster-cidr=198.18.0.0/16", "--service-cidr=198.19.0.0/17"]);
+    let mut one =
+        Master::install("one", &["init", "--cluster-cidr=198.18.0.0/16", "--service-cluster-ip-range=198.19.0.0/17"]);
     let address = one.address(0).to_string();
     let command = one.wait_for_line(&format!("hactl cluster join '{address}' --master"));
     let token = command.split_whitespace().last().expect("a token");

@@ -237,7 +237,11 @@ async fn a_joining_master_that_knows_only_a_follower_finds_the_leader() {
     let read = |name: &str| -> serde_json::Value {
         serde_json::from_slice(&std::fs::read(data.join(name)).expect("read")).expect("JSON")
     };
-    assert_eq!(read("hactl.json")["settings"]["service-cidr"], "10.55.0.0/16", "what init fixed was handed to it");
+    assert_eq!(
+        read("hactl.json")["settings"]["service-cluster-ip-range"],
+        "10.55.0.0/16",
+        "what init fixed was handed to it"
+    );
 
     local.ok(&["cluster", "transfer-leadership", "master-1"]);
     let file = data.join("master.json");

@@ -121,10 +121,20 @@ async fn every_limit_setting_is_exported_as_a_metric() {
         let name = format!("hactl_bound{{setting=\"{setting}\"}} ");
         metrics.lines().find_map(|line| line.strip_prefix(&name)).and_then(|value| value.parse().ok())
     };
-    let bounds = ["disk-", "raft-", "history", "store-quota", "event-ttl", "api-"];
+    let bounds = [
+        "disk-",
+        "raft-log-",
+        "raft-batch-",
+        "history-",
+        "store-quota",
+        "event-ttl",
+        "api-",
+        "max-requests-",
+        "http2-",
+    ];
     let mut count = 0;
     for setting in daemon::settings::definitions() {
-        let label = setting.stored_name;
+        let label = setting.name;
         if bounds.iter().any(|bound| label.starts_with(bound)) {
             let wanted = if label == "api-watches" { 1234.0 } else { number(setting.default.expect(label)) };
             assert_eq!(shown(label), Some(wanted), "{label}");
@@ -229,7 +239,7 @@ fn a_data_dir_of_another_cluster_is_rejected() {
 fn settings_fixed_by_init_cannot_be_changed_on_any_machine() {
     let local = LocalTestCluster::up(1, 0);
     let file = local.dir().join("hactl.yaml");
-    std::fs::write(&file, "log: info\nservice-cidr: 10.97.0.0/16\n").expect("write");
+    std::fs::write(&file, "log: info\nservice-cluster-ip-range: 10.97.0.0/16\n").expect("write");
     let file = file.to_str().expect("a path");
     let place =
         "hactl.yaml:2: service-cluster-ip-range = 10.97.0.0/16, but `hactl cluster init` fixed it at 10.96.0.0/16";

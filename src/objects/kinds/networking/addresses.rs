@@ -1,7 +1,7 @@
 //! ServiceCIDR and IPAddress: the range of Service addresses, and the addresses in use.
 //!
-//! Both only report what the masters do. Addresses are allocated from the setting `service-cidr`, and the state machine
-//! keeps them unique.
+//! Both only report what the masters do. Addresses are allocated from the setting `service-cluster-ip-range`, and the
+//! state machine keeps them unique.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +29,9 @@ pub(crate) const SERVICE_CIDR: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: KindCodec::of::<ServiceCIDR>(),
         validate: validate_service_cidr,
-        warnings: |_, _| vec!["a ServiceCIDR has no effect: cluster IPs come from the setting service-cidr".into()],
+        warnings: |_, _| {
+            vec!["a ServiceCIDR has no effect: cluster IPs come from the setting service-cluster-ip-range".into()]
+        },
         row: |object, now| {
             let cidrs = Vec::from_iter(meta::list(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str));
             vec![table::name(object), cidrs.join(",").into(), table::age(object, now)]
