@@ -64,7 +64,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("azure_identity", &["cloud"]),
     ("google-cloud-auth", &["cloud"]),
     ("k8s-pb", &["apiserver"]),
-    ("kube", &["hactl", "chaos"]),
+    ("kube", &["hactl", "hactl-bench", "chaos"]),
 ];
 
 /// Returns the names of a manifest's dependencies and build dependencies.
@@ -87,6 +87,7 @@ fn crate_dependencies_follow_the_layering() {
     let mut manifests: BTreeMap<&str, PathBuf> =
         MAY_IMPORT.iter().map(|(name, _)| (*name, root().join("src").join(name).join("Cargo.toml"))).collect();
     manifests.insert("hactl", root().join("Cargo.toml"));
+    manifests.insert("hactl-bench", root().join("src/bench/Cargo.toml"));
     manifests.insert("chaos", root().join("chaos/Cargo.toml"));
     let ours: BTreeSet<&str> = MAY_IMPORT.iter().map(|(name, _)| *name).collect();
     let lab = dependencies(&root().join("tests/lab/Cargo.toml"));

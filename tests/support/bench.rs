@@ -1,14 +1,19 @@
 //! Runs the built `hactl-bench` binary against the cluster of a kubeconfig.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use super::text;
 
-pub const HACTL_BENCH: &str = env!("CARGO_BIN_EXE_hactl-bench");
+/// Returns the path of hactl-bench, which another package builds.
+pub fn program() -> PathBuf {
+    let program = Path::new(env!("CARGO_BIN_EXE_hactl")).with_file_name("hactl-bench");
+    assert!(program.exists(), "{} is not built; test the whole workspace", program.display());
+    program
+}
 
 fn run(kubeconfig: &Path, arguments: &[&str]) -> Output {
-    Command::new(HACTL_BENCH).args(arguments).env("KUBECONFIG", kubeconfig).output().expect("run hactl-bench")
+    Command::new(program()).args(arguments).env("KUBECONFIG", kubeconfig).output().expect("run hactl-bench")
 }
 
 /// Runs hactl-bench, expects success and returns its standard output.

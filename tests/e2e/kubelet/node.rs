@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
-use crate::support::bench::{self, HACTL_BENCH};
+use crate::support::bench;
 use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, eventually, run};
 
@@ -77,7 +77,8 @@ fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
     let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "TERM", HACTL_BENCH, "nodes", "--count", "10"]).env("KUBECONFIG", local.kubeconfig());
+    command.args(["--pdeathsig", "TERM"]).arg(bench::program());
+    command.args(["nodes", "--count", "10"]).env("KUBECONFIG", local.kubeconfig());
     let mut bench = command.spawn().expect("started");
     let there = json!({"hactl.io/hollow": "true"});
     let spec = json!({"nodeSelector": there, "tolerations": [{"key": "hactl.io/hollow", "operator": "Exists"}]});

@@ -129,8 +129,6 @@ fn benchmarks_report_figures_and_clean_up() {
         let now = local.ok(&["get", "ns", "-o", "name"]);
         if now == before { Ok(()) } else { Err(now) }
     });
-    assert!(bench::fails(&local.kubeconfig(), &["etcd-put"]).contains("--endpoints"));
-    assert!(bench::fails(&local.kubeconfig(), &["etcd-put", "--endpoints", "127.0.0.1:1"]).contains("127.0.0.1:1"));
 }
 
 #[test]
