@@ -58,6 +58,7 @@ enum BenchCommand {
 impl BenchCommand {
     /// Runs the selected benchmark.
     async fn run(self) -> Result<()> {
+        hactl::cli::warn_if_unoptimized();
         match self {
             BenchCommand::Put(command) => command.run().await,
             BenchCommand::Get(command) => command.run().await,

@@ -28,6 +28,8 @@ use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 
+pub use version::warn_if_unoptimized;
+
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
 #[command(name = "hactl", version = version::VERSION_LINE, infer_subcommands = false)]

@@ -19,3 +19,9 @@ fn a_missing_or_unreachable_etcd_is_named() {
     assert!(fails(&["etcd-put"]).contains("--endpoints"));
     assert!(fails(&["etcd-put", "--endpoints", "127.0.0.1:1"]).contains("127.0.0.1:1"));
 }
+
+#[test]
+fn only_an_unoptimized_build_warns() {
+    let stderr = fails(&["etcd-put"]);
+    assert_eq!(stderr.contains("not optimized"), cfg!(debug_assertions), "{stderr}");
+}

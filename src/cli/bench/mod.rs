@@ -15,6 +15,7 @@ pub(crate) enum BenchCommand {
 impl BenchCommand {
     /// Runs the selected benchmark.
     pub async fn run(self) -> Result<()> {
+        super::warn_if_unoptimized();
         match self {
             BenchCommand::Failover(command) => command.run().await,
         }

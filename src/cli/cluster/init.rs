@@ -16,7 +16,7 @@ use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::{self, DataDirFlag};
 use crate::cli::output::{ProgressLine, note};
-use crate::cli::version::COMMIT;
+use crate::cli::version::{COMMIT, warn_if_unoptimized};
 
 /// Timeout for the first master to become leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -71,6 +71,7 @@ impl ClusterInitArgs {
             node: self.node.then_some(name),
             flags: self.flags.clone(),
         };
+        warn_if_unoptimized();
         self.preflight
             .run(&data_dir, |ignored| daemon::preflight::check_init(&options, self.foreground, ignored))
             .await?;

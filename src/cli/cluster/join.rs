@@ -16,6 +16,7 @@ use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::{self, DataDirFlag};
 use crate::cli::output::ProgressLine;
+use crate::cli::version::warn_if_unoptimized;
 
 /// Timeout for a new master to catch up and become a Raft voter.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -100,6 +101,7 @@ impl ClusterJoinArgs {
             replaces: None,
             flags: self.flags.clone(),
         };
+        warn_if_unoptimized();
         self.preflight
             .run(&data_dir, |ignored| daemon::preflight::check_join(&options, self.foreground, ignored))
             .await?;
@@ -122,6 +124,7 @@ impl ClusterJoinArgs {
         }
         let own_name = current.node.as_ref().map_or(current.name.as_str(), |node| node.name.as_str());
         let name = prepare::machine_name(Some(self.node_name.as_deref().unwrap_or(own_name)))?;
+        warn_if_unoptimized();
         let installation = node_role::add(data_dir, current, address, &name, name == own_name, &self.flags).await?;
 
         if is_local {

@@ -6,4 +6,5 @@ pub(crate) mod environment;
 pub(crate) mod first_use;
 pub(crate) mod installer;
 pub(crate) mod terminal;
+pub(crate) mod version;
 pub(crate) mod workload;
