@@ -1,33 +1,16 @@
 //! Converts the routing model to and from items of the network feed.
 //!
-//! Earlier versions know only hosts, paths and backends, and ignore the field `route`. An Ingress has both forms,
-//! unless the plain one says everything.
-//!
-//! **Invariant:** the plain form of a protected route covers its paths, and leads to no Service.
-
-use std::collections::BTreeSet;
+//! **Invariant:** what this version cannot read of a later master's item is closed, so that no protection is lost.
 
 use routing::gateway::{BackendTlsPolicy, Gateway, RouteSet};
-use routing::{Backend, Filter, Listener, PathMatch, Port, Route, Rule};
+use routing::{Filter, PathMatch, Route, Rule};
 use serde_json::Value;
 
 use crate::pb::{self, feed_item::Item};
 
-/// The backend of a protected route in the plain form. No Service can have this name, which a node puts in an Event.
-const NO_SERVICE: &str = "(closed until this node is upgraded)";
-
-/// Returns the feed item of `route`.
-pub fn encode(route: &Route) -> pb::Ingress {
-    let mut item = to_plain(route);
-    if from_plain(&item) != *route {
-        item.route = serde_json::to_vec(route).expect("the model has no maps").into();
-    }
-    item
-}
-
-/// Returns the route of a feed item. It falls back to the plain form if a later version has written the other one.
-pub fn decode(item: &pb::Ingress) -> Route {
-    serde_json::from_slice(&item.route).unwrap_or_else(|_| from_plain(item))
+/// Returns the feed item of an Ingress.
+pub fn encode_ingress(route: &Route) -> Item {
+    Item::Ingress(to_model(serde_json::to_vec(route)))
 }
 
 /// Returns the feed item of a Gateway.
@@ -43,6 +26,11 @@ pub fn encode_route_set(routes: &RouteSet) -> Item {
 /// Returns the feed item of a BackendTLSPolicy.
 pub fn encode_tls_policy(policy: &BackendTlsPolicy) -> Item {
     Item::BackendTlsPolicy(to_model(serde_json::to_vec(policy)))
+}
+
+/// Returns the Ingress of a feed item. If this version cannot read it, a closed route for its paths stands for it.
+pub fn decode_ingress(item: &pb::RoutingModel) -> Route {
+    serde_json::from_slice(&item.json).unwrap_or_else(|_| closed_ingress(item))
 }
 
 /// Returns the Gateway of a feed item. One that this version cannot read has no listeners.
@@ -76,64 +64,20 @@ fn without(item: &pb::RoutingModel, field: &str) -> Value {
     fields.into()
 }
 
-fn to_plain(route: &Route) -> pb::Ingress {
-    let is_protected = route.is_protected();
-    let tls = route.listeners.iter().cloned().map(|Listener { hosts, secret }| pb::IngressTls { hosts, secret });
-    let mut item = pb::Ingress { created_ms: route.created_ms, tls: tls.collect(), ..Default::default() };
-
-    for Rule { host, path, backend, .. } in &route.rules {
-        let Some(backend) = backend else { continue };
-        let service = if is_protected { NO_SERVICE } else { &backend.service }.to_owned();
-        let backend = Some(match &backend.port {
-            Port::Number(port) => pb::IngressBackend { service, port: *port, ..Default::default() },
-            Port::Name(name) => pb::IngressBackend { service, port_name: name.clone(), ..Default::default() },
-        });
-        let text = match path {
-            PathMatch::Default => {
-                item.default = backend;
-                continue;
-            }
-            PathMatch::Regex(_) if is_protected => {
-                // The directory must win over the same path of an older route.
-                item.created_ms = 0;
-                path.directory()
-            }
-            _ => path.text().to_owned(),
-        };
-        let exact = matches!(path, PathMatch::Exact(_));
-        item.paths.push(pb::IngressPath { host: host.clone(), path: text, exact, backend });
-    }
-
-    let serves_any_host = route.rules.iter().any(|rule| rule.path == PathMatch::Default && rule.host.is_empty());
-    item.default_only_for_hosts = item.default.is_some() && !serves_any_host;
-    item
-}
-
-fn from_plain(item: &pb::Ingress) -> Route {
-    let rule = |host: &str, path, backend: &pb::IngressBackend| {
-        let port = match backend.port_name.as_str() {
-            "" => Port::Number(backend.port),
-            name => Port::Name(name.into()),
-        };
-        Rule::new(host, path, Backend { service: backend.service.clone(), port })
-    };
+/// Returns a closed route with the hosts, paths and certificates of `item`. An unreadable path becomes `/`.
+fn closed_ingress(item: &pb::RoutingModel) -> Route {
+    let fields: Value = serde_json::from_slice(&item.json).unwrap_or_default();
+    let listeners = serde_json::from_value(fields["listeners"].clone()).unwrap_or_default();
 
     let mut rules = Vec::new();
-    for pb::IngressPath { host, path, exact, backend } in &item.paths {
-        let Some(backend) = backend else { continue };
-        let path = if *exact { PathMatch::Exact(path.clone()) } else { PathMatch::Prefix(path.clone()) };
-        rules.push(rule(host, path, backend));
-    }
-    if let Some(backend) = &item.default {
-        let mut hosts = BTreeSet::from_iter(item.paths.iter().map(|path| path.host.as_str()).chain([""]));
-        if item.default_only_for_hosts {
-            hosts.remove("");
-        }
-        rules.extend(hosts.into_iter().map(|host| rule(host, PathMatch::Default, backend)));
+    for rule in fields["rules"].as_array().into_iter().flatten() {
+        let Some(host) = rule["host"].as_str() else { continue };
+        let path = serde_json::from_value(rule["path"].clone()).unwrap_or_else(|_| PathMatch::Prefix("/".into()));
+        rules.push(Rule { host: host.to_owned(), path, conditions: Vec::new(), backend: None });
     }
 
-    let listeners = item.tls.iter().cloned().map(|pb::IngressTls { hosts, secret }| Listener { hosts, secret });
-    Route { created_ms: item.created_ms, listeners: listeners.collect(), rules, ..Route::default() }
+    // As the oldest route, it wins over an open one with the same path.
+    Route { created_ms: 0, listeners, rules, filters: vec![Filter::Unknown], ..Route::default() }
 }
 
 #[cfg(test)]
@@ -144,17 +88,10 @@ mod tests {
     const GOLDEN: &str = include_str!("../../tests/golden/route.json");
 
     #[test]
-    fn an_older_node_closes_a_protected_route_and_serves_any_other_as_before() {
-        let mut route: Route = serde_json::from_str(GOLDEN).unwrap();
-        assert_eq!(decode(&encode(&route)), route);
-        let older = from_plain(&encode(&route));
-        assert!(older.services().all(|service| service == NO_SERVICE));
-        assert_eq!(older.rules[0].path, PathMatch::Prefix("/api".into()));
-
-        route.filters.retain(|filter| !filter.is_protection());
-        let older = from_plain(&encode(&route));
-        assert!(older.services().eq(route.services()));
-        assert!(encode(&older).route.is_empty());
+    fn an_ingress_is_decoded_as_it_was_encoded() {
+        let route: Route = serde_json::from_str(GOLDEN).unwrap();
+        let Item::Ingress(item) = encode_ingress(&route) else { panic!("not an Ingress") };
+        assert_eq!(decode_ingress(&item), route);
     }
 
     #[test]
@@ -176,10 +113,15 @@ mod tests {
 
     #[test]
     fn what_a_later_version_adds_opens_no_route() {
-        let mut item = encode(&serde_json::from_str(GOLDEN).unwrap());
-        item.route = GOLDEN.replace("BasicAuth", "NewAuth").into();
-        assert!(decode(&item).filters.contains(&Filter::Unknown));
-        item.route = GOLDEN.replace("Regex", "NewMatch").into();
-        assert_eq!(decode(&item).services().next(), Some(NO_SERVICE));
+        let known: Route = serde_json::from_str(GOLDEN).unwrap();
+        let path = &known.rules[0].path;
+        let all_paths = PathMatch::Prefix("/".into());
+        for (variant, closed_path) in [("BasicAuth", path), ("Number", path), ("Regex", &all_paths)] {
+            let route = decode_ingress(&pb::RoutingModel { json: GOLDEN.replace(variant, "New").into() });
+            assert!(route.filters.contains(&Filter::Unknown), "{variant}");
+            assert_eq!(route.rules[0].host, known.rules[0].host, "{variant}");
+            assert_eq!(route.rules[0].path, *closed_path, "{variant}");
+            assert_eq!(route.listeners, known.listeners, "{variant}");
+        }
     }
 }

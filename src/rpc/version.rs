@@ -7,9 +7,9 @@
 //! **Invariant:** two consecutive releases are compatible.
 
 /// The wire protocol version of this build.
-pub const WIRE: u32 = 2;
+pub const WIRE: u32 = 3;
 /// The oldest wire protocol version that this build supports.
-pub const OLDEST: u32 = 2;
+pub const OLDEST: u32 = 3;
 
 /// An incompatibility between the wire protocols of this build and of `peer`. The variant says which to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

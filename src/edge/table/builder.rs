@@ -170,7 +170,7 @@ impl Builder {
                 self.table.secrets.insert(name.into(), Arc::new(secret.into()));
             }
             Item::Ingress(item) => {
-                self.insert_route(key, namespace, rpc::routes::decode(&item), changes);
+                self.insert_route(key, namespace, rpc::routes::decode_ingress(&item), changes);
             }
             Item::Gateway(item) => self.gateways.insert_gateway(name, rpc::routes::decode_gateway(&item)),
             Item::RouteSet(item) => {

@@ -189,7 +189,7 @@ impl Fixture {
     }
 
     fn route(&mut self, name: &str, route: &Route) {
-        self.set(&format!("ingress/{name}"), Item::Ingress(rpc::routes::encode(route)));
+        self.set(&format!("ingress/{name}"), rpc::routes::encode_ingress(route));
     }
 
     fn service(&mut self, name: &str, nodes: &[&'static str]) {

@@ -194,7 +194,7 @@ async fn a_draining_edge_finishes_its_requests_and_leaves_new_connections_to_the
     let ports = |port: u16| vec![pb::Port { port: port.into(), ..Default::default() }];
     let endpoints = vec![pb::Endpoint { address: "127.0.0.1".into(), ready: true, ..Default::default() }];
     let items = [
-        ("ingress/a/site", Item::Ingress(rpc::routes::encode(&site("/", Vec::new())))),
+        ("ingress/a/site", rpc::routes::encode_ingress(&site("/", Vec::new()))),
         ("service/a/web", Item::Service(pb::Service { ports: ports(80), ..Default::default() })),
         ("slice/a/web/1", Item::Slice(pb::Slice { ports: ports(pod.port()), endpoints })),
     ];

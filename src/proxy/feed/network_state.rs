@@ -134,7 +134,7 @@ impl NetworkState {
         slices: "slice/" => Slice(pb::Slice),
         policies: "policy/" => Policy(pb::Policy),
         peers peer: "pod/" => Pod(pb::PolicyPeer),
-        ingresses: "ingress/" => Ingress(pb::Ingress),
+        ingresses: "ingress/" => Ingress(pb::RoutingModel),
         gateways gateway: "gateway/" => Gateway(pb::RoutingModel),
     }
 

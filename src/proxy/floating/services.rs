@@ -84,7 +84,7 @@ impl DigestCache {
 fn summarize_ingresses(view: &NetworkState) -> Summary {
     let backends = view.ingresses("").flat_map(|(name, ingress)| {
         let namespace = name.split('/').next().unwrap_or_default();
-        let route = rpc::routes::decode(ingress);
+        let route = rpc::routes::decode_ingress(ingress);
         Vec::from_iter(route.services().map(|service| format!("{namespace}/{service}")))
     });
     Summary { digest: view.digest_below("ingress/") ^ view.digest_below("secret/"), backends: backends.collect() }
@@ -337,6 +337,12 @@ mod tests {
     use crate::bench::{service, slice};
     use crate::floating::gateways::tests::{gateway, route};
 
+    fn ingress_to_web() -> Item {
+        let backend = serde_json::json!({"service": "web", "port": {"Number": 80}});
+        let model = serde_json::json!({"rules": [{"host": "", "path": "Default", "backend": backend}]});
+        rpc::routes::encode_ingress(&serde_json::from_value(model).unwrap())
+    }
+
     #[tokio::test]
     async fn a_gateway_prefers_a_node_that_knows_it_and_reaches_a_backend() {
         let edge = pb::Service { builtin: Builtin::Gateway.into(), external_local: true, ..service("10.96.0.2") };
@@ -374,11 +380,10 @@ mod tests {
     fn a_node_that_reaches_no_backend_is_the_last_resort() {
         let mut view = NetworkState::default();
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
-        let default = Some(pb::IngressBackend { service: "web".into(), ..Default::default() });
         view.set("node/here", Some(Item::Node(pb::NodeNetwork::default())));
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
-        view.set("ingress/a/site", Some(Item::Ingress(pb::Ingress { default, ..Default::default() })));
+        view.set("ingress/a/site", Some(ingress_to_web()));
 
         let suspects = Suspects::from_iter(["lost"]);
         for (nodes, expected) in [(vec![], false), (vec!["lost"], true), (vec!["lost", "there"], false)] {
@@ -464,12 +469,11 @@ mod tests {
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
         let pods = |address: &str| Item::Slice(slice([address.to_owned()].into_iter()));
-        let default = Some(pb::IngressBackend { service: "web".into(), ..Default::default() });
         let upgraded = pb::Service { hides_unreachable: true, ..service("10.96.0.5") };
         // The item, and whether it changes the digests of `a/web` and of the Ingress proxy.
         for (key, item, expected) in [
             ("slice/a/web/1", pods("10.244.0.2"), [true, false]),
-            ("ingress/a/site", Item::Ingress(pb::Ingress { default, ..Default::default() }), [false, true]),
+            ("ingress/a/site", ingress_to_web(), [false, true]),
             ("slice/a/web/1", pods("10.244.0.3"), [true, true]),
             ("slice/a/web2/1", pods("10.244.0.4"), [false, false]),
             ("service/a/web", Item::Service(upgraded), [false, false]),

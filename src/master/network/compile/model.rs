@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message as _;
 use routing::gateway::{Gateway, RouteSet};
 use routing::pattern::Pattern;
 use routing::{Condition, PathMatch, Route, Rule, ValueMatch};
@@ -52,7 +51,7 @@ impl Model {
         match self {
             Self::Ingress(route) => {
                 let entries = route.rules.len() + route.listeners.len();
-                routes::encode(route).encoded_len() + entries * ENTRY_BYTES + pattern_cost(route)
+                routes::encode_ingress(route).encoded_len() + entries * ENTRY_BYTES + pattern_cost(route)
             }
             Self::Gateway(gateway) => {
                 routes::encode_gateway(gateway).encoded_len() + gateway.listeners.len() * ENTRY_BYTES

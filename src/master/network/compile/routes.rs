@@ -163,7 +163,7 @@ impl FeedCompiler {
             Some(Model::Ingress(route)) => {
                 let ResolvedIngress { route, conflict } = self.hosts.resolve_ingress(key, route)?;
                 message = conflict;
-                Some(Item::Ingress(rpc::routes::encode(&route)))
+                Some(rpc::routes::encode_ingress(&route))
             }
             Some(Model::Gateway(gateway)) => {
                 Some(rpc::routes::encode_gateway(&close_listeners(gateway.clone(), &lost)))

@@ -102,13 +102,14 @@ impl Fixture {
         pb::FeedItem::decode(self.compiler.items.by_key.get(key)?.clone()).expect("an item").item
     }
 
-    fn ingress(&self, name: &str) -> pb::Ingress {
+    fn ingress(&self, name: &str) -> routing::Route {
         let Some(Item::Ingress(ingress)) = self.item(&format!("ingress/{name}")) else { panic!("{name} is missing") };
-        ingress
+        rpc::routes::decode_ingress(&ingress)
     }
 
     fn routes(&self, name: &str) -> Vec<String> {
-        self.ingress(name).paths.iter().map(|path| format!("{}{}", path.host, path.path)).collect()
+        let rules = self.ingress(name).rules.into_iter().filter(|rule| rule.path != routing::PathMatch::Default);
+        rules.map(|rule| format!("{}{}", rule.host, rule.path.text())).collect()
     }
 
     /// Returns the number of ingress rules of a policy.
@@ -138,7 +139,7 @@ fn a_host_stays_with_the_namespace_that_claimed_it_first() {
         takeover["spec"]["tls"] = json!([{"hosts": ["shop.example"], "secretName": "s"}]);
         cluster.admit("a/old", takeover);
         assert_eq!(cluster.routes("a/old"), ["own.example/", "/other"], "{route:?}");
-        assert_eq!((cluster.ingress("a/old").tls.len(), cluster.routes("b/shop").len()), (0, 3));
+        assert_eq!((cluster.ingress("a/old").listeners.len(), cluster.routes("b/shop").len()), (0, 3));
         assert_eq!(cluster.warnings(), ["a/old HostAlreadyClaimed"]);
     }
 }
@@ -190,8 +191,10 @@ fn a_later_wildcard_certificate_and_default_backend_serve_only_their_own_hosts()
     }
     for (name, host, is_limited) in [("a/site", "*.example", false), ("b/site", "b.example", true)] {
         let ingress = cluster.ingress(name);
-        assert_eq!(ingress.tls, [pb::IngressTls { hosts: vec![host.into()], secret: "s".into() }]);
-        assert_eq!(ingress.default_only_for_hosts, is_limited);
+        assert_eq!(ingress.listeners, [routing::Listener { hosts: vec![host.into()], secret: "s".into() }]);
+        let defaults = Vec::from_iter(ingress.rules.iter().filter(|rule| rule.path == routing::PathMatch::Default));
+        assert!(!defaults.is_empty());
+        assert_eq!(defaults.iter().all(|rule| !rule.host.is_empty()), is_limited);
     }
     assert!(cluster.warnings().is_empty());
 }
@@ -316,9 +319,8 @@ fn an_auth_url_follows_the_service_and_the_policies_of_its_server() {
     let mut cluster = Fixture::new();
     let mut ingress = rules(&[("shop.example", "/")]);
     ingress["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.b.svc/"});
-    let is_closed = |cluster: &Fixture| {
-        matches!(rpc::routes::decode(&cluster.ingress("a/shop")).filters[..], [routing::Filter::Closed { .. }])
-    };
+    let is_closed =
+        |cluster: &Fixture| matches!(cluster.ingress("a/shop").filters[..], [routing::Filter::Closed { .. }]);
     cluster.admit("a/shop", ingress);
     assert!(is_closed(&cluster));
 
