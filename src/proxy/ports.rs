@@ -16,7 +16,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base::{dial, task};
 use http::{Response, StatusCode};
@@ -44,8 +44,6 @@ const MAX_RELAY_ATTEMPTS: usize = 4;
 pub const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
-/// A dataplane of an earlier version holds the Ingress proxy's ports, and may take this long to release them.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -102,10 +100,6 @@ pub struct PortTracker {
     claims: HostPortClaims,
     /// The Ingress proxy's ports that something else uses, each with a description of that user.
     yielded: BTreeMap<u16, String>,
-    /// The last time that the dataplane held one of the Ingress proxy's ports.
-    ingress_held_at: Option<Instant>,
-    /// Whether `reconcile` has been called.
-    has_reconciled: bool,
 }
 
 impl PortTracker {
@@ -119,19 +113,16 @@ impl PortTracker {
     ) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = node_ports.borrow().keys().cloned().collect();
-        let (view, claims, yielded, ingress_held_at) = Default::default();
         Self {
             link,
             node_ports,
             problems,
             node,
             family,
-            view,
+            view: NetworkState::default(),
             waiting,
-            claims,
-            yielded,
-            ingress_held_at,
-            has_reconciled: false,
+            claims: HostPortClaims::default(),
+            yielded: BTreeMap::new(),
         }
     }
 
@@ -149,7 +140,6 @@ impl PortTracker {
         );
         let mut taken = BTreeSet::new();
         let before = self.node_ports.borrow().clone();
-        let is_first = !std::mem::replace(&mut self.has_reconciled, true);
         let claims = self.link.port_claims.borrow().clone();
         if claims != self.claims {
             self.claims = claims;
@@ -166,11 +156,7 @@ impl PortTracker {
                 let is_ours = held.iter().any(|old| (old.protocol, old.number) == (port.protocol, port.number));
                 if self.is_ingress_port(&service, port) {
                     self.waiting.insert(service.clone());
-                    // After an upgrade, the old socket serves loopback until the kernel has the first rules.
-                    if is_ours && is_first {
-                        free.insert(port);
-                    }
-                    if let Some(owner) = self.ingress_port_owner(port, is_ours) {
+                    if let Some(owner) = self.ingress_port_owner(port) {
                         taken.insert((port.protocol, port.number));
                         yielded.insert(port.number, owner);
                     }
@@ -238,21 +224,16 @@ impl PortTracker {
             && port.target.is_some_and(|target| target.port() == port.number)
     }
 
-    /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free. `is_held` says that the
-    /// dataplane holds it.
-    fn ingress_port_owner(&mut self, port: ServiceHostPort, is_held: bool) -> Option<String> {
-        if is_held {
-            self.ingress_held_at = Some(Instant::now());
-        }
+    /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free.
+    fn ingress_port_owner(&self, port: ServiceHostPort) -> Option<String> {
         if let Some(pod) = self.claimant(port) {
             return Some(format!("pod {pod}"));
         }
         if let Some(service) = self.service_on_node_address(port) {
             return Some(format!("Service {service}"));
         }
-        let is_shared = self.ingress_held_at.is_some_and(|at| at.elapsed() < RELEASE_TIMEOUT);
         // This socket has SO_REUSEADDR and never listens, so a server that starts at the same moment can still bind.
-        let error = port.bind(port.wildcard_address(), is_shared).err()?;
+        let error = port.bind(port.wildcard_address(), false).err()?;
         Some(match error.kind() {
             io::ErrorKind::AddrInUse => "another program".to_owned(),
             _ => format!("the system ({error})"),

@@ -196,7 +196,7 @@ impl CompiledNetworkPolicy {
     }
 
     fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, PolicyLimitError> {
-        let mut rule = pb::PolicyRule { anyone: peers.is_empty(), dns: Some(false), ..Default::default() };
+        let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
                 rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: strings(block, "except") });
@@ -204,7 +204,7 @@ impl CompiledNetworkPolicy {
                 let group = PeerGroup::new(namespace, peer);
                 rule.ingress |= group.selects_builtin(state, "app.kubernetes.io/name", INGRESS_SERVICE);
                 if group.selects_builtin(state, "k8s-app", DNS_SERVICE) {
-                    rule.dns = Some(true);
+                    rule.dns = true;
                 }
                 rule.groups.push(self.add_group(group)?);
             }

@@ -56,7 +56,7 @@ impl DataplaneListeners {
         self.families().map(|family| family.gateway).collect()
     }
 
-    /// Returns all descriptors. Those of IPv6 are last, so that a version without IPv6 closes them.
+    /// Returns all descriptors. Those of IPv6 are last.
     pub fn descriptors(&self) -> Vec<RawFd> {
         self.families().flat_map(|family| family.descriptors()).collect()
     }

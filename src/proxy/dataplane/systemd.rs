@@ -46,7 +46,7 @@ pub fn take_stored_listeners() -> Option<DataplaneListeners> {
         .ok()
 }
 
-/// Logs a warning when this process is a systemd service without a store, as under the unit file of an earlier version.
+/// Logs a warning when this process is a systemd service without a store, as under a hand-written unit file.
 pub fn warn_if_store_is_missing() {
     // The variable alone is also inherited by whatever a service starts.
     let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;

@@ -13,15 +13,15 @@ use base::task::blocking;
 use futures::stream::{StreamExt as _, select};
 use prost::Message as _;
 use rpc::client::{FailoverClient, MastersUnreachable};
-use rpc::link::{PodNetworkSettings, PolicyAck, ProxyLink};
+use rpc::link::ProxyLink;
 use rpc::pb::{self, ProxyReport, network_client::NetworkClient};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
-use crate::channels::{publish, publish_pod_network};
+use crate::channels::publish;
 use crate::feed::hollow::HollowProxy;
 use crate::feed::network_state::NetworkState;
 
@@ -178,13 +178,6 @@ impl Follower {
                     backoff.reset();
                     last_contact = Instant::now();
                     may_start_over = true;
-                }
-                // The masters are too old to serve a network feed, so pods start without waiting for one.
-                Err(status) if status.code() == Code::Unimplemented && self.view.borrow().cluster().is_none() => {
-                    publish_pod_network(&self.link, Ok(PodNetworkSettings::default()));
-                    self.link
-                        .enforced
-                        .send_replace(PolicyAck { revision: u64::MAX, pods: self.link.pods.borrow().clone() });
                 }
                 Err(status) => tracing::debug!(address, why = status.message(), "network feed is unavailable"),
             }

@@ -91,14 +91,7 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
 
 fn item_digest(key: &str, item: &Item) -> u64 {
     let mut bytes = key.as_bytes().to_vec();
-    match item {
-        // Nodes compare digests during an upgrade, and older versions drop these fields.
-        Item::Service(service) if service.hides_unreachable || service.sharing_is_unchecked => {
-            let known = pb::Service { hides_unreachable: false, sharing_is_unchecked: false, ..service.clone() };
-            Item::Service(known).encode(&mut bytes);
-        }
-        _ => item.encode(&mut bytes),
-    }
+    item.encode(&mut bytes);
     u64::from_be_bytes(digest(&bytes))
 }
 

@@ -26,7 +26,7 @@ pub type MacAddress = [u8; 6];
 
 /// The interval between announcements while there are few addresses.
 pub const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between announcements with many addresses, and that of versions that do not state theirs.
+/// The interval between announcements with many addresses.
 pub const MAX_INTERVAL: Duration = Duration::from_millis(300);
 /// How often a holder needs [`Election::observe_traffic`].
 pub const TRAFFIC_INTERVAL: Duration = Duration::from_millis(200);
@@ -296,8 +296,7 @@ impl Election {
     /// Responds to a probe as the holder. Unless it was queued during a stall, the probe shows that the link works.
     fn defend(&mut self, priority: Option<u8>, now: Instant) {
         if self.replies_from <= now {
-            // Another holder gets time to respond too. Older versions, which send no priority, cannot wait for that,
-            // because they ignore tentative announcements.
+            // Another holder gets time to respond too. A probe without a priority asks for a firm claim at once.
             let delay = if priority.is_some() { PROBE_INTERVAL * PROBES } else { Duration::ZERO };
             self.tentative_until = self.tentative_until.min(now + delay);
             self.last_traffic = now;

@@ -5,7 +5,7 @@
 //!
 //! | Packet | Sender address | Padding |
 //! |---|---|---|
-//! | announcement | the floating one | digest (8 bytes); not in older versions: interval in ms (2), 1 if new (1) |
+//! | announcement | the floating one | digest (8 bytes), interval in ms (2), 1 if new (1) |
 //! | tentative announcement | unspecified | the same |
 //! | probe | unspecified | 11 zero bytes |
 //! | confirmation | unspecified | the same, with the priority 255 |
@@ -98,6 +98,7 @@ impl Packet {
         let interval = match u16::from_be_bytes([high, low]) {
             0 if is_anonymous && priority == CONFIRMATION => return Some(Message::Confirmation),
             0 if is_anonymous => return Some(Message::Probe(Some(priority))),
+            // The frame has lost its padding.
             0 => MAX_INTERVAL,
             interval_ms => Duration::from_millis(interval_ms.into()).clamp(MIN_INTERVAL, MAX_INTERVAL),
         };

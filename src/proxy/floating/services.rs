@@ -194,7 +194,7 @@ fn candidacy(
                 continue;
             }
         };
-        // The state that an earlier version has handed over has a Gateway's Service, but not the Gateway.
+        // The feed can have a Gateway's Service without the Gateway.
         let Some(routes) = routes else { return Some(Candidate::LAST_RESORT) };
         targets.extend(routes.backends.iter().map(String::as_str));
     }
@@ -469,14 +469,12 @@ mod tests {
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
         let pods = |address: &str| Item::Slice(slice([address.to_owned()].into_iter()));
-        let upgraded = pb::Service { hides_unreachable: true, ..service("10.96.0.5") };
         // The item, and whether it changes the digests of `a/web` and of the Ingress proxy.
         for (key, item, expected) in [
             ("slice/a/web/1", pods("10.244.0.2"), [true, false]),
             ("ingress/a/site", ingress_to_web(), [false, true]),
             ("slice/a/web/1", pods("10.244.0.3"), [true, true]),
             ("slice/a/web2/1", pods("10.244.0.4"), [false, false]),
-            ("service/a/web", Item::Service(upgraded), [false, false]),
             ("node/silent", Item::Node(pb::NodeNetwork::default()), [false, false]),
         ] {
             let names = ["a/web", "system/ingress"];

@@ -272,7 +272,7 @@ fn the_client_follows_the_holder_on_an_idle_link() {
 }
 
 #[test]
-fn a_tentative_holder_defends_the_address_against_an_older_version() {
+fn a_tentative_holder_defends_the_address_against_a_probe_without_a_priority() {
     let mut link = Simulation { is_idle: true, ..Simulation::new(2) };
     link.run(5000);
     link.history.clear();
@@ -381,16 +381,16 @@ fn an_address_is_not_taken_while_a_foreign_machine_uses_it() {
 }
 
 #[test]
-fn announcements_extend_the_format_of_older_versions() {
-    let old = "ffffffffffff 02000000ffff 0806 0001080006040001 02000000ffff c0000209 020102030406 c0000209 \
-               0000000000000007";
-    let old = hex::decode(old.replace(' ', "")).unwrap();
+fn an_announcement_keeps_its_format() {
+    let frame = "ffffffffffff 02000000ffff 0806 0001080006040001 02000000ffff c0000209 020102030406 c0000209 \
+               0000000000000007 012c 00";
+    let frame = hex::decode(frame.replace(' ', "")).unwrap();
     let announcement = Announcement { candidate: HEALTHY, interval: MAX_INTERVAL, is_tentative: false, is_new: false };
     let message = Message::Announcement(announcement);
 
-    assert_eq!(decode(&old).unwrap().message(TAG), Some(message));
-    assert!(encode(&Packet::broadcast(TAG, mac(0), ADDRESS, message)).unwrap().starts_with(&old));
-    assert_eq!(decode(&old).unwrap().message([2; 5]), None);
+    assert_eq!(decode(&frame).unwrap().message(TAG), Some(message));
+    assert!(encode(&Packet::broadcast(TAG, mac(0), ADDRESS, message)).unwrap().starts_with(&frame));
+    assert_eq!(decode(&frame).unwrap().message([2; 5]), None);
 }
 
 #[test]

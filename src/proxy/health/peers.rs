@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn only_a_lasting_failure_to_a_running_probe_is_a_finding() {
         assert_eq!(findings("------+-++", |_| Some(TUNNEL)), "....!!!!!.");
-        assert_eq!(findings("------------", |_| None), "............", "the peer is dead or of an older build");
+        assert_eq!(findings("------------", |_| None), "............", "the peer is dead");
         assert_eq!(findings("---+---+---+", |_| Some(TUNNEL)), "............", "the link only loses packets");
         assert_eq!(findings("----+-", |_| Some(TUNNEL)), "......", "the peer was stalled until it reported");
         let dies = findings(&"-".repeat(20), |round| (round < 5).then_some(TUNNEL));

@@ -51,7 +51,7 @@ pub async fn run(table: String, mut view: watch::Receiver<NetworkState>, hints: 
         for result in results {
             match result {
                 Ok(addresses) => silent.extend(addresses),
-                // The table is not written yet, or is that of an older version.
+                // The table is not written yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     let message = format!("failed to read the unanswered connections: {error}");

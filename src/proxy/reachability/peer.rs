@@ -58,7 +58,7 @@ pub enum Response {
     Ping,
     /// The kernel accepted the connection, so a dataplane exists.
     Accepted,
-    /// The kernel refused the connection, so the dataplane is absent or of an older version.
+    /// The kernel refused the connection, so the dataplane is absent.
     Refused,
 }
 

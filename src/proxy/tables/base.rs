@@ -23,8 +23,6 @@ pub const SERVICE: &str = "0x2000";
 pub const MASQUERADE: &str = "0x4000";
 /// Connection mark for a connection to a Service without endpoints, which is rejected.
 const NO_ENDPOINTS: &str = "0x8000";
-/// Packet mark of the Ingress proxy of earlier versions, which may still drain after an upgrade.
-const INGRESS_MARK: u32 = 0x1000;
 /// Names of the nftables sets that count new connections, received traffic and sent traffic, by Service address,
 /// backend and Service port.
 pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
@@ -206,7 +204,6 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            ct state new {edge} {ip} daddr {private} goto refuse
            oifname "{bridge}" {edge} ct direction original jump police
            oifname "{bridge}" ct direction reply jump police
-           oifname "{bridge}" meta mark {INGRESS_MARK} jump police
            {RECORD_CONTACT}
            {counted} jump tally
            {ip} daddr {services} ct state new goto refuse"#

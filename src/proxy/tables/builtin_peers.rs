@@ -77,8 +77,7 @@ pub fn all(network: &NodeNetworkConfig, ports: DataplanePorts, view: &NetworkSta
         matches: vec![listener(protocol, port), fallback(protocol)],
         protocol,
         named_port: Some(named_port_group(name, protocol)),
-        // In a rule from an older master, any selector may be the one for DNS.
-        is_selected: |rule| rule.dns.unwrap_or(!rule.groups.is_empty()),
+        is_selected: |rule| rule.dns,
         endpoints: vec![SocketAddr::new(address, 53)],
         service: dns_address.map(|address| SocketAddr::new(address, 53)),
         aliases: Vec::from_iter(dns_address),
@@ -201,8 +200,8 @@ mod tests {
     }
 
     #[test]
-    fn selectors_keep_dns_unless_a_master_says_that_they_do_not_select_it() {
-        for (dns, expected) in [(Some(true), "udp tcp"), (Some(false), ""), (None, "udp tcp")] {
+    fn selectors_allow_dns_only_if_the_master_says_that_they_select_it() {
+        for (dns, expected) in [(true, "udp tcp"), (false, "")] {
             let rule = pb::PolicyRule { groups: vec![1], dns, ..Default::default() };
             assert_eq!(allowed("192.0.2.2", &rule), expected, "{dns:?}");
         }

@@ -124,7 +124,7 @@ pub fn frontends(
     };
     let index = view.port_index(name).in_family(network.family());
     let max_endpoints = ServiceCost::estimate(service).max_endpoints();
-    // Only a master of an older version sends such a Service.
+    // A master with the same limits sends no such Service.
     if max_endpoints == 0 {
         return all;
     }

@@ -363,7 +363,7 @@ fn egress_rules_see_dns_as_pods_of_kube_system() {
 
         let Some(Item::Policy(policy)) = cluster.item(&format!("policy/{namespace}/dns")) else { panic!("no policy") };
         let rule = &policy.egress.expect("it isolates").rules[0];
-        assert_eq!(rule.dns, Some(expected), "{peer} in {namespace}");
+        assert_eq!(rule.dns, expected, "{peer} in {namespace}");
         assert_eq!(rule.ports[0].group, Some(0xfafc_cc20_be3a_abbc), "nodes know the port by this ID");
     }
 }

@@ -142,7 +142,7 @@ fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
                 groups: vec![more.into()],
                 blocks,
                 ingress: true,
-                dns: Some(more == 1),
+                dns: more == 1,
                 ports: vec![port],
             };
             let rules = Some(pb::PolicyRules { rules: vec![rule] });
