@@ -131,7 +131,7 @@ impl Outbox {
     }
 
     /// Queues the lists of CSI drivers and volumes in use again. The next master may have been restored from a
-    /// snapshot, or upgraded from a version that rejected them.
+    /// snapshot.
     pub fn repeat_storage_lists(&self) {
         self.with(|queues| queues.storage.extend(queues.storage_lists.clone()));
         self.changed.notify_one();

@@ -1,5 +1,4 @@
-//! Keeps the allocations on disk. They are not part of the pod checkpoint, which is written in the background and from
-//! which an older build would drop them.
+//! Keeps the allocations on disk. They are not part of the pod checkpoint, which is written in the background.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -306,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_written_by_an_earlier_build_are_read() {
-        let old = r#"{"pod": {"until": {"secs": 9, "nanos": 0}, "containers": ["app"]}}"#;
-        let deadlines: LeaseDeadlines = serde_json::from_str(old).expect("readable");
+    fn a_deadline_that_lacks_fields_is_read() {
+        let text = r#"{"pod": {"until": {"secs": 9, "nanos": 0}, "containers": ["app"]}}"#;
+        let deadlines: LeaseDeadlines = serde_json::from_str(text).expect("readable");
         assert_eq!(deadlines["pod"].terminate_at(), Duration::from_secs(9));
     }
 }

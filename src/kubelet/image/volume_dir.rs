@@ -4,8 +4,8 @@
 //! <data-dir>/kubelet/images/<id>/            the files
 //!                           <id>.complete    the marker: their number and total size
 //! ```
-//! **Invariants:** the marker is written only after the files are synced. Earlier versions did neither, so a directory
-//! without a marker may be damaged, or intact and in use. A repair therefore removes nothing and keeps every inode.
+//! **Invariants:** the marker is written only after the files are synced. A directory without a valid marker may be
+//! damaged, or intact and in use. A repair therefore removes nothing and keeps every inode.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -35,8 +35,7 @@ pub enum CheckpointError {
     Json(#[from] serde_json::Error),
 }
 
-/// The result of the master's checks of a pending pod. It is empty for other pods, and from masters of earlier
-/// versions.
+/// The result of the master's checks of a pending pod. It is empty for other pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FitResult {
@@ -107,7 +106,7 @@ pub struct PodCheckpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secondary_address: Option<Ipv6Addr>,
     /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
-    #[serde(default, rename = "policed")]
+    #[serde(default)]
     pub policies_enforced: bool,
     /// Whether this process last saw the pod's sandbox running, and so holding the pod's host ports.
     #[serde(skip)]
@@ -122,10 +121,10 @@ pub struct PodCheckpoint {
     /// Whether the pod has reached a terminal phase and must never start again.
     pub finished: bool,
     /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`.
-    #[serde(default, rename = "exceeded")]
+    #[serde(default)]
     pub deadline_exceeded: bool,
     /// Set if this node has rejected, evicted or shut down the pod.
-    #[serde(default, rename = "ended", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<PodFailure>,
     /// The node resources allocated to the pod when it was admitted or resized.
     #[serde(default)]
@@ -143,7 +142,7 @@ pub struct PodCheckpoint {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub post_started: BTreeSet<String>,
     /// Progress of container terminations, by container ID.
-    #[serde(default, rename = "endings", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub terminations: BTreeMap<String, StopProgress>,
     /// ServiceAccount tokens for the pod's projected volumes, by expiration and audience.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

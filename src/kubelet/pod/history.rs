@@ -204,7 +204,7 @@ impl RunHistory {
     }
 
     /// Adds what a status of the pod knows about containers that are not among `listed`. This covers a checkpoint that
-    /// is lost, outdated or written by an earlier version.
+    /// is lost or outdated.
     pub fn recover(&mut self, pod: &core::Pod, status: &core::PodStatus, listed: &[RuntimeContainer]) {
         let sandbox = plan::latest(listed).get(label::SANDBOX).copied();
         let lists = [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];

@@ -6,8 +6,8 @@
 //!                                  .pod -> <root-dir>/pods/<uid>
 //! ```
 //! A link would lead nowhere in a container that mounts only `<root-dir>/pods`. The pod's own containers do not use the
-//! aliases, so these can be added while it runs. The records are outside the pod's directory, which a version without
-//! aliases may remove. All functions with IO block.
+//! aliases, so these can be added while it runs. The records are outside the pod's directory, so that they
+//! survive its removal. All functions with IO block.
 //!
 //! **Invariants:** only what has a record is removed, and only with `rmdir`, so no file of a volume can be deleted
 //! (kubernetes/kubernetes#72257). No symbolic link is followed below `<root-dir>/pods`, where pods may write.
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_an_older_version_has_removed_is_an_orphan_and_foreign_files_stay() {
+    fn a_pod_whose_directory_is_gone_is_an_orphan_and_foreign_files_stay() {
         let node = Node::new();
         node.mount("root", Mounter::Kubelet).expect("mounted");
         fs::write(node.path("root/pods/u/foreign"), "").expect("written");

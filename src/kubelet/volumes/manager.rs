@@ -152,7 +152,7 @@ impl VolumeManager {
     }
 
     /// Calls [`Self::remove_runtime_aliases`] for all pods when the kubelet stops. A disk can then be detached even if
-    /// its sandbox is stopped by the fencing guard or by a version without aliases.
+    /// its sandbox is stopped by the fencing guard.
     pub async fn remove_runtime_aliases_on_stop(self: Arc<Self>, stop: CancellationToken) {
         stop.cancelled().await;
         for uid in self.store.read_checkpoint(|checkpoint| Vec::from_iter(checkpoint.pods.keys().cloned())) {

@@ -93,11 +93,8 @@ impl CachedToken {
 pub struct MasterClock(watch::Sender<Option<Reading>>);
 
 impl MasterClock {
-    /// Records the masters' time in Unix milliseconds. Ignores 0, which earlier versions send.
+    /// Records the masters' time in Unix milliseconds.
     pub fn record(&self, time_ms: i64) {
-        if time_ms == 0 {
-            return;
-        }
         self.0.send_if_modified(|known| {
             let previous = known.replace(Reading::new(time_ms));
             previous.is_none_or(|old| old.now_ms().abs_diff(time_ms) / 1000 > CLOCK_TOLERANCE_SECONDS.unsigned_abs())
@@ -341,7 +338,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_jump_of_the_masters_clock_wakes_the_pods() {
         let clock = MasterClock::default();
-        for (time_ms, wakes) in [(0, false), (900_000, true), (961_000, false), (500_000, true), (900_000, true)] {
+        for (time_ms, wakes) in [(900_000, true), (961_000, false), (500_000, true), (900_000, true)] {
             let jumps = clock.jumps();
             clock.record(time_ms);
             assert_eq!(jumps.has_changed().expect("open"), wakes, "{time_ms}");

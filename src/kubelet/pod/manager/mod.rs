@@ -186,7 +186,7 @@ impl PodManager {
             self.context.proxy.session_opened(assignment.revision);
         }
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
-            // An older master omits the IPv6 range, so only a restore from a snapshot can take it away.
+            // Only a restore from a snapshot can take the IPv6 range away.
             if !assignment.secondary_pod_cidr.is_empty() || checkpoint.epoch < assignment.epoch {
                 checkpoint.secondary_pod_cidr.clone_from(&assignment.secondary_pod_cidr);
             }

@@ -6,8 +6,8 @@ use super::{PlanInputs, PodSyncAction, PodSyncPlan, PodWorkerState, retry_at};
 use crate::runtime::{RuntimeContainer, label};
 
 impl PodWorkerState {
-    /// Returns the resources that the container was created with or last resized to, or `None` if an older kubelet
-    /// created it.
+    /// Returns the resources that the container was created with or last resized to, or `None` if its label is
+    /// unreadable.
     pub fn resources(&self, container: &RuntimeContainer) -> Option<core::ResourceRequirements> {
         self.resized
             .get(&container.id)

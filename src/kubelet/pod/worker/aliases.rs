@@ -11,8 +11,8 @@ use crate::pod::plan::{PodSyncAction, PodSyncPlan};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState};
 
 impl PodWorker {
-    /// Mounts the aliases of a running pod that lacks them, as after an upgrade. Removes those that must not outlive
-    /// the sandbox before `plan` stops it.
+    /// Mounts the aliases of a running pod that lacks them. Removes those that must not outlive the sandbox before
+    /// `plan` stops it.
     pub(super) async fn sync_aliases(
         &mut self,
         pod: Option<&Arc<core::Pod>>,

@@ -50,7 +50,7 @@ impl PodWorker {
             return;
         }
 
-        // An older version drops the range from the checkpoint too, so a later sync may be the first to have it.
+        // A lost checkpoint takes the range with it, so a later sync may be the first to have it.
         let Some(network) = self.secondary_network() else { return };
         let address = network.address.addr();
         let runtime = self.context.runtime.clone();

@@ -29,15 +29,12 @@ impl PodWorker {
 
     /// Redacts the errors that the runtime keeps for containers that failed to start.
     ///
-    /// The recorded error takes precedence, because it was redacted with values that may have changed since. It is
-    /// redacted once more after a restart, because earlier versions recorded it as it was.
+    /// The recorded error takes precedence, because it was redacted with values that may have changed since.
     pub(super) async fn redact_start_errors(&mut self, containers: &mut [RuntimeContainer]) {
         for container in containers.iter_mut().filter(|container| !container.error.is_empty()) {
             if let Some(recorded) = self.checkpoint.containers.start_error(&container.id) {
                 recorded.clone_into(&mut container.error);
-                if self.recovered {
-                    continue;
-                }
+                continue;
             }
             container.error = self.redact(container.label(label::CONTAINER), &container.error).await;
         }

@@ -310,8 +310,7 @@ fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
     let error = crate::util::message::truncated(&state.error.unwrap_or_default()).to_owned();
     let labels = config.labels.unwrap_or_default().into_iter();
     let labels: BTreeMap<_, _> = labels.filter(|(name, _)| name.starts_with(LABEL_PREFIX)).collect();
-    // Earlier versions created containers from the image's name, and set no such label.
-    let image = labels.get(label::IMAGE).filter(|name| !name.is_empty()).cloned().or(config.image).unwrap_or_default();
+    let image = labels.get(label::IMAGE).cloned().unwrap_or_default();
     let status = match state.status {
         Some(
             ContainerStateStatusEnum::RUNNING | ContainerStateStatusEnum::PAUSED | ContainerStateStatusEnum::RESTARTING,

@@ -121,7 +121,7 @@ impl CsiPlugin {
     /// Makes the calls that are due for one record.
     pub(super) async fn check(&self, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
         let Some(pod) = self.assigned_pod(record).map(Arc::new) else {
-            // A pod's directory outlives its records, unless a version without CSI has removed the pod.
+            // A pod's directory outlives its records, unless it was removed by hand.
             let directory = PodDir::new(&self.config.data_dir, &record.pod_uid).0;
             let exists = blocking::call(move || directory.try_exists().map_err(io_context("finding", &directory)));
             return if exists.await?? { Ok(()) } else { self.unmount(record.clone()).await };

@@ -137,7 +137,7 @@ async fn a_truncated_image_volume_is_repaired_after_a_boot() {
 }
 
 #[tokio::test]
-async fn an_image_volume_of_an_earlier_version_is_repaired_under_a_running_pod() {
+async fn an_image_volume_without_a_marker_is_repaired_under_a_running_pod() {
     let old = image_volume_node().await;
     fs::remove_file(&old.marker).expect("removed");
     fs::write(&old.file, "").expect("truncated");
