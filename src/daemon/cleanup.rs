@@ -125,11 +125,7 @@ fn removal_order(name: &str) -> Option<usize> {
     if name.starts_with("replaced-") || name.starts_with(".bench-") || name.starts_with(TEMPORARY_PREFIX) {
         return Some(0);
     }
-    // Older versions wrote files under a temporary name that ends in `.new` in place of or after the extension.
-    let temporary = name.strip_suffix(".new");
-    KEY_DIRECTORIES.iter().chain(&OTHER_ENTRIES).position(|known| {
-        name == *known || temporary.is_some_and(|stem| stem == *known || known.split('.').next() == Some(stem))
-    })
+    KEY_DIRECTORIES.iter().chain(&OTHER_ENTRIES).position(|known| name == *known)
 }
 
 /// Lists the entries of a data directory, split by whether hactl created them.
@@ -188,8 +184,10 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     if path.is_symlink() && path.is_dir() {
         let target = path.canonicalize().with_context(|| format!("cannot resolve {}", path.display()))?;
         for file in KEY_FILES.into_iter().filter(|file| Path::new(file).starts_with(name)) {
-            let files = [data_dir.join(file), data_dir.join(format!("{file}.new"))];
-            files.iter().filter(|file| !file.is_dir()).try_for_each(|file| remove(file))?;
+            let file = data_dir.join(file);
+            if !file.is_dir() {
+                remove(&file)?;
+            }
         }
 
         // A crash may have left a key under a temporary name.
@@ -315,7 +313,7 @@ mod tests {
     fn keys_are_removed_through_symbolic_links_and_user_data_is_kept() {
         let temp_dir = tempfile::tempdir().expect("dir");
         let [real, link, keys] = ["real", "link", "keys"].map(|name| temp_dir.path().join(name));
-        write(&real, &["hactl.json", "hactl.new", "kubelet/key", "replaced-2/pki/seal.key", "admin.kubeconfig.new"]);
+        write(&real, &["hactl.json", "kubelet/key", "replaced-2/pki/seal.key", "admin.kubeconfig"]);
         write(&real, &[".hactl-partial-abc123"]);
         write(&real, &["volumes/pvc-1/orders", "backups/all.snapshot", "lost+found/1"]);
         write(&keys, &["seal.key", "website.key"]);

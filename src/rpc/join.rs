@@ -79,14 +79,14 @@ pub async fn connect(address: &str, token: &JoinToken) -> Result<(Channel, CaBun
     Ok((dial(Arc::new(TcpTransport), address, tls::api_client(&bundles.client, None)?).await?, bundles))
 }
 
-/// Returns the time of the master at `address` in Unix milliseconds, or `None` if it is too old to tell. The server is
-/// not verified, so the result is only fit for diagnosis.
+/// Returns the time of the master at `address` in Unix milliseconds. The server is not verified, so the result is only
+/// fit for diagnosis.
 ///
 /// # Errors
 /// Fails if no master responds at the address.
-pub async fn unverified_time_ms(address: &str) -> Result<Option<i64>, JoinConnectError> {
+pub async fn unverified_time_ms(address: &str) -> Result<i64, JoinConnectError> {
     let (_, response) = fetch_ca_bundles(Arc::new(TcpTransport), address, IssuersRequest::default()).await?;
-    Ok(Some(response.unix_ms).filter(|time| *time != 0))
+    Ok(response.unix_ms)
 }
 
 async fn dial(

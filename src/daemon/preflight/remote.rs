@@ -74,7 +74,6 @@ pub(super) async fn check(
         if fixed_ranges(&fixed, setting!(cluster_cidr)).is_some_and(|ranges| ranges.secondary.is_some()) {
             host::ipv6(preflight.findings).await;
         }
-        // A master of an earlier version does not send its settings.
         if let Some(pod_network) = fixed.get(setting!(pod_network).name) {
             let routes = routes::read()?;
             let prefix = rpc::link::interface_prefix(&cluster.cluster_id);
@@ -118,10 +117,6 @@ impl JoinPreflightContext<'_> {
                 return None;
             }
         };
-        if cluster.unix_ms == 0 {
-            // The master has an earlier version and made none of these checks.
-            return Some(cluster);
-        }
         clock(cluster.unix_ms, sent_ms..now_ms(), self.request.master.is_some(), self.findings);
         if let Some((address, port)) = advertised.zip(port) {
             self.untested.retain(|untested| *untested != (port, "tcp"));

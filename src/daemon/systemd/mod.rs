@@ -203,8 +203,11 @@ pub fn remove(data_dir: &Path) -> Result<()> {
     crate::upgrade::uninstall(&program)?;
     std::fs::remove_file(UNIT).with_context(|| format!("cannot remove {UNIT}"))?;
     environment::remove()?;
-    // An older hactl did not write this file.
-    let _ = std::fs::remove_file(Path::new(LOGIND_DIR).join(LOGIND.0));
+    let drop_in = Path::new(LOGIND_DIR).join(LOGIND.0);
+    match std::fs::remove_file(&drop_in) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        removed => removed.with_context(|| format!("cannot remove {}", drop_in.display()))?,
+    }
     systemctl(&["daemon-reload"])
 }
 

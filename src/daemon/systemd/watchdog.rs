@@ -1,7 +1,7 @@
 //! systemd's service watchdog (`sd_notify(3)`), which aborts and restarts a process that stops sending keep-alives.
 //!
-//! The process enables it with `WATCHDOG_USEC`, which systemd forgets at the next start. `WatchdogSec` in the unit
-//! would be missing on upgraded machines, and would kill an older binary after a rollback.
+//! The process enables it with `WATCHDOG_USEC`, which systemd forgets at the next start. The timeout thus belongs to
+//! the binary, and not to the unit, which an upgrade does not replace.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

@@ -306,7 +306,7 @@ pub(super) fn masters(probes: &[MasterProbe], is_master: bool, findings: &mut Pr
     if !reachable.is_empty() {
         findings.passed(PreflightCheck::Reachability, format!("masters respond at {}", reachable.join(", ")));
     }
-    let timed = probes.iter().filter_map(|probe| Some(((*probe.time_ms.as_ref().ok()?)?, probe.request_ms.clone())));
+    let timed = probes.iter().filter_map(|probe| Some((*probe.time_ms.as_ref().ok()?, probe.request_ms.clone())));
     let mut timed = Vec::from_iter(timed);
     timed.sort_by_key(|(time_ms, request_ms)| time_ms.abs_diff(request_ms.start));
     // The median is that of the majority, even if this machine is one of the masters.

@@ -182,8 +182,8 @@ pub(super) struct MasterProbe {
     pub address: String,
     /// This machine's time before and after the call, in Unix milliseconds.
     pub request_ms: Range<i64>,
-    /// The master's time, unless it is too old to tell.
-    pub time_ms: io::Result<Option<i64>>,
+    /// The master's time, in Unix milliseconds.
+    pub time_ms: io::Result<i64>,
 }
 
 pub(super) async fn master(address: String) -> MasterProbe {

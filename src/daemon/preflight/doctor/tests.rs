@@ -191,7 +191,7 @@ fn only_the_loss_of_all_masters_is_a_failure() {
         let probe = |offset: Option<i64>| MasterProbe {
             address: "m:6443".to_owned(),
             request_ms: 0..10,
-            time_ms: offset.map(Some).ok_or_else(|| io::Error::other("refused")),
+            time_ms: offset.ok_or_else(|| io::Error::other("refused")),
         };
         let probes = Vec::from_iter(offsets.into_iter().map(probe));
         expect(expected, |findings| evaluate::masters(&probes, true, findings));
