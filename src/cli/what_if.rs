@@ -96,10 +96,6 @@ async fn fetch(access: &KubeconfigFlags, target: &FailureTarget) -> Result<Value
         let response = client.request::<Value>(request("GET", &path, "application/json", None)?);
         let error = match tokio::time::timeout(TIMEOUT, response).await {
             Ok(Ok(document)) => return Ok(document),
-            // A master that knows the path names the unknown target.
-            Ok(Err(kube::Error::Api(status))) if status.code == 404 && !status.message.contains('"') => {
-                anyhow!("the master at {address} does not support what-if; upgrade the cluster")
-            }
             Ok(Err(kube::Error::Api(status))) if status.code < 429 => return Err(anyhow!("{}", status.message)),
             Ok(Err(error)) => user_error(error),
             Err(_) => anyhow!("the master at {address} did not respond within {} s", TIMEOUT.as_secs()),

@@ -141,13 +141,8 @@ pub async fn create_token(
     request_token(access, pb::CreateTokenRequest { master, node, ttl_seconds, description, nodes_max: 0 }).await
 }
 
-/// Creates the join token that `request` describes. Fails if the master is too old to honor `nodes_max`.
+/// Creates the join token that `request` describes.
 pub async fn request_token(access: &KubeconfigFlags, request: pb::CreateTokenRequest) -> Result<String> {
-    let nodes_max = request.nodes_max;
     let created = connect(access).await?.create_token(with_timeout(request)).await.map_err(rpc_error)?.into_inner();
-    if created.nodes_max != nodes_max {
-        revoke_token(access, &created.id).await?;
-        anyhow::bail!("the master does not support --max-nodes; upgrade all masters first");
-    }
     Ok(created.token)
 }

@@ -121,9 +121,6 @@ impl RebalanceArgs {
             let mut client = admin::connect(&self.access).await?;
             match client.rebalance(admin::with_timeout(request.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => {
-                    bail!("the master does not support rebalancing; upgrade the cluster")
-                }
                 Err(status) if is_transient(&status) && started.elapsed() < RETRY_TIMEOUT => {}
                 // The master has died or hung during the call.
                 Err(status)

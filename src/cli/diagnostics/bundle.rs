@@ -288,10 +288,7 @@ async fn fetch_machine(
     mut client: ClusterClient<Channel>,
     request: pb::MachineDiagnosticsRequest,
 ) -> Result<MachineFiles> {
-    let explain = |status: tonic::Status| match status.code() {
-        tonic::Code::Unimplemented => anyhow!("the master is too old to collect diagnostics; upgrade it"),
-        _ => anyhow!("{}", status.message()),
-    };
+    let explain = |status: tonic::Status| anyhow!("{}", status.message());
     let chunks = client.collect_diagnostics(request).await.map_err(explain)?.into_inner();
     receive(chunks.map_err(explain).boxed_local()).await
 }

@@ -164,7 +164,7 @@ impl Cluster for ClusterService {
         };
         self.delete_expired_tokens().await?;
         records::put_token(&self.replica, &stored, Timestamp::now()).await?;
-        Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires, nodes_max }))
+        Ok(Response::new(pb::CreateTokenResponse { token: token.to_string(), id: token.id, expires }))
     }
 
     async fn list_tokens(

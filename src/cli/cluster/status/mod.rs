@@ -173,9 +173,7 @@ pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
         Some(name) => text.push_str(&format!("{name} is the leader.")),
         None => text.push_str(&failure("There is no leader.")),
     }
-    if status.problems.is_empty() && !status.write_committed {
-        text.push_str(" No problem is reported, but the master is of an earlier version that tests no write.\n");
-    } else if status.problems.is_empty() {
+    if status.problems.is_empty() {
         // A notice may say that a workload has lost its redundancy.
         let scope = if status.notices.is_empty() { "" } else { " with the masters or the nodes" };
         text.push_str(&format!(" {}\n", success(format!("Nothing is wrong{scope}."))));
@@ -314,15 +312,12 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_needs_a_write_and_has_the_workloads_beside_it() {
+    fn the_verdict_has_the_workloads_beside_it() {
         let workloads = Some(pb::WorkloadCounts { total: 5, not_ready: 2, examples: vec!["deployments/a/web".into()] });
-        for write_committed in [false, true] {
-            let status =
-                pb::ClusterStatusResponse { write_committed, workloads: workloads.clone(), ..Default::default() };
-            let text = verdict(&status);
-            assert!(text.starts_with("Workloads that lack Ready pods: 2 of 5 (deployments/a/web and more)."), "{text}");
-            assert_eq!(text.contains("Nothing is wrong"), write_committed, "{text}");
-            assert_eq!(to_json(&status)["workloads"]["notReady"], 2);
-        }
+        let status = pb::ClusterStatusResponse { workloads, ..Default::default() };
+        let text = verdict(&status);
+        assert!(text.starts_with("Workloads that lack Ready pods: 2 of 5 (deployments/a/web and more)."), "{text}");
+        assert!(text.contains("Nothing is wrong"), "{text}");
+        assert_eq!(to_json(&status)["workloads"]["notReady"], 2);
     }
 }
